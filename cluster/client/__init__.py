@@ -1,4 +1,4 @@
-"""The Python client of a cluster."""
+"""The Python client for a Quorate cluster."""
 
 from collections.abc import Iterable
 
@@ -25,17 +25,36 @@ def connect(
     session_ttl: float = SESSION_TTL_S,
     credentials: Credentials | None = None,
 ) -> Client:
-    """A client of the cluster at "host:port,host:port" (some of its nodes are enough).
+    """Creates a client for the cluster at `endpoints`.
 
-        async with connect("127.0.0.1:7001,127.0.0.1:7002") as client:
+    Use the result in `async with`, or await it and call `close` when you are done. This function does not need an event loop, so a module
+    can declare `client = connect(...)` at import time. Such a client connects on first use.
+
+    Args:
+        endpoints: The client addresses of one or more nodes, as `"host:port,host:port"` or as an iterable. The client discovers the other
+            nodes.
+        timeout: The default timeout of every operation, in seconds.
+        group: The replication group that receives the requests. `Client.group` returns clients for other groups that share the same
+            connections.
+        exactly_once: Whether writes use a session, which makes retries safe. If false, a write with an unknown outcome raises `Uncertain`
+            immediately and is never retried.
+        spread_reads: Whether to distribute linearizable reads across all nodes in round-robin order instead of sending them to the leader.
+        only_given: Whether to disable discovery and contact only `endpoints`. Use this option to query one specific node. Requests that
+            need the leader fail unless the leader is one of the endpoints.
+        session_ttl: The time in seconds for which the cluster keeps the session of a client that disappears without closing.
+        credentials: The credentials for a cluster that uses TLS. By default, they are read from the environment.
+
+    Returns:
+        A client that is not connected yet.
+
+    Raises:
+        BadRequest: An endpoint, a duration or the credentials are invalid.
+
+    Example:
+        ```python
+        async with quorate.connect("127.0.0.1:7001,127.0.0.1:7002") as client:
             await client.put("x", "1")
-
-    or `client = await connect(...)` and `await client.close()`. The call itself needs no event loop, so a module can declare
-    `client = connect(...)` at import time; that client connects on first use. `timeout` is the default of every operation, in seconds.
-    `group` is one of those that the nodes host; `client.group(name)` gives the others over the same connections.
-    Without `exactly_once` an uncertain write is reported at once and never repeated. With `spread_reads` linearizable reads
-    go to all nodes in turn, not to the leader. With `only_given` no other node is ever asked: what one node alone says, and no
-    way to a leader that is not among them. `credentials` are for a cluster with TLS; left out, they are those of the environment.
+        ```
     """
     client = Client(
         endpoints,

@@ -1,4 +1,4 @@
-"""Users and roles, as an administrator reads and changes them."""
+"""The client side of user and role administration."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -14,7 +14,7 @@ from quorate.errors import BadRequest, ProtocolError, QuorateError
 
 
 class UserInfo(NamedTuple):
-    """The limits hold at each node; 0 is none."""
+    """A user's roles, credentials and limits. The limits apply per node, and 0 means unlimited."""
 
     roles: tuple[str, ...] = ()
     token_count: int = 0
@@ -24,32 +24,32 @@ class UserInfo(NamedTuple):
 
 
 class SecurityStatus(NamedTuple):
-    """Of one node."""
+    """The TLS and access control status of one node."""
 
     tls: str
     access: str
     administrators: list[str]
     ends_unix_s: dict[str, int]
-    """When its "certificate", its "intermediate" certificates if it has any, and its "authority" expire."""
+    """The expiry times of the node's "certificate", its "intermediate" certificates (if any) and its "authority"."""
     problem: str
-    """Why its newest files are not in use."""
+    """The reason why the node could not load its latest TLS files."""
 
     @staticmethod
     def decode(reply: object) -> "SecurityStatus":
         if not isinstance(reply, dict) or not reply.keys() >= set(SecurityStatus._fields):
-            raise ProtocolError(f"not the security of a node: {reply!r:.100}")
+            raise ProtocolError(f"invalid security status in the response: {reply!r:.100}")
         return SecurityStatus(*(reply[name] for name in SecurityStatus._fields))
 
 
 class Answers(NamedTuple):
-    """By the name of each node: its answer, or why it gave none."""
+    """The result or the error from each node, keyed by node name."""
 
     given: Mapping[str, object]
     missing: Mapping[str, QuorateError]
 
 
 async def ask_every_node(client: Client, method: str, nodes: Sequence[str] = ()) -> Answers:
-    """All members at once, or these."""
+    """Calls a method concurrently on the given nodes, or on all members if `nodes` is empty."""
     given: dict[str, object] = {}
     missing: dict[str, QuorateError] = {}
 
@@ -64,7 +64,7 @@ async def ask_every_node(client: Client, method: str, nodes: Sequence[str] = ())
 
 
 class AccessAdministration:
-    """Use `begin` to make one. `administrators` are those of the leader's configuration."""
+    """Reads and changes users and roles. Use `begin` to create an instance. `administrators` comes from the leader's configuration."""
 
     def __init__(self, client: Client, administrators: list[str], timeout: float) -> None:
         self._client = client
@@ -74,16 +74,17 @@ class AccessAdministration:
 
     @staticmethod
     async def begin(client: Client, *, timeout: float) -> "AccessAdministration":
-        """BadRequest if the cluster has no users."""
+        """Creates an instance. Raises BadRequest if access control is disabled."""
         security = SecurityStatus.decode(await client.call("security", repeatable=True))
         if security.access == "open":
             raise BadRequest(
-                'this cluster has no users: set access.mode to "observe" or "required" on every node (docs/operations/security.md)'
+                'access control is disabled in this cluster: set access.mode to "observe" or "required" on every node '
+                "(docs/operations/security.md)"
             )
         return AccessAdministration(client, security.administrators, timeout)
 
     async def read(self) -> tuple[dict[str, UserInfo], dict[str, list[Grant]]]:
-        """All users, and all roles."""
+        """Returns all users and all roles."""
         users, roles = unpackb(await self._group.query(b"", timeout=self._timeout), use_list=False)
         return (
             {name: UserInfo(*row[: len(UserInfo._fields)]) for name, row in sorted(users.items())},
@@ -91,17 +92,23 @@ class AccessAdministration:
         )
 
     async def groups(self) -> list[str]:
-        """Those that the leader hosts or has heard of."""
+        """Returns the names of the groups that the leader hosts or has learned about from its peers."""
         status = await self._client.status()
         return sorted({*status.groups, *status.unknown_groups})
 
     async def change(self, change: Change, name: str, *arguments: object) -> list[str]:
-        """Make it once, and wait until it holds at every node. Gives the nodes that have not confirmed that. BadRequest."""
+        """Applies a change once and waits until it takes effect on every node.
+
+        Returns the names of the nodes that did not confirm the change. Raises BadRequest if the change is rejected.
+        """
         if name in self.administrators and change in (Change.REMOVE_USER, Change.SET_ROLES, Change.LIMIT):
-            raise BadRequest(f"{name} has all rights by the nodes' configuration: take it out of access.administrators first")
+            raise BadRequest(f"{name} is an administrator in the nodes' configuration: remove the name from access.administrators first")
         if name in self.administrators and change in (Change.ADD_TOKEN, Change.SET_PASSWORD) and name not in (await self.read())[0]:
-            raise BadRequest(f"{name} is known only to the nodes' configuration, which holds no secrets: first `quorate user add {name}`")
-        nodes = [member.name for member in await self._client.members()]  # first: the change may take this client's own rights
+            raise BadRequest(
+                f"{name} exists only in the nodes' configuration, which stores no secrets: run `quorate user add {name}` first"
+            )
+        # List the members first, because the change may revoke this client's own permissions.
+        nodes = [member.name for member in await self._client.members()]
         if refusal := await self._group.propose(packb((change, name, *arguments)), timeout=self._timeout):
             raise BadRequest(refusal.decode())
         return list((await ask_every_node(self._client, "access_catch_up", nodes)).missing)

@@ -1,7 +1,7 @@
-"""Membership, status and hand-over: the requests of people who run a cluster.
+"""Administrative requests: membership changes, status and leadership transfer.
 
-The rule: what changes the cluster is sent once, to the leader; a promotion by hand, to whom it names. An attempt that ended without an
-answer is Uncertain: look at the members before asking again.
+A request that changes the cluster is sent to the leader only once. A forced promotion is sent to the node being promoted instead. If no
+response arrives, the request raises Uncertain, and the caller should check the member list before retrying.
 """
 
 from dataclasses import replace
@@ -17,11 +17,11 @@ from quorate.protocols.core import AddLearner, ForcePrimary, Member, MembershipC
 from quorate.protocols.core.values import NUMBER_MAX
 
 CONNECT_POLL_MS = 20
-"""How often to look whether a node that was asked by name has been reached."""
+"""The interval for checking whether the connection to a specific node has been established."""
 
 
 class Administration:
-    """Requests that name a node, or that change the cluster."""
+    """Sends requests that target a specific node or that change the cluster."""
 
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
@@ -29,7 +29,7 @@ class Administration:
         self._leader = requests.leader
 
     async def status(self, node: str | None, deadline_ms: int) -> NodeStatus:
-        """Of the node with that name or address; of any node, the leader if there is one, without."""
+        """Returns the status of the node with this name or address. Defaults to the leader, or to any node if there is no leader."""
         if node is None:
             try:
                 return decode_status(await self._requests.to_leader("status", (), self._half_way_ms(deadline_ms)))
@@ -41,7 +41,7 @@ class Administration:
         return decode_status(await self._ask_once(await self._reach(node, deadline_ms), "status", (), deadline_ms))
 
     async def members(self, deadline_ms: int) -> tuple[MemberStatus, ...]:
-        """As the leader knows them."""
+        """Returns the members as reported by the leader."""
         return (await self._group(deadline_ms)).members
 
     async def _group(self, deadline_ms: int) -> GroupStatus:
@@ -49,20 +49,20 @@ class Administration:
             self._requests.group
         )
         if group is None:
-            raise BadRequest(f"no group {self._requests.group!r} on this cluster")
+            raise BadRequest(f"group {self._requests.group!r} does not exist in this cluster")
         return group
 
     async def identity(self, node: str, deadline_ms: int) -> NodeIdentity:
-        """Of the node with that name or address, even if it is not part of a cluster yet."""
+        """Returns the identity of the node with this name or address, even if the node is not a cluster member yet."""
         return decode(NodeIdentity, await self._ask_once(await self._reach(node, deadline_ms), "identity", (), deadline_ms))
 
     async def snapshot(self, node: str | None, deadline_ms: int) -> SnapshotInfo:
-        """Taken now, on that node or on the leader."""
+        """Takes a snapshot on the given node, or on the leader if `node` is None."""
         connection = await (self._leader.wait(deadline_ms) if node is None else self._reach(node, deadline_ms))
         return decode(SnapshotInfo, await self._ask_once(connection, "snapshot", (self._requests.group,), deadline_ms))
 
     async def ask(self, node: str, method: str, params: tuple[object, ...], deadline_ms: int, *, keep_connection: bool = False) -> object:
-        """Any method, of the node with that name or address."""
+        """Calls a method on the node with this name or address."""
         connection = await self._reach(node, deadline_ms)
         if keep_connection:
             connection.kept_until_ms = deadline_ms
@@ -78,24 +78,24 @@ class Administration:
         await self._to_leader_once("reconfigure", (self._requests.group, _row(change)), deadline_ms)
 
     async def _promote_by_hand(self, change: ForcePrimary, deadline_ms: int) -> None:
-        """Of the node that it names: the primary, to which other requests would go, is the node that is lost."""
+        """Sends the change to the node being promoted. Other requests go to the primary, but in this case the primary has failed."""
         connection = await self._reach(change.name, deadline_ms)
         engine = decode_status(await self._ask_once(connection, "status", (), deadline_ms)).engine
         if engine not in ("", "logship"):
-            raise ChangeRefused(f"{change.name} runs {engine}, which elects its leader itself; hand over with: quorate leader transfer")
+            raise ChangeRefused(
+                f"{change.name} runs {engine}, which elects its leader automatically; to change the leader, run: quorate leader transfer"
+            )
         try:
             await self._requests.send(connection, "reconfigure", (self._requests.group, _row(change)), deadline_ms)
         except (DeadlinePassed, ConnectionLost) as error:
-            why = "no answer in time" if isinstance(error, DeadlinePassed) else error.message
-            raise Uncertain(f"{change.name} may be primary now: {why}; look at `quorate status` before asking again") from None
+            why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
+            raise Uncertain(f"{change.name} may have become the primary: {why}; check `quorate status` before retrying") from None
 
     async def add(self, member: Member, deadline_ms: int) -> Member:
-        """Add as a learner; what is missing of storage id and number is found out. The member as added."""
+        """Adds a learner and returns the added member. A missing storage ID or member number is filled in."""
         group = await self._group(deadline_ms)
         if any(other.name == member.name for other in group.members):
-            raise ChangeRefused(
-                f"{member.name} is a member already; if its disk was lost, replace it: quorate member replace {member.name}"
-            )
+            raise ChangeRefused(f"{member.name} is already a member; if it has lost its disk, run: quorate member replace {member.name}")
         if not member.number:
             member = replace(member, number=_free_number(group))
         member = await self._with_storage(member, deadline_ms)
@@ -103,13 +103,13 @@ class Administration:
         return member
 
     async def replace(self, name: str, storage: str, deadline_ms: int) -> Member:
-        """Take a member that has lost its disk out, and the node with the new disk in, as a learner that is promoted."""
+        """Removes a member that has lost its disk, and adds the node again as a learner that is promoted automatically."""
         group = await self._group(deadline_ms)
         old = next((member for member in group.members if member.name == name), None)
         if old is None:
             known = ", ".join(member.name for member in group.members)
             raise BadRequest(f"{name!r} is not a member; the members are {known}")
-        # A number of its own: the new disk counts its incarnations from 1, and must not name proposals as the old one did.
+        # The member needs a new number. The new disk counts incarnations from 1, so with the old number it would reuse proposal IDs.
         new = Member(
             old.name,
             _free_number(group),
@@ -121,7 +121,7 @@ class Administration:
         )
         new = await self._with_storage(new, deadline_ms)
         if new.storage == old.storage:
-            raise ChangeRefused(f"{name} still has the disk that it votes with ({old.storage}): there is nothing to replace")
+            raise ChangeRefused(f"{name} still has its original disk ({old.storage}), so there is nothing to replace")
         await self.reconfigure(RemoveMember(name), deadline_ms)
         await self.reconfigure(AddLearner(new), deadline_ms)
         return new
@@ -130,28 +130,30 @@ class Administration:
         if member.storage:
             return member
         if not member.client_address:
-            raise BadRequest(f"give {member.name}'s storage id, or its client address so that it can be asked")
+            raise BadRequest(
+                f"specify the storage ID of {member.name}, or its client address so that the ID can be requested from the node"
+            )
         identity = await self.identity(member.client_address, deadline_ms)
         if identity.node != member.name:
             raise BadRequest(f"the node at {member.client_address} is {identity.node}, not {member.name}")
         if identity.cluster_id and (await self.status(None, deadline_ms)).cluster_id not in ("", identity.cluster_id):
-            raise ChangeRefused(f"{member.name} holds the data of another cluster: start it with an empty data directory first")
+            raise ChangeRefused(f"{member.name} has data from another cluster: start it with an empty data directory first")
         return replace(member, storage=identity.storage)
 
     async def _to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int) -> None:
-        await self._requests.to_leader_once(method, params, deadline_ms, first="look at the members")
+        await self._requests.to_leader_once(method, params, deadline_ms, first="check the member list")
 
     async def _ask_once(self, connection: Connection, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
-        """Ask this node and no other."""
+        """Sends one request to one node, without retries."""
         node = connection.peer_name
         try:
             return await self._requests.send(connection, method, params, deadline_ms)
         except (DeadlinePassed, ConnectionLost, NotSent) as error:
-            why = "no answer in time" if isinstance(error, DeadlinePassed) else error.message
+            why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
             raise Unavailable(f"{node}: {why}") from None
 
     async def _reach(self, node: str, deadline_ms: int) -> Connection:
-        """The connection to the node with that name or address."""
+        """Waits for a connection to the node with this name or address."""
         endpoint = self._find(node)
         while True:
             if self._network.is_closed:
@@ -161,7 +163,7 @@ class Administration:
                 return connection
             self._network.open(endpoint)
             if self._requests.timing.now_ms() >= deadline_ms:
-                raise Unavailable(f"{endpoint} does not answer: {endpoint.problem}")
+                raise Unavailable(f"{endpoint} is not responding: {endpoint.problem}")
             await sleep(self._requests.timing, CONNECT_POLL_MS)
 
     def _find(self, node: str) -> Endpoint:
@@ -171,23 +173,23 @@ class Administration:
             found = self._network.find(None, join_address(host, port))
         if found is None:
             known = ", ".join(str(endpoint) for endpoint in self._network.endpoints)
-            raise BadRequest(f"no node {node!r} is known; known: {known}")
+            raise BadRequest(f"unknown node {node!r}; known nodes: {known}")
         return found
 
     def _half_way_ms(self, deadline_ms: int) -> int:
-        """Half of what is left, so that another node can be asked where nobody leads."""
+        """Returns the time halfway to the deadline, which leaves time to query another node if there is no leader."""
         now_ms = self._requests.timing.now_ms()
         return now_ms + max(1, (deadline_ms - now_ms) // 2)
 
 
 def _free_number(group: GroupStatus) -> int:
     if group.free_number is None:
-        raise ChangeRefused(f"each of the {NUMBER_MAX} numbers was given to a member before, and none is given twice")
+        raise ChangeRefused(f"all {NUMBER_MAX} member numbers have been used, and a number cannot be reused")
     return group.free_number
 
 
 def _row(change: MembershipChange) -> list[object]:
-    """A change as it goes on the wire."""
+    """Returns the wire representation of a membership change."""
     match change:
         case AddLearner(member):
             return ["add", member.name, member.number, member.storage, member.promote, member.peer_address, member.client_address]

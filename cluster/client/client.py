@@ -1,7 +1,7 @@
-"""The client of a cluster: keys, transactions, leases and watches, over whichever node leads.
+"""The cluster client, which provides keys, transactions, leases and watches and follows the leader across failovers.
 
-The rule: every method either returns what happened, or raises a QuorateError that says with `definite` whether it may have
-happened. Keys and values are bytes; text is sent as UTF-8. Timeouts are in seconds.
+Every method either returns its result or raises a QuorateError whose `definite` attribute says whether the operation may have taken effect.
+Keys and values are bytes, and text is encoded as UTF-8. Timeouts are in seconds.
 """
 
 import asyncio
@@ -55,11 +55,13 @@ from quorate.forks import call_in_forked_child
 from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
 TIMEOUT_S = 5.0
-"""A healthy cluster answers in milliseconds and fails over in well under a second; a person waits five."""
+"""The default timeout. A healthy cluster responds in milliseconds and fails over in well under a second, and five seconds is an acceptable
+wait for an interactive user.
+"""
 SESSION_TTL_S = 60.0
-"""How long the cluster remembers a client that has gone without closing."""
+"""How long the cluster keeps the session of a client that disappeared without closing."""
 CLOSE_MS_MAX = 1_000
-"""Closing tells the cluster that the session has ended, but does not wait long for it."""
+"""The maximum time that `close` waits for the cluster to confirm that the session has ended."""
 COMPATIBLE_ATTRIBUTES = "timing", "rng", "background", "kept", "at_close"
 """These fields of Internals are also undocumented attributes of each client, because existing programs may use them."""
 
@@ -68,11 +70,11 @@ LINEARIZABLE = Consistency.LINEARIZABLE
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """What the clients of several groups of one cluster share."""
+    """The connections and settings that the clients for different groups of one cluster share."""
 
     network: Network
     timeout_ms: int
-    """Of an operation that names none."""
+    """The default timeout of an operation."""
     exactly_once: bool
     spread_reads: bool
     session_ttl_ms: int
@@ -81,24 +83,30 @@ class Shared:
 
 @dataclass(slots=True)
 class Internals:
-    """What the primitives share with their client. It is not public API; `internals_of(client)` returns it, and it survives a reopening."""
+    """The client state that the primitives use. It is not public API, and it is preserved when the client is reopened."""
 
     timing: Timing
     """The client's clock and timers."""
     rng: Random
-    """The client's random generator. A forked child draws different numbers than its parent."""
+    """The client's random number generator. It is reseeded in a forked child."""
     background: BackgroundTasks
     """Tasks that are cancelled when the client closes."""
     last_overload: Callable[[], Overloaded | None]
-    """Returns the latest refusal that the client has retried, by which a caller that stops waiting tells a busy cluster from an outage."""
+    """Returns the latest Overloaded error that the client has retried. A caller that times out uses it to distinguish a busy cluster from
+    an outage.
+    """
     kept: dict[object, object] = field(default_factory=dict)
     """State that other packages attach to the client, each under its own key."""
     at_close: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
-    """Clean-up functions that run for a limited time whenever the client closes while the cluster is reachable."""
+    """Cleanup functions that run, with a time limit, whenever the client closes while the cluster is reachable."""
 
 
 class AwaitableClient:
-    """Produces a connected client when it is awaited or entered with `async with`. Every Client is one."""
+    """An object that produces a connected client when it is awaited or entered with `async with`. It is the base class of `Client`.
+
+    Args:
+        client: The client to connect.
+    """
 
     def __init__(self, client: "Client") -> None:
         self._client = client
@@ -114,10 +122,48 @@ class AwaitableClient:
 
 
 class Client(AwaitableClient):
-    """A client of a cluster, created by `connect`. Creating one needs no event loop.
+    """An asynchronous client for a Quorate cluster. Use `connect` to create one.
 
-    It connects on first use, or when it is awaited or entered, and then belongs to that event loop and process. After `close`, and in a
-    forked child, it refuses requests until it is awaited or entered again. If its event loop is closed first, it reconnects by itself."""
+    Creating a client does not need an event loop. The client connects on first use, or when it is awaited or entered, and is then bound to
+    that event loop and process. After `close`, and in a forked child, it rejects requests until it is awaited or entered again. If its
+    event loop is closed first, the client reconnects automatically.
+
+    The client finds the leader and retries each request across failovers until the timeout expires. Keys and values are `bytes`, and a
+    `str` is encoded as UTF-8. In addition to the errors that each method lists, any request can raise these errors:
+
+    - `Unavailable`: The cluster did not respond before the timeout. Nothing was written.
+    - `Uncertain` or `SessionExpired`: The outcome of a write is unknown. The write may have been applied.
+    - `Overloaded`: The cluster or the client has reached a limit. Nothing was written.
+    - `Forbidden`: The user is not authenticated or lacks a permission.
+    - `BadRequest` or `TooLarge`: An argument is invalid or exceeds a size limit, or the client is closed.
+
+    Args:
+        endpoints: The client addresses of one or more nodes, as `"host:port,host:port"` or as an iterable. The client discovers the other
+            nodes.
+        timeout: The default timeout of every operation, in seconds.
+        group: The replication group that receives the requests. `Client.group` returns clients for other groups that share the same
+            connections.
+        exactly_once: Whether writes use a session, which makes retries safe. If false, a write with an unknown outcome raises `Uncertain`
+            immediately and is never retried.
+        spread_reads: Whether to distribute linearizable reads across all nodes in round-robin order instead of sending them to the leader.
+        only_given: Whether to disable discovery and contact only `endpoints`. Use this option to query one specific node. Requests that
+            need the leader fail unless the leader is one of the endpoints.
+        session_ttl: The time in seconds for which the cluster keeps the session of a client that disappears without closing.
+        credentials: The credentials for a cluster that uses TLS. By default, they are read from the environment.
+        timing: The clock and timers. Tests can pass a `ManualClock`.
+        rng: The random number generator for backoff jitter. Intended for tests.
+        resolve: The function that resolves host names. Intended for tests.
+        connect: The function that opens connections. Intended for tests.
+        make_nonce: The function that generates the nonce of a new session. Intended for tests.
+
+    Example:
+        ```python
+        async with quorate.connect("127.0.0.1:7001") as client:
+            await client.put("greeting", "hello")
+            item = await client.get("greeting")
+            print(item.text, item.mod_revision)
+        ```
+    """
 
     def __init__(
         self,
@@ -153,12 +199,12 @@ class Client(AwaitableClient):
         call_in_forked_child(self)
 
     def _begin(self, shared: Shared, group: str) -> None:
-        """Creates the state that survives a restart."""
+        """Creates the state that is preserved when the client is reopened."""
         super().__init__(self)
         self._starts_on_enter = False
-        """True for the result of `connect` until it has been started."""
+        """True if this client was created by `connect` and has not been started yet."""
         self.group_name = group
-        """The name of the group that this client's requests go to."""
+        """The name of the replication group that receives this client's requests."""
         network = shared.network
         self._internals = Internals(network.timing, network.rng, network.tasks, lambda: self._requests.last_overload)
         for name in COMPATIBLE_ATTRIBUTES:
@@ -168,7 +214,7 @@ class Client(AwaitableClient):
     if not TYPE_CHECKING:  # A type checker would otherwise accept an assignment to any name.
 
         def __setattr__(self, name: str, value: object) -> None:
-            """Passes a program's assignment to one of COMPATIBLE_ATTRIBUTES on to the internals."""
+            """Forwards an assignment to one of COMPATIBLE_ATTRIBUTES to the client's Internals."""
             super().__setattr__(name, value)
             if name in COMPATIBLE_ATTRIBUTES and hasattr(self, "_internals"):
                 setattr(self._internals, name, value)
@@ -198,15 +244,27 @@ class Client(AwaitableClient):
         return f"<Client {self._network.describe()}>"
 
     async def start(self, *, timeout: float | None = None) -> "Client":
-        """Reach the leader, or where only given nodes may be asked any of these. Unavailable, with the state of each endpoint, if
-        no node answers in time. A closed client is reopened."""
+        """Connects to the cluster, and reopens the client if it is closed. Awaiting the client has the same effect.
+
+        This method waits for the leader, or for any of the endpoints if `only_given` is set. If nodes respond but no leader is elected
+        before the timeout, the method still succeeds.
+
+        Args:
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            This client.
+
+        Raises:
+            Unavailable: No node responded before the timeout. The message describes the state of each endpoint.
+        """
         self._reopen_if_loop_closed()
         self._reopen_if_closed()
         try:
             await (self._leader.wait if self._network.discovers else self._leader.any_node)(self._deadline_ms(timeout))
         except BaseException as error:
             if not isinstance(error, Unavailable) or not self._network.answers:
-                self.abort()  # reached nobody, or was cancelled: the caller never gets the client, and cannot close it
+                self.abort()  # No node responded, or the call was cancelled. The caller never receives the client and cannot close it.
                 await self._network.tasks.close()
                 raise
         self._starts_on_enter = False
@@ -217,10 +275,10 @@ class Client(AwaitableClient):
         return await self.start() if self._starts_on_enter or self._network.is_closed else self
 
     def _reopen_if_loop_closed(self) -> None:
-        """Replace the connections of an event loop that ended without closing the client, as each `asyncio.run` of a script may."""
+        """Replaces the connections if their event loop was closed before the client, for example between two `asyncio.run` calls."""
         network = self._network
         if network.loop is not None and network.loop.is_closed() and not network.is_closed:
-            network.leave_to_parent()  # releases the sockets without using their loop
+            network.leave_to_parent()  # Releases the sockets without using their loop.
             self._reopen_if_closed()
 
     def _reopen_if_closed(self) -> None:
@@ -231,7 +289,7 @@ class Client(AwaitableClient):
                 client._use_network(shared)
 
     async def close(self) -> None:
-        """End the sessions, the background work and the connections. Requests under way fail."""
+        """Closes the sessions, stops the background tasks and closes the connections. Requests that are in flight fail."""
         self._reopen_if_loop_closed()
         await asyncio.gather(*(client._end_session() for client in self._groups.values()))
         self.abort()
@@ -246,31 +304,37 @@ class Client(AwaitableClient):
         await self._sessions.close(self._now_ms() + CLOSE_MS_MAX if is_reachable else 0)
 
     def abort(self) -> None:
-        """Close the connections without telling the cluster; `close` still ends the background work."""
+        """Closes the connections without notifying the cluster. Call `close` afterwards to stop the background tasks."""
         self._network.close()
         for client in self._groups.values():
             client._leader.close()
 
     def _on_forked(self) -> None:
-        """In a forked child: requests, which find neither leader nor session here, are refused."""
+        """Detaches the client in a forked child. Without a leader or a session, it rejects every request."""
         loop = self._network.loop
         self._network.rng.seed()
-        if loop is None:  # not connected yet: the child may do so
+        if loop is None:  # The client has not connected yet, so the child can use it.
             return
         for client in self._groups.values():
             client._leader.connection = client._sessions.current = None
             client._watches.leave_to_parent()
         self._network.leave_to_parent()
-        with suppress(RuntimeError):  # the loop is closed, or ran in a thread that the child does not have
-            loop.call_soon(self._abort_if_closed)  # if the child runs the copied loop, what waits there ends
+        with suppress(RuntimeError):  # The loop is closed, or it ran in a thread that does not exist in the child.
+            loop.call_soon(self._abort_if_closed)  # Fails the pending requests if the child runs the inherited loop.
 
     def _abort_if_closed(self) -> None:
-        if self._network.is_closed:  # otherwise the child has reopened the client
+        if self._network.is_closed:  # Otherwise the child has reopened the client.
             self.abort()
 
     def group(self, name: str) -> "Client":
-        """The client of another group, over the same connections; the same one each time. It ends with this one; closing it
-        before that ends its session. Where no node hosts such a group, its requests are Unavailable: nobody leads it."""
+        """Returns the client for another replication group. It shares this client's connections.
+
+        Repeated calls with the same name return the same object. Closing this client also closes the group's client. Closing the group's
+        client only ends its session.
+
+        Args:
+            name: The name of the group. If no node hosts the group, it has no leader and its requests raise `Unavailable`.
+        """
         if name not in self._groups:
             self._network.keeps_all = True
             self._groups[name] = GroupClient(self, name)
@@ -288,10 +352,27 @@ class Client(AwaitableClient):
         previous: bool = False,
         timeout: float | None = None,
     ) -> PutResult:
-        """Set a key, once. `lease` ties it to one; `previous` asks for what it replaces."""
+        """Sets the value of a key. The write is applied at most once, even if the client retries it.
+
+        Args:
+            key: The key, from 1 to 4,096 bytes long.
+            value: The value, at most 1 MiB.
+            lease: The lease to attach the key to, or its ID. With 0, the key has no lease.
+            keep_lease: Whether the key keeps its current lease. If true, `lease` is ignored.
+            previous: Whether to return the key-value pair that is replaced.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The revision of the write and, if requested, the previous key-value pair.
+
+        Raises:
+            LeaseNotFound: The lease has expired, was revoked, or was never granted.
+            LimitReached: The lease already has 10,000 keys.
+            KeyLocked: A distributed transaction kept a key locked until the timeout expired.
+        """
         if lease or keep_lease or previous:
             operation = commands.put(key, _value(value), lease=_lease_id(lease), keep_lease=keep_lease, previous=previous)
-        else:  # as commands.put makes it, without the calls: most requests are of this kind
+        else:  # Inlines commands.put, because most requests are plain puts.
             if type(key) is str and len(key) <= KEY_BYTES_MAX:
                 key = key.encode()
             if type(value) is str and len(value) <= VALUE_BYTES_MAX:
@@ -310,7 +391,21 @@ class Client(AwaitableClient):
     async def get(
         self, key: Text, *, revision: int = 0, consistency: Consistency = LINEARIZABLE, timeout: float | None = None
     ) -> KeyValue | None:
-        """A key as it is, or was at `revision`; None if it is absent."""
+        """Reads a key.
+
+        Args:
+            key: The key.
+            revision: The revision to read at, or 0 for the current revision.
+            consistency: The consistency level of the read.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The key-value pair, or `None` if the key does not exist.
+
+        Raises:
+            Compacted: The revision has been compacted.
+            FutureRevision: The revision does not exist yet.
+        """
         return decode_get(await self._ask(commands.get(key, revision=revision), consistency, timeout)).item
 
     async def range(
@@ -327,8 +422,30 @@ class Client(AwaitableClient):
         consistency: Consistency = LINEARIZABLE,
         timeout: float | None = None,
     ) -> RangeResult:
-        """Keys of [start, end), or with a prefix, in order; an empty `end` is no bound. One reply holds at most 5,000
-        items or 1 MiB: `more` says that there are others, and `scan` fetches them."""
+        """Reads the keys in the range `[start, end)`, or the keys with a prefix, in key order.
+
+        A response contains at most 5,000 items or 1 MiB. If keys were omitted, `more` is true in the result. Use `scan` to read a range of
+        any size.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If it is empty, the range has no upper bound.
+            prefix: A key prefix. It cannot be combined with `start` or `end`.
+            limit: The maximum number of items, or 0 for as many as fit in one response.
+            revision: The revision to read at, or 0 for the current revision.
+            keys_only: Whether to return the items with empty values.
+            count_only: Whether to return only the number of keys and no items.
+            descending: Whether to return the items in descending key order.
+            consistency: The consistency level of the read.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The key-value pairs and the total number of keys in the range.
+
+        Raises:
+            Compacted: The revision has been compacted.
+            FutureRevision: The revision does not exist yet.
+        """
         query = commands.range(
             start,
             end,
@@ -351,7 +468,23 @@ class Client(AwaitableClient):
         consistency: Consistency = LINEARIZABLE,
         timeout: float | None = None,
     ) -> AsyncIterator[KeyValue]:
-        """All keys of a range as of one revision, however many. Compacted if that revision goes meanwhile."""
+        """Iterates over a range of any size. The keys are fetched in pages, and all pages are read at the same revision.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If it is empty, the range has no upper bound.
+            prefix: A key prefix. It cannot be combined with `start` or `end`.
+            revision: The revision to read at, or 0 for the revision that is current when the scan starts.
+            consistency: The consistency level of the read.
+            timeout: The timeout for each page, in seconds. Defaults to the client's timeout.
+
+        Yields:
+            The key-value pairs in key order.
+
+        Raises:
+            Compacted: The revision was compacted before or during the scan.
+            FutureRevision: The revision does not exist yet.
+        """
         low, high = bounds(start, end, prefix)
         while True:
             page = decoding.decode_range(await self._ask(commands.range(low, high, revision=revision), consistency, timeout))
@@ -362,17 +495,58 @@ class Client(AwaitableClient):
             low, revision = page.items[-1].key + b"\0", revision or page.revision
 
     async def delete(self, key: Text, *, previous: bool = False, timeout: float | None = None) -> DeleteResult:
-        """Remove a key; an absent one is no error, `deleted` tells."""
+        """Deletes a key. Deleting a key that does not exist is not an error.
+
+        Args:
+            key: The key.
+            previous: Whether to return the deleted key-value pair.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            A result whose `deleted` field is 1 if the key existed and 0 otherwise.
+
+        Raises:
+            KeyLocked: A distributed transaction kept a key locked until the timeout expired.
+        """
         return decoding.decode_delete(await self._do(commands.delete(key, previous=previous), timeout))
 
     async def delete_range(
         self, start: Text, end: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None
     ) -> DeleteResult:
-        """Remove the keys of [start, end) in one revision. TooLarge above 10,000: go in pieces with `limit`."""
+        """Deletes the keys in the range `[start, end)` atomically, in one revision.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If it is empty, the range has no upper bound.
+            limit: The maximum number of keys to delete, or 0 to delete all of them. Values above 10,000 are reduced to 10,000.
+            previous: Whether to return the deleted key-value pairs.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The number of deleted keys, and whether keys remain in the range.
+
+        Raises:
+            TooLarge: The range has more than 10,000 keys and `limit` is 0. Use `limit` to delete the keys in batches.
+            KeyLocked: A distributed transaction kept a key locked until the timeout expired.
+        """
         return decoding.decode_delete(await self._do(commands.delete_range(start, end, limit=limit, previous=previous), timeout))
 
     async def delete_prefix(self, prefix: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None) -> DeleteResult:
-        """Remove all keys with a prefix in one revision. TooLarge above 10,000: go in pieces with `limit`."""
+        """Deletes the keys with a prefix atomically, in one revision.
+
+        Args:
+            prefix: The key prefix.
+            limit: The maximum number of keys to delete, or 0 to delete all of them. Values above 10,000 are reduced to 10,000.
+            previous: Whether to return the deleted key-value pairs.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The number of deleted keys, and whether keys with the prefix remain.
+
+        Raises:
+            TooLarge: More than 10,000 keys have the prefix and `limit` is 0. Use `limit` to delete the keys in batches.
+            KeyLocked: A distributed transaction kept a key locked until the timeout expired.
+        """
         return decoding.decode_delete(
             await self._do(commands.delete_range(prefix=to_bytes(prefix), limit=limit, previous=previous), timeout)
         )
@@ -380,7 +554,22 @@ class Client(AwaitableClient):
     async def compare_and_swap(
         self, key: Text, *, expected: Text | int | None, value: Text | None, lease: "Lease | int" = 0, timeout: float | None = None
     ) -> SwapResult:
-        """Set the key to `value` (None: delete it) if it is as expected: its value, its mod revision (an int), or absent (None)."""
+        """Atomically sets or deletes a key if the key is in the expected state.
+
+        Args:
+            key: The key.
+            expected: The expected value (`bytes` or `str`), the expected `mod_revision` (`int`), or `None` if the key must not exist.
+            value: The new value, or `None` to delete the key.
+            lease: The lease to attach the key to, or its ID. With 0, the key has no lease.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            Whether the swap succeeded, and the current key-value pair. A failed comparison does not raise an error.
+
+        Raises:
+            LeaseNotFound: The lease has expired, was revoked, or was never granted.
+            KeyLocked: A distributed transaction kept a key locked until the timeout expired.
+        """
         return decoding.decode_swap(await self._do(commands.compare_and_swap(key, expected, value, lease=_lease_id(lease)), timeout))
 
     async def transaction(
@@ -391,22 +580,72 @@ class Client(AwaitableClient):
         *,
         timeout: float | None = None,
     ) -> TxnResult:
-        """If all comparisons hold do `then`, else `otherwise`: one write, one revision. See `quorate.txn` for what to put in."""
-        check_size((comparisons, then, otherwise), "a transaction")
+        """Runs `then` if all comparisons are true, and `otherwise` if any is false. The transaction is atomic and creates at most one
+        revision.
+
+        Build the comparisons and operations with the functions in `quorate.txn`.
+
+        Args:
+            comparisons: The conditions to evaluate.
+            then: The operations to run if all conditions are true.
+            otherwise: The operations to run if any condition is false.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            Whether the conditions were true, and the result of each operation that ran.
+
+        Raises:
+            TooLarge: The transaction has more than 512 comparisons and operations in total, or it exceeds a size limit.
+            LeaseNotFound: A put refers to a lease that does not exist.
+            KeyLocked: A distributed transaction kept a key locked until the timeout expired.
+        """
+        check_size((comparisons, then, otherwise), "the transaction")
         return decoding.decode_transaction(await self._do(commands.transaction(comparisons, then, otherwise), timeout))
 
     def txn(self, *, timeout: float | None = None) -> KeyValueTransaction:
-        """A transaction built step by step: `client.txn().when(...).then(...).otherwise(...).commit()`."""
+        """Returns a builder for a transaction, used as `await client.txn().when(...).then(...).otherwise(...).commit()`.
+
+        Args:
+            timeout: The timeout of the commit, in seconds. Defaults to the client's timeout.
+        """
         return KeyValueTransaction(lambda comparisons, then, otherwise: self.transaction(comparisons, then, otherwise, timeout=timeout))
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:
-        """Forget the history before `revision`: reads and watches from it on still work."""
+        """Discards the history before a revision. Reads at that revision and watches that start after it still work.
+
+        Args:
+            revision: The oldest revision that remains readable.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The current revision and the compacted revision.
+
+        Raises:
+            Compacted: The history has already been compacted beyond the revision.
+            FutureRevision: The revision does not exist yet.
+        """
         return decoding.decode_compact(await self._do(commands.compact(revision), timeout))
 
     # Leases
 
     def lease(self, *, ttl: float, id: int = 0, timeout: float | None = None) -> LeaseRequest:
-        """Grant a lease of `ttl` seconds and keep it alive: `async with client.lease(ttl=10) as lease`, or await it."""
+        """Requests a lease that the client keeps alive in the background.
+
+        Args:
+            ttl: The time to live in seconds, from 0.1 seconds to one year.
+            id: The lease ID, which must be at least 2**53. With 0, the cluster assigns an ID.
+            timeout: The timeout in seconds for granting the lease and for its `keep_alive` and `revoke` methods. Defaults to the client's
+                timeout.
+
+        Returns:
+            A request that grants the lease when it is awaited or entered. With `async with`, the lease is revoked when the block exits.
+
+        Example:
+            ```python
+            async with client.lease(ttl=10) as lease:
+                await client.put("workers/a", "ready", lease=lease)
+            ```
+        """
         timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
         self._reopen_if_loop_closed()
         return LeaseRequest(
@@ -414,24 +653,66 @@ class Client(AwaitableClient):
         )
 
     async def keep_alive(self, id: int, *, timeout: float | None = None) -> int:
-        """Renew a lease that this client does not keep by itself; the time in ms that it lives from now. LeaseNotFound."""
+        """Renews a lease once. Leases from `lease` are renewed automatically and do not need this method.
+
+        Args:
+            id: The lease ID.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The remaining time to live in milliseconds.
+
+        Raises:
+            LeaseNotFound: The lease has expired, was revoked, or was never granted.
+        """
         self._reopen_if_loop_closed()
         return await renew(self._requests, id, self._deadline_ms(timeout))
 
     async def revoke_lease(self, id: int, *, timeout: float | None = None) -> LeaseRevoked:
-        """End a lease and delete its keys. LeaseNotFound."""
+        """Revokes a lease and deletes the keys that are attached to it.
+
+        Args:
+            id: The lease ID.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The store revision and the number of deleted keys.
+
+        Raises:
+            LeaseNotFound: The lease has expired, was revoked, or was never granted.
+            KeyLocked: A distributed transaction kept a key locked until the timeout expired.
+        """
         return decoding.decode_lease_revoke(await self._do(commands.lease_revoke(id), timeout))
 
     async def lease_info(self, id: int, *, keys: bool = False, timeout: float | None = None) -> LeaseInfo:
-        """A lease's TTL and how many keys are on it, or with `keys` which. LeaseNotFound."""
+        """Returns the TTL of a lease and the number of keys that are attached to it.
+
+        Args:
+            id: The lease ID.
+            keys: Whether to list the attached keys as well.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            LeaseNotFound: The lease has expired, was revoked, or was never granted.
+        """
         return decoding.decode_lease(await self._ask(commands.lease(id, keys=keys), LINEARIZABLE, timeout))
 
     async def leases(self, *, after: int = 0, timeout: float | None = None) -> LeaseList:
-        """The ids of the leases above `after`."""
+        """Returns up to 5,000 lease IDs in ascending order.
+
+        Args:
+            after: Only IDs greater than this value are returned. Pass the last ID of a page to get the next page.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+        """
         return decoding.decode_leases(await self._ask(commands.leases(after=after), LINEARIZABLE, timeout))
 
     async def stats(self, *, consistency: Consistency = LINEARIZABLE, timeout: float | None = None) -> Stats:
-        """Sizes and revisions of the store."""
+        """Returns the size and the revisions of the key-value store.
+
+        Args:
+            consistency: The consistency level of the read.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+        """
         return decoding.decode_stats(await self._ask(commands.stats(), consistency, timeout))
 
     # Watches
@@ -448,34 +729,72 @@ class Client(AwaitableClient):
         from_leader: bool = False,
         timeout: float | None = None,
     ) -> Watch:
-        """Every change of a key, a prefix or a range (of all keys with none of these), in order and each once, across
-        failovers: `async for event in client.watch("x")`. From a revision on, or from now on with 0; to be sure that
-        "now" is before what you do next, `async with client.watch("x") as watch`. Compacted if that is no longer kept.
+        """Watches a key, a prefix or a range for changes. If none of these is given, all keys are watched.
 
-        Watches are spread over the nodes; `from_leader` asks the leader, which is the first to know of a change."""
+        Each change is delivered exactly once and in order, even across failovers. The watch starts when it is entered with `async with` or
+        first iterated. Use `async with` to ensure that the watch sees the changes that your next statements make.
+
+        Args:
+            key: A single key to watch.
+            prefix: A key prefix to watch.
+            start: The first key of the range.
+            end: The exclusive end of the range. If it is empty, the range has no upper bound.
+            from_revision: The first revision to deliver, or 0 to deliver only changes made after the watch starts.
+            previous: Whether each event includes the previous key-value pair.
+            from_leader: Whether the leader serves the watch. The leader learns of changes first. By default, watches are distributed across
+                the nodes.
+            timeout: The timeout for starting the watch, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            An asynchronous iterator of `WatchEvent` objects. It raises `Compacted` if the revision that it needs has been compacted.
+
+        Raises:
+            BadRequest: More than one of a key, a prefix and a range is given, or `from_revision` is invalid.
+
+        Example:
+            ```python
+            async with client.watch(prefix="config/") as watch:
+                async for event in watch:
+                    print(event.key, event.current)
+            ```
+        """
         if key is not None and (prefix is not None or start or end):
-            raise BadRequest("watch a key, a prefix or a range, not several of them")
+            raise BadRequest("pass only one of key, prefix, or start and end")
         low, high = bounds(start, end, prefix) if key is None else commands.single(to_bytes(key))
         if type(from_revision) is bool or not isinstance(from_revision, int) or from_revision > INTEGER_MAX:
-            raise BadRequest(f"from_revision is an integer from 0 to 2**63 - 1, got {from_revision!r:.40}")
+            raise BadRequest(f"from_revision must be an integer from 0 to 2**63 - 1, got {from_revision!r:.40}")
         timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
         self._reopen_if_loop_closed()
         return Watch(
             self._watches, low, high, from_revision=from_revision, previous=previous, from_leader=from_leader, timeout_ms=timeout_ms
         )
 
-    # The cluster: see Administration
+    # Cluster administration
 
     async def status(self, node: str | None = None, *, timeout: float | None = None) -> NodeStatus:
-        """What a node (the leader if none is named) tells of itself and of the members."""
+        """Returns the status of a node, including its view of the members.
+
+        Args:
+            node: The name or client address of the node. Defaults to the leader, or to any reachable node if there is no leader.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+        """
         return await self._administration.status(node, self._deadline_ms(timeout))
 
     async def members(self, *, timeout: float | None = None) -> tuple[MemberStatus, ...]:
-        """The members as the leader knows them."""
+        """Returns the members of the group, as reported by the leader.
+
+        Args:
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+        """
         return await self._administration.members(self._deadline_ms(timeout))
 
     async def identity(self, node: str, *, timeout: float | None = None) -> NodeIdentity:
-        """Who the node of that name or at that address is, even if it is not part of a cluster yet."""
+        """Returns the identity of a node. The node does not have to be a cluster member yet.
+
+        Args:
+            node: The name or client address of the node.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+        """
         return await self._administration.identity(node, self._deadline_ms(timeout))
 
     async def add_member(
@@ -489,85 +808,234 @@ class Client(AwaitableClient):
         promote: bool = True,
         timeout: float | None = None,
     ) -> Member:
-        """Add a running node as a learner; with `promote` it becomes a voter once it has caught up. Its number is the next
-        free one and its storage id asked from it, unless given."""
+        """Adds a running node to the group as a learner.
+
+        Args:
+            name: The name of the node.
+            peer_address: The `host:port` address at which other nodes reach the node.
+            client_address: The `host:port` address at which clients reach the node.
+            number: The member number. With 0, the next unused number is assigned.
+            storage: The storage ID of the node's data directory. By default, it is requested from the node.
+            promote: Whether the learner is automatically promoted to a voter once it has caught up.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The member that was added.
+
+        Raises:
+            ChangeRefused: The node is already a member, it has data from another cluster, or the leader rejected the change.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
         member = Member(name, number, storage, voter=False, promote=promote, peer_address=peer_address, client_address=client_address)
         return await self._administration.add(member, self._deadline_ms(timeout))
 
     async def promote_member(self, name: str, *, timeout: float | None = None) -> None:
-        """Make a learner a voter. ChangeRefused while it has not caught up."""
+        """Promotes a learner to a voter.
+
+        Args:
+            name: The name of the learner.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ChangeRefused: The learner has not caught up, or the leader rejected the change for another reason.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
         await self._administration.reconfigure(PromoteLearner(name), self._deadline_ms(timeout))
 
     async def remove_member(self, name: str, *, timeout: float | None = None) -> None:
-        """Take a member out."""
+        """Removes a member from the group.
+
+        Args:
+            name: The name of the member.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ChangeRefused: The leader rejected the change.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
         await self._administration.reconfigure(RemoveMember(name), self._deadline_ms(timeout))
 
     async def move_member(self, name: str, *, peer_address: str = "", client_address: str = "", timeout: float | None = None) -> None:
-        """Record other addresses for a member. All groups follow the default one."""
+        """Updates the addresses of a member. A change in the default group is propagated to all other groups.
+
+        Args:
+            name: The name of the member.
+            peer_address: The new peer address, or an empty string to keep the current one.
+            client_address: The new client address, or an empty string to keep the current one.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ChangeRefused: The leader rejected the change.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
         await self._administration.reconfigure(MoveMember(name, peer_address, client_address), self._deadline_ms(timeout))
 
     async def replace_member(self, name: str, *, storage: str = "", timeout: float | None = None) -> Member:
-        """Bring a member whose disk was lost back, as a learner that is promoted. Its new storage id is asked from it."""
+        """Replaces a member that has lost its disk. The node is removed, added again as a learner, and promoted once it has caught up.
+
+        Args:
+            name: The name of the member.
+            storage: The storage ID of the new data directory. By default, it is requested from the node.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The member that was added.
+
+        Raises:
+            BadRequest: The group has no member with this name.
+            ChangeRefused: The node still has its original disk, or the leader rejected the change.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
         return await self._administration.replace(name, storage, self._deadline_ms(timeout))
 
     async def transfer_leadership(self, *, to: str = "", timeout: float | None = None) -> None:
-        """Hand leadership over, to that voter or the one that has most of the log. Done when this returns."""
+        """Transfers leadership to another voter and waits until the transfer is complete.
+
+        Args:
+            to: The name of the new leader. Defaults to the voter with the most up-to-date log.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ChangeRefused: The leader rejected the transfer.
+            Uncertain: No response arrived. Check which node is the leader before retrying.
+        """
         await self._administration.transfer(to, self._deadline_ms(timeout))
 
     async def snapshot(self, node: str | None = None, *, timeout: float | None = None) -> SnapshotInfo:
-        """Take a snapshot now, on that node or on the leader."""
+        """Takes a snapshot of the group's state on one node.
+
+        Args:
+            node: The name or client address of the node. Defaults to the leader.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            A description of the snapshot.
+        """
         return await self._administration.snapshot(node, self._deadline_ms(timeout))
 
-    # Services of one's own
+    # Custom services
 
     async def call(self, method: str, *params: object, timeout: float | None = None, repeatable: bool = False) -> object:
-        """Call a method of a service at this group's leader, once; one that is `repeatable` as often as it takes until the deadline.
-        After an Uncertain it may have been carried out."""
-        check_size(params, "a request", CLIENT_FRAME_MAX)
+        """Calls an RPC method of a service on the leader of this group.
+
+        Args:
+            method: The name of the method.
+            *params: The parameters, which must be serializable with MessagePack.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+            repeatable: Whether the method is idempotent. If true, the call is retried until the timeout expires. Otherwise it is retried
+                only if the previous attempt definitely had no effect.
+
+        Returns:
+            The result of the method.
+
+        Raises:
+            Uncertain: No response arrived, and the method may have been executed.
+        """
+        check_size(params, "the request", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         if repeatable:
             return await self._requests.to_leader(method, params, self._deadline_ms(timeout))
-        return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), first="find out whether it was")
+        return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), first="check whether it took effect")
 
     def notify(self, method: str, *params: object) -> None:
-        """Call a service's method at this group's leader without waiting for a reply. No error is reported if the call is lost."""
-        check_size(params, "a request", CLIENT_FRAME_MAX)
+        """Calls an RPC method of a service on the leader of this group without waiting for a response.
+
+        No error is reported if the call is lost or if the client is not connected to a leader.
+
+        Args:
+            method: The name of the method.
+            *params: The parameters, which must be serializable with MessagePack.
+        """
+        check_size(params, "the request", CLIENT_FRAME_MAX)
         if self._leader.connection is not None:
             self._leader.connection.notify(method, params)
 
     async def ask(self, node: str, method: str, *params: object, timeout: float | None = None, keep_connection: bool = False) -> object:
-        """Call a method of a service at the node with that name or address, once. Unavailable if it gives no answer: it may have been
-        carried out all the same. `keep_connection`: wait for a silent node until the timeout, and not only for a second."""
-        check_size(params, "a request", CLIENT_FRAME_MAX)
+        """Calls an RPC method of a service on a specific node. The call is not retried.
+
+        Args:
+            node: The name or client address of the node.
+            method: The name of the method.
+            *params: The parameters, which must be serializable with MessagePack.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+            keep_connection: Whether to wait for an unresponsive node until the timeout expires. By default, the connection is closed if the
+                node sends nothing for about one second.
+
+        Returns:
+            The result of the method.
+
+        Raises:
+            Unavailable: The node did not respond. The method may still have been executed.
+        """
+        check_size(params, "the request", CLIENT_FRAME_MAX)
         return await self._administration.ask(node, method, params, self._deadline_ms(timeout), keep_connection=keep_connection)
 
     def subscribe(self, method: str, *params: object, end: str, timeout: float | None = None) -> Subscription:
-        """The notifications that a method of a service asks for: `async with client.subscribe(...) as updates`, then
-        `async for update in updates`. The method gets a number before `params`, which comes first in each notification;
-        the method `end` gets that number when the block ends."""
-        check_size(params, "a request", CLIENT_FRAME_MAX)
+        """Subscribes to the notifications of a service on the leader of this group.
+
+        Args:
+            method: The RPC method that starts the subscription. It receives a subscription ID followed by `params`. The service must send
+                its notifications under the same method name, with the ID as the first parameter.
+            *params: The parameters, which must be serializable with MessagePack.
+            end: The RPC method that ends the subscription. It is called with the subscription ID when the `async with` block exits.
+            timeout: The timeout for starting the subscription, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            A subscription. Enter it with `async with`, and then iterate over it with `async for`.
+        """
+        check_size(params, "the request", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         return Subscription(self._requests, method, params, end, self._timeout_ms if timeout is None else to_ms(timeout))
 
     # The replicated log
 
     async def propose(self, command: bytes, *, timeout: float) -> bytes:
-        """Apply a command of the group's state machine, once; its result."""
+        """Proposes a command to the group's state machine and waits until it is applied. The command is applied at most once.
+
+        Args:
+            command: The encoded command.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The result that the state machine returned.
+        """
         self._reopen_if_loop_closed()
         return await self._propose(command, self._deadline_ms(timeout))
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = LINEARIZABLE) -> bytes:
-        """Ask the group's state machine."""
-        check_size(query, "a query", CLIENT_FRAME_MAX)
+        """Runs a read-only query on the group's state machine.
+
+        Args:
+            query: The encoded query.
+            timeout: The timeout in seconds.
+            consistency: The consistency level of the read.
+
+        Returns:
+            The result that the state machine returned.
+        """
+        check_size(query, "the query", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         return await self._requests.query(consistency, query, self._deadline_ms(timeout), spread=self._shared.spread_reads)
 
     async def reconfigure(self, change: MembershipChange, *, timeout: float) -> None:
-        """One change of the membership, in effect when this returns. ChangeRefused; Uncertain if the leader was lost."""
+        """Makes one membership change and waits until it takes effect.
+
+        Args:
+            change: The membership change.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ChangeRefused: The change was rejected.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
         await self._administration.reconfigure(change, self._deadline_ms(timeout))
 
     async def leadership(self) -> AsyncIterator[Leadership]:
-        """Each new term that the cluster is seen in. A client is not a member, so it never leads itself."""
+        """Reports the current term of the group, and then each new term that the client observes.
+
+        Yields:
+            A `Leadership` for each term. `is_leader` is always false, because a client is not a member.
+        """
         self._reopen_if_loop_closed()
         async for term in self._leader.terms():
             yield Leadership(term, False)
@@ -589,41 +1057,41 @@ class Client(AwaitableClient):
 
 
 class GroupClient(Client):
-    """The client of one more group, on the connections of the first client."""
+    """The client for an additional group. It uses the connections of the first client."""
 
     def __init__(self, first: Client, group: str) -> None:
         self._first = first
         self._begin(first._shared, group)
 
     async def start(self, *, timeout: float | None = None) -> Client:
-        """Wait for this group's leader, and reopen the first client if it is closed."""
+        """Reopens the first client if it is closed, and waits for this group's leader."""
         if self._network.is_closed:
             await self._first.start(timeout=timeout)
         return await super().start(timeout=timeout)
 
     async def close(self) -> None:
-        """End this group's session."""
+        """Closes this group's session."""
         await self._end_session()
 
     def abort(self) -> None:
-        """Does nothing: the connections belong to the first client."""
+        """Does nothing, because the connections belong to the first client."""
 
     def group(self, name: str) -> Client:
         return self._first.group(name)
 
 
 def internals_of(client: Client) -> Internals:
-    """Returns the interface of a client for Quorate's own packages."""
+    """Returns the client's internal interface, which only Quorate's own packages use."""
     return client._internals
 
 
 def _value(value: Text) -> bytes:
     if isinstance(value, bytes | str) and len(value) > VALUE_BYTES_MAX:
-        raise TooLarge(f"a value of {len(value)} bytes; at most {VALUE_BYTES_MAX}")
+        raise TooLarge(f"value must be at most {VALUE_BYTES_MAX} bytes, got {len(value)} bytes")
     return to_bytes(value)
 
 
 def _lease_id(lease: "Lease | int") -> int:
     if not isinstance(lease, int | Lease):
-        raise BadRequest(f"lease is a Lease or its id, got {lease!r:.40}")
+        raise BadRequest(f"lease must be a Lease or a lease ID, got {lease!r:.40}")
     return lease if isinstance(lease, int) else lease.id

@@ -1,7 +1,7 @@
-"""One connection to one node: many requests in flight, replies resolve futures straight from the decoder.
+"""A connection to one node. Many requests can be in flight, and the decoder resolves their futures directly.
 
-The rule: a request is one plain future in a dict, with its deadline. No task, no timer and no lock per request: `sweep`,
-called every few tens of milliseconds, fails what is overdue and finds out whether a silent node is still there.
+A request is just a future and a deadline in a dict. It has no task, timer or lock of its own. Instead, `sweep` runs every few tens of
+milliseconds, fails the requests that have timed out, and checks whether a silent node is still alive.
 """
 
 import asyncio
@@ -16,34 +16,41 @@ from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, PEER_FRAME_MA
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 
 IN_FLIGHT_MAX = 2048
-"""Requests of one connection; below what a node accepts of one, and below the results it keeps for one session."""
+"""The maximum number of requests in flight on one connection. It is below the node's limits on requests per connection and on results per
+session.
+"""
 QUEUE_MAX = 100_000
-"""Callers that may wait until there is room for another request. Each is a coroutine of about two kilobytes."""
+"""The maximum number of callers that can wait to send a request. Each is a coroutine of about two kilobytes."""
 SILENCE_MS_MAX = 250
-"""A node that owes replies and has sent nothing for so long is pinged."""
+"""A node is pinged if it has outstanding requests and has sent nothing for this long."""
 PING_MS_MAX = 750
-"""... and given up when it does not answer: with the silence about one second, well inside an operation's deadline."""
+"""The connection is closed if a ping gets no response for this long. Together with SILENCE_MS_MAX, this is about one second, which is well
+within an operation's timeout.
+"""
 IGNORED_ID = 0
-"""The request id where the reply does not matter: pings, for which any byte is an answer. Those of requests start at 1."""
+"""The request ID used when the response is ignored, as for pings, where any received byte counts. Other request IDs start at 1."""
 
 T = TypeVar("T")
 
 
 class ConnectionLost(Uncertain):
-    """The connection ended before the reply came."""
+    """The connection was closed before the response arrived."""
 
 
 class NotSent(Unavailable):
-    """The connection was already gone: the request was not sent."""
+    """The request was not sent because the connection was already closed."""
 
 
 class DeadlinePassed(Uncertain):
-    """No reply by the deadline."""
+    """The request timed out before a response arrived."""
 
 
 class Connection(Stream):
-    """The client's side. `on_notification(connection, method, params)` gets what the node sends unasked; `on_closed(connection, why)`
-    is called at the end."""
+    """The client side of a connection.
+
+    `on_notification(connection, method, params)` is called for each notification from the node. `on_closed(connection, reason)` is called
+    when the connection closes.
+    """
 
     def __init__(
         self, *, on_notification: Callable[["Connection", str, list[object]], None], on_closed: Callable[["Connection", str], None]
@@ -58,25 +65,25 @@ class Connection(Stream):
         self._has_received = False
         self._quiet_since_ms = 0
         self.kept_until_ms = 0
-        """Until then it is not given up for silence."""
+        """Until this time, the connection is kept open even if the node is silent."""
         self._pinged_ms = 0
         self.closing_error: QuorateError | None = None
-        """Why the node closes the connection, as it said."""
+        """The error that the node sent as its reason for closing the connection."""
         self.is_full = False
-        """No other request may be sent now: wait for `room`."""
+        """True if no more requests can be sent now. Callers must await `wait_for_capacity`."""
 
     @property
     def in_flight(self) -> int:
-        """Requests that wait for their reply, and callers that wait to make one."""
+        """The number of requests awaiting a response plus the number of callers waiting to send one."""
         return len(self._pending) + len(self._queue)
 
     @property
     def is_silent(self) -> bool:
-        """It has not answered a ping yet."""
+        """True if a ping is outstanding."""
         return self._pinged_ms > 0 and not self._has_received
 
     def call(self, method: str, params: tuple[object, ...], deadline_ms: int) -> "asyncio.Future[object]":
-        """Send a request. The future gives the result or raises the node's error, ConnectionLost or DeadlinePassed."""
+        """Sends a request. The returned future yields the result, or raises the node's error, ConnectionLost or DeadlinePassed."""
         loop = self._loop
         if loop is None or self._transport is None:
             raise NotSent
@@ -91,21 +98,23 @@ class Connection(Stream):
         return future
 
     def notify(self, method: str, params: tuple[object, ...]) -> None:
-        """Send a request whose reply does not matter."""
+        """Sends a request and ignores the response."""
         self.send(_request_frame(IGNORED_ID, method, params))
 
     def notify_threadsafe(self, method: str, params: tuple[object, ...]) -> None:
-        """As `notify`, but from any thread, as the garbage collector may run in any, and also when the event loop is closed."""
+        """Calls `notify` from any thread, because the garbage collector can run in any thread. Does nothing if the event loop is closed."""
         if self._loop is not None:
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self.notify, method, params)
 
     def room(self, deadline_ms: int) -> "asyncio.Future[None]":
-        """Resolves when another request may be sent, first come, first served."""
+        """Returns a future that resolves when another request can be sent. Callers are served in FIFO order."""
         if self._loop is None or self._transport is None:
             raise NotSent
         if len(self._queue) >= QUEUE_MAX:
-            raise Overloaded(f"{QUEUE_MAX} requests of this client already wait for {self.peer_name}; ask for less at a time")
+            raise Overloaded(
+                f"{QUEUE_MAX} requests from this client are already waiting for {self.peer_name}; send fewer concurrent requests"
+            )
         future: asyncio.Future[None] = self._loop.create_future()
         self._queue.append((future, deadline_ms))
         return future
@@ -123,7 +132,7 @@ class Connection(Stream):
             if entry is None or entry[0].done():
                 if request_id == CLOSING_ID:
                     self.closing_error = from_wire(error)
-                return  # a pong, or too late: its caller has gone
+                return  # This is a ping response, or the caller is no longer waiting.
             if error is None:
                 entry[0].set_result(result)
             else:
@@ -133,10 +142,10 @@ class Connection(Stream):
             case [2, str(method), list(params)]:
                 self._on_notification(self, method, params)
             case _:
-                raise ValueError(f"neither a reply nor a notification: {frame!r:.100}")
+                raise ValueError(f"expected a response or a notification, got {frame!r:.100}")
 
     def pause_writing(self) -> None:
-        # Unlike a server it goes on reading: replies make room, and two sides that both stop reading wait for ever.
+        # Unlike the server, the client keeps reading. Responses free capacity, and if both sides stopped reading they would deadlock.
         self._is_write_paused = self.is_full = True
 
     def resume_writing(self) -> None:
@@ -155,12 +164,12 @@ class Connection(Stream):
         self.is_full = free <= 0
 
     def sweep(self, now_ms: int) -> None:
-        """Fail what is overdue, forget what was cancelled, and ping or give up a node that is silent."""
+        """Fails requests that have timed out, drops cancelled ones, and pings or disconnects a silent node."""
         _expire(self._pending, now_ms)
         while self._queue and (self._queue[0][0].done() or self._queue[0][1] <= now_ms):
             future, _ = self._queue.popleft()
             if not future.done():
-                future.set_exception(NotSent("the node took no more requests before the deadline"))
+                future.set_exception(NotSent("the request timed out before the node could accept it"))
         if self.is_full:
             self._make_room()
         if self._has_received or not (self._pending or self._queue):
@@ -171,14 +180,16 @@ class Connection(Stream):
                 self._pinged_ms = now_ms
                 self.notify("ping", ())
         elif now_ms - self._pinged_ms >= PING_MS_MAX and now_ms >= self.kept_until_ms:
-            self.abort(f"silent for {now_ms - self._quiet_since_ms} ms, a ping included")
+            self.abort(f"no response for {now_ms - self._quiet_since_ms} ms, even to a ping")
 
     def begin_watching_silence(self, now_ms: int) -> None:
-        """No sweep ran for a while: silence counts from now."""
+        """Restarts the silence timer after a period without sweeps."""
         self._quiet_since_ms, self._pinged_ms = now_ms, 0
 
     def close(self, because: str) -> None:
-        """Without waiting for the node to confirm it, as TLS would: one that stands still would hold up the requests under way."""
+        """Closes the connection without waiting for the TLS shutdown handshake, in which a paused node would delay the requests
+        in flight.
+        """
         super().close(because)
         if self._transport is not None and is_encrypted(self._transport):
             self.abort(because)
@@ -197,13 +208,15 @@ class Connection(Stream):
 
 
 def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> bytes:
-    """Raises BadRequest or TooLarge for a request that would cost the connection, and with it the outcome of all requests on it."""
+    """Encodes a request. Raises BadRequest or TooLarge if the request would make the node close the connection, because that would leave
+    the outcome of every other request on it unknown.
+    """
     try:
         frame = pack((REQUEST, request_id, method, params))
     except UNENCODABLE as error:
         raise unencodable(error) from None
     except MemoryError:
-        raise too_large("a request", CLIENT_FRAME_MAX) from None
+        raise too_large("the request", CLIENT_FRAME_MAX) from None
     if len(frame) > CLIENT_FRAME_MAX:
         raise too_large(f"a request of {len(frame)} bytes", CLIENT_FRAME_MAX)
     return frame

@@ -1,7 +1,7 @@
-"""The leader: found by asking all nodes for their status, or named by a node that refuses a request.
+"""Leader discovery. The client queries the status of all nodes, or follows the redirect from a node that rejects a request.
 
-The rule: a search finds only a node that reports itself as leader, and never one of an older term. Requests wait here while
-nobody leads, so that a failover costs each node a status request now and then, not every request a refusal.
+A search accepts only a node that reports itself as the leader, and never a leader of an older term. Requests wait here while there is no
+leader. During a failover, each node therefore receives occasional status requests and does not have to reject every request.
 """
 
 import asyncio
@@ -15,29 +15,32 @@ from quorate.cluster.client.status import NodeStatus, decode_status
 from quorate.errors import Forbidden, NotLeader, QuorateError, Unavailable
 
 STATUS_MS_MAX = 2000
-"""A node that takes longer to tell its status counts as silent."""
+"""The timeout of a status request. A node that takes longer is considered unresponsive."""
 REDIRECTS_MAX = 3
-"""Redirects followed between two searches: two nodes that each name the other must not keep a request for ever."""
+"""The maximum number of redirects between two searches. Without a limit, two nodes could redirect a request to each other forever."""
 REFUSED_ROUNDS = 5
-"""Of a search, before Forbidden counts: it may be that of an earlier search, or of a node that lacks the newest user."""
+"""The number of search rounds before Forbidden is reported. The error may be left over from an earlier search, or come from a node that has
+not learned about a new user yet.
+"""
 TERM_POLL_MS = 1000
-"""How often the nodes are asked for their term while somebody follows the terms."""
+"""The interval at which the nodes are polled for their term while a caller iterates over `terms`."""
 
 
 class Leader:
-    """The connection to the leader, while one is known."""
+    """Tracks the leader of one group and holds the connection to it."""
 
     def __init__(self, network: Network, group: str) -> None:
         self.connection: Connection | None = None
         self.term = 0
-        """The highest term that had a leader. A leader of a lower one has been replaced. The terms of candidates do not count: such
-        a term may be durable nowhere, and be used again."""
+        """The highest term known to have had a leader. Any leader of a lower term has been replaced. Candidates' terms are ignored, because
+        such a term may not be durable on any node and may be used again.
+        """
         self._leading_term = 0
-        """The term in which the leader was found to lead, or at least one that it leads after."""
+        """The term in which the current leader was found, or a lower bound for that term."""
         self.cluster = ""
-        """The cluster's name, as the first node reported it; nodes of other clusters are rejected."""
+        """The cluster name that the first node reported. Nodes of other clusters are rejected."""
         self._cluster_id = ""
-        """Of the cluster whose terms these are."""
+        """The ID of the cluster that the recorded terms belong to."""
         self._network = network
         self._group = group
         self._timing = network.timing
@@ -48,7 +51,7 @@ class Leader:
         self._asked: set[Connection] = set()
         self._redirect_count = 0
         self._absences: dict[str, str] = {}
-        """Why each node that was asked does not host the group; empty for one that does."""
+        """For each queried node, the reason why it does not host the group, or an empty string if it does."""
         network.on_open.append(self._on_open)
         network.on_lost.append(self._on_lost)
         network.on_silent.append(self._on_silent)
@@ -56,7 +59,7 @@ class Leader:
         network.on_sweep.append(lambda now_ms: self._node_waiters.sweep(now_ms, self.no_leader))
 
     def no_leader(self) -> QuorateError:
-        """Unavailable, with what is known about the nodes; or why they do not let this client in."""
+        """Returns the error with which the nodes reject this client, or else an Unavailable that describes the state of each node."""
         if (refusal := self._network.refusal) is not None:
             return type(refusal)(refusal.message)
         what = "no leader" if self._network.answers else "no node can be reached"
@@ -64,13 +67,13 @@ class Leader:
         return Unavailable(f"{what}: {self._network.describe()}{why}")
 
     async def wait(self, deadline_ms: int) -> Connection:
-        """The connection to the leader, now or once there is one. Unavailable at the deadline."""
+        """Waits for a connection to the leader. Raises Unavailable at the deadline."""
         while self.connection is None:
             await self._wait(self._leader_waiters, deadline_ms)
         return self.connection
 
     async def any_node(self, deadline_ms: int) -> Connection:
-        """The connection to a node that answers, whoever leads, now or once there is one. Unavailable at the deadline."""
+        """Waits for a connection to any responsive node. Raises Unavailable at the deadline."""
         while (connection := self._network.any_connection()) is None:
             await self._wait(self._node_waiters, deadline_ms)
         return connection
@@ -86,19 +89,19 @@ class Leader:
         await found
 
     def close(self) -> None:
-        """Fail all that wait."""
+        """Fails all waiters."""
         self.connection = None
         self._leader_waiters.fail(self._network.closed)
         self._node_waiters.fail(self._network.closed)
 
     def search(self) -> None:
-        """Look for the leader in the background, if nobody does."""
+        """Starts a background search for the leader unless one is already running."""
         if self._search is None and not self._network.is_closed:
             self._search = self._network.tasks.start(self._searching())
             self._search.add_done_callback(self._on_search_done)
 
     def refused(self, connection: Connection, error: QuorateError | None = None) -> None:
-        """That node does not lead, or could not do what a leader can. Go on with the node that it names, or search."""
+        """Handles a node that is not the leader or cannot act as one, by following its redirect or starting a search."""
         if connection is not self.connection:
             return
         self.connection = None
@@ -106,14 +109,15 @@ class Leader:
         if hint is not None and hint.connection is not None and hint.connection is not connection and self._redirect_count < REDIRECTS_MAX:
             self._redirect_count += 1
             self._found(hint.connection)
-            self._ask_status(hint)  # for its term: until that is known, an answer of the old leader could replace it
+            # Fetch the new leader's term. Until it is known, a response from the old leader could replace the new one.
+            self._ask_status(hint)
             return
         if hint is not None:
             self._network.open(hint)
         self.search()
 
     async def terms(self) -> AsyncIterator[int]:
-        """The present term, then each later one as soon as a search or a poll every second finds it."""
+        """Yields the current term, and then each later term as soon as a search or the periodic poll finds it."""
         latest = -1
         while not self._network.is_closed:
             for endpoint in list(self._network.endpoints):
@@ -125,10 +129,10 @@ class Leader:
             else:
                 await sleep(self._timing, TERM_POLL_MS)
 
-    # The search
+    # Leader search
 
     async def _searching(self) -> None:
-        """Ask every node, again and again with pauses, until one leads or nobody waits."""
+        """Polls every node, with backoff, until a leader is found or no waiters remain."""
         attempt = 0
         while self.connection is None and (self._leader_waiters or self._node_waiters or attempt == 0):
             for endpoint in list(self._network.endpoints):
@@ -163,7 +167,7 @@ class Leader:
             self.search()
 
     def _on_silent(self, connection: Connection) -> None:
-        """Another node may lead already: ask, rather than wait until this one is given up."""
+        """Queries all nodes without waiting for the silent connection to time out, because another node may already be the leader."""
         if connection is self.connection:
             for endpoint in list(self._network.endpoints):
                 self._ask_status(endpoint)
@@ -190,10 +194,10 @@ class Leader:
         self.learn(endpoint, connection, status)
 
     def learn(self, endpoint: Endpoint, connection: Connection, status: NodeStatus) -> None:
-        """Take in what a node reports about itself and the other members."""
+        """Updates the client's view of the cluster from a node's status."""
         self.cluster = self.cluster or status.cluster
         if status.cluster != self.cluster:
-            self._network.reject(endpoint, f"belongs to the cluster {status.cluster}, not to {self.cluster}")
+            self._network.reject(endpoint, f"belongs to cluster {status.cluster}, not {self.cluster}")
             return
         group = status.groups.get(self._group)
         if not self._network.admits(endpoint, status.cluster_id, knows_leader=bool(group and group.leader)):
@@ -223,6 +227,8 @@ class Leader:
         before, self.connection = self.connection, connection
         self._leading_term = self.term
         if before is not None and before is not connection and before.is_silent and self._timing.now_ms() >= before.kept_until_ms:
-            before.abort("silent, and another node leads")  # what waits for it goes to the new one
+            before.abort(
+                "the node is not responding, and another node is now the leader"
+            )  # The pending requests are retried on the new leader.
         self._leader_waiters.resolve(None)
         self._end_round()

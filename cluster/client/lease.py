@@ -1,7 +1,7 @@
-"""A lease: keys tied to it vanish when it ends. Kept alive in the background until it is left, revoked or lost.
+"""Client-side leases. A lease is kept alive in the background until its block exits or it is revoked or lost.
 
-The rule: the client counts from the moment it *sent* the request that the leader confirmed. So when `lost` is set the lease
-may still live on the servers, but while it is not set, and the clocks run at the same speed, it does.
+The client measures the TTL from the moment it *sent* the request that the leader confirmed. When `lost` is set, the lease may therefore
+still exist on the servers. While `lost` is not set, the lease is guaranteed to exist, provided that the clocks run at the same rate.
 """
 
 import asyncio
@@ -19,19 +19,28 @@ from quorate.errors import LeaseNotFound, QuorateError
 from quorate.forks import call_in_forked_child
 
 ROUNDING_MS = 1
-"""Both clocks are read in whole milliseconds, rounded down: by so much a lease may be over before its TTL."""
+"""Both clocks are rounded down to whole milliseconds, so a lease can expire this much earlier than its TTL."""
 KEEP_ALIVES_PER_TTL = 3
-"""So many in one TTL: two may be lost, or a failover may take a third of the TTL."""
+"""The number of keep-alives per TTL. With three, the lease survives lost keep-alives or a failover that takes a third of the TTL."""
 
 
 class Lease:
-    """One granted lease. Made by `Client.lease`."""
+    """A granted lease that the client keeps alive in the background. Use `Client.lease` to create one.
+
+    The keys that are attached to a lease are deleted when the lease expires or is revoked. Exiting an `async with` block revokes the lease.
+
+    Attributes:
+        id: The lease ID.
+        ttl_ms: The granted time to live in milliseconds.
+    """
 
     def __init__(self, id: int, ttl_ms: int, *, sent_ms: int, requests: Requests, writes: Writes, timeout_ms: int) -> None:
         self.id = id
         self.ttl_ms = ttl_ms
         self.lost = asyncio.Event()
-        """Set once the lease may have ended: it was not kept alive in time, was revoked, or expired. Never cleared."""
+        """An event that is set once the lease may have ended, because it was revoked, expired or was not renewed in time. It is never
+        cleared.
+        """
         self._requests = requests
         self._writes = writes
         self._timeout_ms = timeout_ms
@@ -45,7 +54,10 @@ class Lease:
 
     @property
     def left_ms(self) -> int:
-        """So long it lives for certain, by this process's clock, which counts the time that the machine sleeps. At 0 it may have ended."""
+        """The time in milliseconds for which the lease is guaranteed to remain valid. At 0, the lease may have expired.
+
+        The time is measured by this process's clock, which keeps running while the machine is suspended.
+        """
         return 0 if self.lost.is_set() else max(0, self._expires_ms - self._requests.timing.now_ms())
 
     async def __aenter__(self) -> "Lease":
@@ -55,18 +67,29 @@ class Lease:
         try:
             await self.revoke()
         except QuorateError:
-            return  # it ends by itself; the block's own error matters more
+            return  # The lease will expire anyway, and this error must not mask an exception from the block.
 
     def _begin_keeping(self) -> None:
         self._watch_expiry()
         self._keeper = self._requests.network.tasks.start(self._keep())
 
     async def keep_alive(self) -> int:
-        """Renew it now; the remaining time in ms as the leader confirmed it. LeaseNotFound if it has ended."""
+        """Renews the lease immediately.
+
+        Returns:
+            The remaining time to live in milliseconds, as confirmed by the leader.
+
+        Raises:
+            LeaseNotFound: The lease has expired or was revoked.
+        """
         return await self._keep_alive(self._requests.timing.now_ms() + self._timeout_ms)
 
     async def revoke(self) -> int:
-        """End it now and delete its keys; how many there were. One that has ended already is no error."""
+        """Revokes the lease and deletes the keys that are attached to it. Revoking a lease that has already ended is not an error.
+
+        Returns:
+            The number of deleted keys.
+        """
         self._stop()
         try:
             command, deadline_ms = commands.encode(commands.lease_revoke(self.id)), self._requests.timing.now_ms() + self._timeout_ms
@@ -92,10 +115,10 @@ class Lease:
             try:
                 await self._keep_alive(self._expires_ms)
             except QuorateError:
-                continue  # it is tried again until the lease expires
+                continue  # Keep retrying until the lease expires.
 
     def _watch_expiry(self) -> None:
-        """Set `lost` when the time is over, unless it was extended by then."""
+        """Sets `lost` when the lease expires, and reschedules itself if the lease has been renewed."""
         left_ms = self._expires_ms - self._requests.timing.now_ms()
         if left_ms <= 0:
             self._stop()
@@ -103,8 +126,8 @@ class Lease:
             self._expiry = self._requests.timing.call_later(left_ms, self._watch_expiry)
 
     def _on_forked(self) -> None:
-        """In a forked child, which does not keep the lease alive and is not told of its end."""
-        with suppress(RuntimeError):  # somebody waits for it in a loop that is closed, or whose thread the child does not have
+        """Marks the lease as lost in a forked child, which neither renews the lease nor learns when it expires."""
+        with suppress(RuntimeError):  # A waiter belongs to a loop that is closed, or whose thread does not exist in the child.
             self.lost.set()
 
     def _stop(self) -> None:
@@ -116,7 +139,9 @@ class Lease:
 
 
 async def renew(requests: Requests, id: int, deadline_ms: int) -> int:
-    """One keep-alive, whoever leads; the time in ms that the lease lives from when it was sent. LeaseNotFound."""
+    """Sends a keep-alive to the leader and returns the TTL in ms, measured from the send time. Raises LeaseNotFound if the
+    lease has ended.
+    """
     try:
         left_ms = await requests.to_leader("keep_alive", (requests.group, id), deadline_ms)
     except (DeadlinePassed, ConnectionLost, NotSent):
@@ -125,7 +150,12 @@ async def renew(requests: Requests, id: int, deadline_ms: int) -> int:
 
 
 class LeaseRequest:
-    """What `Client.lease` gives: `async with` it or await it; the lease is granted then."""
+    """A pending lease grant, returned by `Client.lease`.
+
+    Awaiting the request, or entering it with `async with`, grants the lease and returns a `Lease`. With `async with`, the lease is revoked
+    when the block exits. The grant raises `LeaseExists` if the requested ID is in use, and `LimitReached` if the group already has 100,000
+    leases.
+    """
 
     def __init__(self, ttl_ms: int, *, id: int, requests: Requests, writes: Writes, timeout_ms: int) -> None:
         self._ttl_ms = ttl_ms

@@ -1,6 +1,6 @@
-"""The nodes that a client knows, and at most one connection to each: opened when wanted, opened again after a pause.
+"""The nodes that a client knows, with at most one connection to each. Connections are opened on demand and reopened with backoff.
 
-The rule: a request never opens a connection. It takes one that is open; whoever looks for a leader opens the rest.
+A request never opens a connection. It uses one that is already open, and the leader search opens the others.
 """
 
 import asyncio
@@ -20,44 +20,46 @@ from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError
 from quorate.inputs.addresses import endpoints as read_endpoints
 
 ENDPOINTS_MAX = 64
-"""Far above any sensible cluster: a longer list is a mistake."""
+"""The maximum number of endpoints. It far exceeds any reasonable cluster size, so a longer list is a mistake."""
 SWEEP_MS = 50
-"""How late a deadline may be noticed. One timer for all requests of a client, and none while nothing waits."""
+"""The interval between deadline checks. All requests of a client share one timer, which is stopped while nothing is waiting."""
 LATE_MS = 4 * SWEEP_MS
-"""A sweep so late shows that this process was stopped: replies may lie in the socket, so they are read first."""
+"""A sweep that is this late indicates that the process was paused. Responses may be waiting in the socket, so they are read first."""
 CONNECT_MS_MAX = 1000
-"""A host that answers neither yes nor no to a connection is given up after this, and tried again later."""
+"""The timeout of a connection attempt. A host that neither accepts nor refuses the connection is retried later."""
 LOGIN_MS_MAX = 5000
-"""More for the TLS handshake and the login: in a crowd they wait their turn, and who gave up early would only add to it."""
-OTHER_CLUSTER = "belongs to another cluster of this name: its id is {}, not {}"
+"""The additional time for the TLS handshake and the login. Both are queued under load, and timing out early would only add to the load."""
+OTHER_CLUSTER = "belongs to another cluster with the same name: its ID is {}, expected {}"
 AVOID_MS = 1000
-"""A node that is cut off from the others is tried again so often with reads that any node can answer."""
+"""How long to avoid a partitioned node for reads that any node can serve."""
 REOPEN_SWEEPS = 40
-"""After so many sweeps in use, about two seconds, lost connections are tried again: another node may be needed soon."""
+"""Lost connections are reopened after this many busy sweeps (about two seconds), because another node may be needed soon."""
 
 
 @dataclass(slots=True, eq=False)
 class Endpoint:
-    """One node. `given` by the caller, or discovered through other nodes."""
+    """One node. `given` is true if the caller specified the node, and false if it was discovered through other nodes."""
 
     host: str
     port: int
     given: bool
     name: str = ""
-    """The node's name; as other nodes tell it, until the node itself has answered."""
+    """The node's name. Until the node itself responds, this is the name that other nodes report for it."""
     connection: Connection | None = None
     answers: bool = False
-    """The node has told who it is over this connection: what only accepts connections may be a stopped process, or no node."""
+    """True once the node has identified itself on this connection. An open connection alone could lead to a paused process or another
+    program.
+    """
     connecting: bool = False
     failures: int = 0
-    """Attempts to connect that failed since the last one that worked."""
+    """The number of consecutive failed connection attempts."""
     retry_at_ms: int = 0
     avoided_until_ms: int = 0
-    """Until then it is not asked what any node could answer."""
-    problem: str = "no answer yet"
-    """Why there is no connection or no answer, for people."""
+    """Until this time, the node is avoided for requests that any node can serve."""
+    problem: str = "no response yet"
+    """A human-readable explanation of why the node is not connected or not responding."""
     refusal: QuorateError | None = None
-    """Why the node did not let this client in, the last time."""
+    """The error with which the node last rejected this client."""
 
     @property
     def address(self) -> str:
@@ -68,7 +70,7 @@ class Endpoint:
 
 
 class Network:
-    """The endpoints of one client, with the clock, the random numbers and the background tasks that all its parts use."""
+    """The endpoints of one client, together with the clock, random number generator and background tasks that its components share."""
 
     def __init__(
         self,
@@ -87,27 +89,27 @@ class Network:
         self.rng = rng
         self.tasks = tasks or BackgroundTasks()
         self.discovers = discovers
-        """Whether it may ask other nodes than the given ones."""
+        """True if the client may contact nodes other than the given endpoints."""
         self.cluster_id = ""
-        """Of the nodes that answer."""
+        """The cluster ID of the responsive nodes."""
         self._has_known_leader = False
-        """Whether a node of the cluster with that id has reported a leader."""
+        """True if a node of the cluster with `cluster_id` has reported a leader."""
         self.keeps_all = False
-        """Several groups share these connections: what one of them has no member at, another may."""
+        """True if several groups share these connections. An endpoint that is not a member of one group may be a member of another."""
         self.watch_ids = count(1)
-        """A node identifies events by connection and watch id alone, whatever their group."""
+        """The source of watch IDs for all groups, because a node identifies events only by connection and watch ID."""
 
         self.on_open: list[Callable[[Endpoint], None]] = []
         self.on_lost: list[Callable[[Endpoint, Connection], None]] = []
         self.on_notification: list[Callable[[Connection, str, list[object]], None]] = []
         self.on_silent: list[Callable[[Connection], None]] = []
-        """Called with every sweep for each connection that owes an answer to a ping."""
+        """Callbacks that run on every sweep for each connection with an outstanding ping."""
         self.on_sweep: list[Callable[[int], bool]] = []
-        """Called with the time; True while something there waits."""
+        """Callbacks that receive the current time on every sweep and return True while they have waiters."""
 
         self._resolve = resolve
         self.credentials = credentials or Credentials()
-        # A file that cannot be used is told now, not as a node that cannot be reached.
+        # Report an unusable credentials file now, so that it is not mistaken for an unreachable node later.
         connector_to("", self.credentials)
         self.credentials.login()
         self._connect_socket = connect
@@ -115,21 +117,21 @@ class Network:
         self._sweep_due_ms = 0
         self._sweep_count = 0
         self._last_used = 0
-        """The position of the endpoint that `any_connection` gave last."""
+        """The index of the endpoint that `any_connection` last returned."""
         self.is_sweeping = False
         self.is_closed = False
         self.closed_because = "this client is closed; reopen it with `await client` or `async with client`"
         self.loop: asyncio.AbstractEventLoop | None = None
-        """The event loop of the connections, once the first was wanted."""
+        """The event loop that the connections belong to, or None before the first connection attempt."""
 
     @property
     def answers(self) -> bool:
-        """Whether any node does."""
+        """True if any node is responsive."""
         return any(endpoint.answers for endpoint in self.endpoints)
 
     @property
     def refusal(self) -> QuorateError | None:
-        """Why this client is not let in, once every node that can be reached has refused it."""
+        """The error with which the nodes reject this client, or None unless every reachable node has rejected it."""
         if any(endpoint.refusal is None and (endpoint.connection is not None or not endpoint.failures) for endpoint in self.endpoints):
             return None
         return next((endpoint.refusal for endpoint in self.endpoints if endpoint.refusal is not None), None)
@@ -138,7 +140,7 @@ class Network:
         return [endpoint.connection for endpoint in self.endpoints if endpoint.connection is not None]
 
     def any_connection(self) -> Connection | None:
-        """An open connection to a node that has told who it is, in turn; one to be avoided only if all are."""
+        """Returns a connection to a responsive node, in round-robin order. An avoided node is returned only if all nodes are avoided."""
         if self.is_closed:
             return None
         count = len(self.endpoints)
@@ -155,18 +157,19 @@ class Network:
         return avoided
 
     def avoid(self, connection: Connection) -> None:
-        """This node could not do what any node can: ask others for a while."""
+        """Temporarily prefers other nodes, because this node failed a request that any node should be able to serve."""
         for endpoint in self.endpoints:
             if endpoint.connection is connection:
                 endpoint.avoided_until_ms = self.timing.now_ms() + AVOID_MS
 
-    # Which nodes there are
+    # Discovery
 
     def find(self, name: str | None, address: str | None) -> Endpoint | None:
-        """The node of that name, else the one at that address, added if it is new and others may be discovered.
+        """Returns the endpoint with this name, or else the one with this address. A new address is added if discovery is enabled.
 
-        The name first: a given address is known to work from here, an advertised one may be for others (containers). But a node
-        that cannot be reached where it was may have moved.
+        The name takes precedence, because a given address is known to work from this host, whereas an advertised address may work only
+        elsewhere, such as inside a container network. The address is used if the named node is unreachable, because the node may have
+        moved.
         """
         named = [endpoint for endpoint in self.endpoints if name and endpoint.name == name]
         known = min(named, key=lambda endpoint: (not endpoint.answers, endpoint.failures), default=None)
@@ -190,14 +193,14 @@ class Network:
         return endpoint
 
     def identify(self, endpoint: Endpoint, name: str) -> None:
-        """This endpoint is the node of that name. Discovered addresses of the same node are no longer needed."""
+        """Records the name of the node at this endpoint, and removes other discovered addresses of the same node."""
         endpoint.name, endpoint.answers, endpoint.refusal = name, endpoint.connection is not None, None
         for other in [other for other in self.endpoints if other.name == name and other is not endpoint and not other.given]:
             if other.connection is None and not other.connecting:
                 self.endpoints.remove(other)
 
     def keep_only(self, names: set[str]) -> None:
-        """Forget discovered nodes that are no longer members. Given ones stay: the caller asked for them."""
+        """Removes discovered nodes that are no longer members. Endpoints that the caller specified are kept."""
         if self.keeps_all:
             return
         gone = [endpoint for endpoint in self.endpoints if not endpoint.given and endpoint.name and endpoint.name not in names]
@@ -207,10 +210,12 @@ class Network:
                 endpoint.connection.close("no longer a member")
 
     def admits(self, endpoint: Endpoint, cluster_id: str, *, knows_leader: bool) -> bool:
-        """Whether the client may use this node. A restored cluster may share its name with the original, and the client uses only one.
+        """Returns whether the client may use this node.
 
-        It switches when no node of its current cluster answers any more, or when the first leader that it hears of is in the other
-        cluster, because a leftover node may have answered first."""
+        A restored cluster can have the same name as the original, and the client uses only one of them. It switches clusters when no node
+        of its current cluster responds. It also switches when the first leader that it learns of is in the other cluster, because a
+        leftover node may have responded first.
+        """
         if cluster_id and self.cluster_id not in ("", cluster_id):
             others = [each for each in self.endpoints if each.answers and each is not endpoint]
             if others and (self._has_known_leader or not knows_leader):
@@ -224,17 +229,17 @@ class Network:
         return True
 
     def reject(self, endpoint: Endpoint, problem: str) -> None:
-        """This node belongs to another cluster: close the connection, and pause before the next."""
+        """Closes the connection to a node of another cluster, and backs off before reconnecting."""
         if endpoint.connection is not None:
             endpoint.connection.close(problem)
         self._on_unreachable(endpoint, problem)
 
     def describe(self) -> str:
-        """The state of the endpoints, for an error that a person reads."""
+        """Describes the state of the endpoints for an error message."""
         answering = [str(endpoint) for endpoint in self.endpoints if endpoint.answers]
         silent = [f"{endpoint}: {endpoint.problem}" for endpoint in self.endpoints if not endpoint.answers]
         count = len(self.endpoints)
-        text = f"{len(answering)} of {count} nodes {'answers' if len(answering) == 1 else 'answer'}"
+        text = f"{len(answering)} of {count} nodes {'is' if len(answering) == 1 else 'are'} responding"
         if answering:
             text += f" ({', '.join(answering)})"
         if silent:
@@ -244,7 +249,7 @@ class Network:
     # Connecting
 
     def open(self, endpoint: Endpoint) -> None:
-        """Start to connect, unless it is connected, being connected, or pausing after a failure."""
+        """Starts connecting, unless the endpoint is already connected, connecting, or backing off after a failure."""
         if endpoint.connection is None and not endpoint.connecting and not self.is_closed and self.timing.now_ms() >= endpoint.retry_at_ms:
             endpoint.connecting = True
             self.loop = asyncio.get_running_loop()
@@ -255,16 +260,16 @@ class Network:
             self.open(endpoint)
 
     async def _connect(self, endpoint: Endpoint) -> None:
-        """One attempt. The look-up of a name may take its time: this task alone waits for it."""
-        problem, endpoint.problem = endpoint.problem, "its name has not been resolved yet; does the name server answer?"
+        """Makes one connection attempt. Name resolution has no timeout, because only this task waits for it."""
+        problem, endpoint.problem = endpoint.problem, "the host name has not been resolved yet; check that the DNS server is responding"
         try:
             try:
                 addresses = await self._resolve(endpoint.host, endpoint.port)
             except NotResolved as error:
-                self._on_unreachable(endpoint, f"its name cannot be resolved ({error})")
+                self._on_unreachable(endpoint, f"cannot resolve the host name ({error})")
                 return
             except ValueError:
-                self._on_unreachable(endpoint, "this is not the name of a host")
+                self._on_unreachable(endpoint, "invalid host name")
                 return
             endpoint.problem = problem
             await self._connect_to(endpoint, addresses)
@@ -272,7 +277,7 @@ class Network:
             endpoint.connecting = False
 
     async def _connect_to(self, endpoint: Endpoint, addresses: Sequence[Address]) -> None:
-        """With a limit on the time."""
+        """Connects to the resolved addresses, with a timeout."""
         limit_ms = CONNECT_MS_MAX + round(NEXT_ADDRESS_S * 1000) * (len(addresses) - 1)
         limit_ms += LOGIN_MS_MAX if self.credentials.authority else 0
         connection = Connection(on_notification=self._on_notification, on_closed=lambda closed, why: self._on_closed(endpoint, closed, why))
@@ -289,16 +294,16 @@ class Network:
         except asyncio.CancelledError:
             if self.is_closed or not attempt.cancelled():
                 raise
-            self._on_unreachable(endpoint, f"no connection within {limit_ms} ms")
+            self._on_unreachable(endpoint, f"connection timed out after {limit_ms} ms")
         else:
             self._on_connected(endpoint, connection)
         finally:
             timer.cancel()
             if endpoint.connection is not connection:
-                connection.abort("not wanted any more")
+                connection.abort("the connection is no longer needed")
 
     async def _establish(self, endpoint: Endpoint, connection: Connection, addresses: Sequence[Address]) -> None:
-        """Connect, and over TLS log in."""
+        """Connects, and logs in if the connection uses TLS."""
         connector = connector_to(endpoint.host, self.credentials)
         if connector is None:
             await self._connect_socket(lambda: connection, addresses)
@@ -315,7 +320,7 @@ class Network:
             return
         connection.begin_watching_silence(self.timing.now_ms())
         endpoint.connection = connection
-        endpoint.problem = "accepts connections, but has not answered yet"
+        endpoint.problem = "accepts connections but has not responded yet"
         endpoint.failures = endpoint.retry_at_ms = 0
         for call in self.on_open:
             call(endpoint)
@@ -338,10 +343,10 @@ class Network:
         for call in self.on_notification:
             call(connection, method, params)
 
-    # Deadlines and silence, looked after for all connections together
+    # Deadline and liveness checks for all connections
 
     def begin_sweeping(self) -> None:
-        """Something waits from now on. Requests look at `is_sweeping` first, which is cheaper than this call."""
+        """Starts the sweep timer. Hot paths check `is_sweeping` first, which is cheaper than this call."""
         if not self.is_sweeping and not self.is_closed:
             self.is_sweeping = True
             now_ms = self.timing.now_ms()
@@ -376,17 +381,17 @@ class Network:
                 self.open_all()
             self._sweep_after(now_ms, SWEEP_MS)
 
-    # The end
+    # Shutdown
 
     def closed(self) -> QuorateError:
-        """The error for whatever is asked of a closed client."""
+        """Returns the error for a request on a closed client."""
         return BadRequest(self.closed_because)
 
     def leave_to_parent(self) -> None:
-        """This is a forked child: never use these connections here, and leave them open for the parent."""
+        """Detaches the connections in a forked child. The child never uses them, and they stay open for the parent."""
         self.is_closed = True
         self.closed_because = (
-            "this client was connected before fork(), and its connections belong to the parent process; connect anew in the child"
+            "this client was connected before fork(), and its connections belong to the parent process; reconnect in the child"
         )
         for connection in self.open_connections():
             connection.leave_to_parent(self.closed_because)
@@ -401,26 +406,28 @@ class Network:
 
 def _describe(error: OSError) -> str:
     if isinstance(error, ConnectionRefusedError):
-        return "refuses the connection"
+        return "connection refused"
     return error.strerror or str(error) or type(error).__name__
 
 
 def parse(endpoints: str | Iterable[str], credentials: Credentials | None = None) -> list[tuple[str, int]]:
-    """Returns the host and port of each endpoint. Raises BadRequest if one is wrong, or asks for TLS that `credentials` do not enforce."""
+    """Returns the host and port of each endpoint. Raises BadRequest if an endpoint is invalid or requires TLS that `credentials` do not
+    enforce.
+    """
     try:
         given = read_endpoints(endpoints)
     except ValueError as error:
         raise BadRequest(str(error)) from None
     secure = next((each for each in given if each.needs_tls), None)
     if secure and (credentials is None or not credentials.authority or credentials.accepts_plain):
-        cure = "leave out accepts_plain" if credentials and credentials.authority else "name the cluster's authority"
+        cure = "do not set accepts_plain" if credentials and credentials.authority else "specify the cluster's CA certificate"
         raise BadRequest(
-            f"endpoint https://{join_address(secure.host, secure.port)} asks for TLS: {cure} (--authority FILE, QUORATE_AUTHORITY or "
-            "Credentials), or leave out the scheme to allow plain text"
+            f"endpoint https://{join_address(secure.host, secure.port)} requires TLS: {cure} (--authority FILE, "
+            "QUORATE_AUTHORITY or Credentials), or omit the scheme to allow plaintext"
         )
     found = list(dict.fromkeys((each.host, each.port) for each in given))
     if not found:
-        raise BadRequest('no endpoints: give at least one node as "host:port", for example "127.0.0.1:7001"')
+        raise BadRequest('no endpoints: specify at least one node as "host:port", for example "127.0.0.1:7001"')
     if len(found) > ENDPOINTS_MAX:
-        raise BadRequest(f"{len(found)} endpoints: at most {ENDPOINTS_MAX}")
+        raise BadRequest(f"at most {ENDPOINTS_MAX} endpoints are allowed, got {len(found)}")
     return found

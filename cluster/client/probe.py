@@ -1,6 +1,7 @@
-"""Blocking requests to one node over its client port, for LocalCluster and `quorate status`.
+"""Blocking requests to the client port of one node, used by LocalCluster and `quorate status`.
 
-One connection, one request, one deadline. Every other outcome is Unavailable with the reason."""
+Each call opens a connection and sends one request with a deadline. Any failure to get a response raises Unavailable with the reason.
+"""
 
 import socket
 import ssl
@@ -18,16 +19,31 @@ from quorate.errors import Unavailable, from_wire
 
 RECEIVE_BYTES = 65_536
 TIMEOUT_S = 1.0
-"""A node on this machine answers within milliseconds; one that does not is stopped or overloaded."""
+"""The default timeout. A local node responds within milliseconds unless it is paused or overloaded."""
 REQUEST_ID = 1
 
 
 class Silent(Unavailable):
-    """The node accepts connections, but answers nothing."""
+    """The node accepts connections but does not respond."""
 
 
 def call(address: str, method: str, *params: object, timeout_s: float = TIMEOUT_S, credentials: Credentials | None = None) -> object:
-    """The node's answer, or its error, or Unavailable. Without `credentials`, with those of the environment."""
+    """Calls an RPC method on one node and blocks until the node responds.
+
+    Args:
+        address: The client address of the node, as `host:port`.
+        method: The name of the method.
+        *params: The parameters, which must be serializable with MessagePack.
+        timeout_s: The timeout in seconds.
+        credentials: The credentials for a node that uses TLS. By default, they are read from the environment.
+
+    Returns:
+        The result of the method.
+
+    Raises:
+        Unavailable: The node is unreachable or did not respond in time.
+        QuorateError: The node responded with an error.
+    """
     deadline = monotonic() + timeout_s
     host, _, port = address.rpartition(":")
     host, credentials = host.strip("[]"), credentials or Credentials.from_environment()
@@ -41,17 +57,17 @@ def call(address: str, method: str, *params: object, timeout_s: float = TIMEOUT_
                     raise Unavailable(f"{address} {CLOSED_AT_ONCE}") from None
             return _ask(connection, method, params, deadline)
     except EOFError:
-        raise Unavailable(f"{address} closed the connection without an answer") from None
+        raise Unavailable(f"{address} closed the connection without responding") from None
     except TimeoutError:
-        raise Silent(f"{address} gave no answer within {timeout_s:g} s") from None
+        raise Silent(f"{address} did not respond within {timeout_s:g} s") from None
     except ConnectionRefusedError:
-        raise Unavailable(f"{address} refuses the connection: nothing listens there") from None
+        raise Unavailable(f"{address} refused the connection: nothing is listening on that port") from None
     except NotResolved as error:
-        raise Unavailable(f"{address}: its name cannot be resolved ({error})") from None
+        raise Unavailable(f"{address}: cannot resolve the host name ({error})") from None
     except OSError as error:
         raise Unavailable(f"{address}: {error.strerror or error}") from None
     except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise Unavailable(f"{address} does not speak msgpack-RPC: {error!r:.100}") from None
+        raise Unavailable(f"{address} did not send a valid msgpack-RPC response: {error!r:.100}") from None
 
 
 def _ask(connection: socket.socket, method: str, params: tuple[object, ...], deadline: float) -> object:
@@ -72,18 +88,39 @@ def _ask(connection: socket.socket, method: str, params: tuple[object, ...], dea
 
 
 def status(address: str, *, timeout_s: float = TIMEOUT_S, credentials: Credentials | None = None) -> NodeStatus:
-    """A node's own status."""
+    """Returns the status of one node. This call blocks.
+
+    Args:
+        address: The client address of the node, as `host:port`.
+        timeout_s: The timeout in seconds.
+        credentials: The credentials for a node that uses TLS. By default, they are read from the environment.
+
+    Raises:
+        Unavailable: The node is unreachable or did not respond in time.
+    """
     return decode_status(call(address, "status", timeout_s=timeout_s, credentials=credentials))
 
 
 def has_stopped(status: NodeStatus) -> bool:
-    """Whether a replica of this running process has stopped."""
+    """Returns whether any replica on this running node has failed."""
     return any(group.role == "failed" for group in status.groups.values())
 
 
 def identity(address: str, *, timeout_s: float = TIMEOUT_S, credentials: Credentials | None = None) -> Mapping[str, object]:
-    """Name, cluster and storage id, also for a node that is not part of a cluster yet."""
+    """Returns the name, cluster and storage ID of one node, even if the node is not a cluster member yet. This call blocks.
+
+    Args:
+        address: The client address of the node, as `host:port`.
+        timeout_s: The timeout in seconds.
+        credentials: The credentials for a node that uses TLS. By default, they are read from the environment.
+
+    Returns:
+        A mapping whose keys are the field names of `NodeIdentity`.
+
+    Raises:
+        Unavailable: The node is unreachable or did not return a valid response in time.
+    """
     answer = call(address, "identity", timeout_s=timeout_s, credentials=credentials)
     if not isinstance(answer, dict):
-        raise Unavailable(f"{address} gave no identity but {answer!r:.100}")
+        raise Unavailable(f"{address} returned an invalid identity: {answer!r:.100}")
     return answer

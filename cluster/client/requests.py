@@ -1,7 +1,7 @@
-"""Requests that may be repeated: to the leader, or to any node. What each error means for the next attempt.
+"""The retry policy for requests to the leader or to any node.
 
-The rule: an attempt is repeated only for a reason that another attempt can cure, with a pause where a node could be overloaded,
-and never beyond the deadline.
+A request is retried only after an error that another attempt could resolve, and never after its deadline. Retries back off if the node
+could be overloaded.
 """
 
 from quorate.clock import sleep
@@ -13,18 +13,18 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import ChangeRefused, Forbidden, NotLeader, Overloaded, QuorateError, Superseded, Unavailable, Uncertain
 
 IMMEDIATE_RETRIES = 2
-"""Attempts without a pause: a redirect or a lost connection should cost nothing."""
+"""The number of retries without backoff. A redirect or a lost connection should not add a delay."""
 LEADER_WAIT_MS = 300
-"""A read that any node can answer waits so long for the leader, about one failover, before it asks another node."""
+"""How long a read that any node can serve waits for the leader before trying another node. This is about the duration of a failover."""
 ATTEMPT_MS_MAX = 2_000
-"""One attempt at a request that any node can answer; then another node is asked."""
+"""The timeout of one attempt at a request that any node can serve. The next attempt goes to another node."""
 
 RETRYABLE = (Unavailable, Uncertain, NotLeader, Superseded, Overloaded)
-"""Another node, or the same one later, may answer otherwise."""
+"""The errors after which another node, or the same node at a later time, may succeed."""
 
 
 class Requests:
-    """Those of one group. All of these may safely be repeated."""
+    """Sends and retries the requests for one group."""
 
     def __init__(self, network: Network, leader: Leader, group: str) -> None:
         self.network = network
@@ -34,12 +34,12 @@ class Requests:
         self.last_overload: Overloaded | None = None
 
     async def prepare_retry(self, error: QuorateError, connection: Connection | None, attempt: int, deadline_ms: int) -> None:
-        """Get ready for another attempt, or raise `error` if no other attempt can cure it or the time is over."""
+        """Prepares for another attempt. Raises `error` if it is not retryable or the deadline has passed."""
         match error:
             case DeadlinePassed():
                 raise error
             case NotSent() | ConnectionLost():
-                pass  # the leader is looked for already
+                pass  # The leader search is already running.
             case NotLeader() | Superseded() | Unavailable() | Uncertain():
                 if connection is not None:
                     self.leader.refused(connection, error)
@@ -47,7 +47,7 @@ class Requests:
                 self.last_overload = error
                 attempt += IMMEDIATE_RETRIES
             case ChangeRefused() if error.retry_after is not None:
-                attempt += IMMEDIATE_RETRIES  # another change is in flight, or the leader is new
+                attempt += IMMEDIATE_RETRIES  # Another change is in progress, or the leader was just elected.
             case _:
                 raise error
         left_ms = deadline_ms - self.timing.now_ms()
@@ -58,7 +58,7 @@ class Requests:
             raise error
 
     async def to_leader(self, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
-        """Ask the leader, whoever that is by then, until the deadline. For requests that may be carried out twice."""
+        """Sends an idempotent request to the current leader, and retries until the deadline."""
         attempt, is_uncertain = 0, False
         while True:
             connection: Connection | None = None
@@ -69,14 +69,18 @@ class Requests:
                 is_uncertain = is_uncertain or not error.definite
                 try:
                     await self.prepare_retry(error, connection, attempt, deadline_ms)
-                except (Forbidden, Overloaded):  # These refuse only this attempt: the right or the space may have been lost since.
+                # These errors apply only to this attempt. The permission or the space may have been lost after an earlier attempt.
+                except (Forbidden, Overloaded):
                     if is_uncertain:
-                        raise Uncertain(f"{method} may have been carried out before this: {error.message}") from None
+                        raise Uncertain(f"{method} may have been executed before this error occurred: {error.message}") from None
                     raise
             attempt += 1
 
     async def to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int, *, first: str) -> object:
-        """Ask the leader; repeated only while it is certain that nothing happened. `first`: what an Uncertain tells to do before that."""
+        """Sends a request to the leader, and retries only if the previous attempt definitely had no effect.
+
+        `advice` is included in an Uncertain error and tells the user what to do before retrying.
+        """
         attempt = 0
         while True:
             connection: Connection | None = None
@@ -84,14 +88,14 @@ class Requests:
                 connection = await self.leader.wait(deadline_ms)
                 return await self.send(connection, method, params, deadline_ms)
             except Uncertain as error:
-                why = "no reply in time" if isinstance(error, DeadlinePassed) else error.message
-                raise Uncertain(f"{method} may have been carried out: {why}; {first} before asking again") from None
+                why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
+                raise Uncertain(f"{method} may have been executed: {why}; {first} before retrying") from None
             except QuorateError as error:
                 await self.prepare_retry(error, connection, attempt, deadline_ms)
             attempt += 1
 
     async def query(self, consistency: Consistency, query: bytes, deadline_ms: int, *, spread: bool) -> bytes:
-        """Read, from the leader or from any node as the consistency allows. Unavailable at the deadline."""
+        """Sends a query to the leader, or to any node if the consistency level allows it. Raises Unavailable at the deadline."""
         attempt = 0
         params = (self.group, int(consistency), query)
         while True:
@@ -105,10 +109,10 @@ class Requests:
                     reply = await self.send(connection, "query", params, min(deadline_ms, self.timing.now_ms() + ATTEMPT_MS_MAX))
                 if type(reply) is bytes:
                     return reply
-                raise Unavailable(f"the reply to a query is bytes, not {reply!r:.100}")
+                raise Unavailable(f"the response to a query must be bytes, got {reply!r:.100}")
             except QuorateError as error:
                 if isinstance(error, DeadlinePassed) and self.timing.now_ms() < deadline_ms:
-                    error = Unavailable("a node was too slow")
+                    error = Unavailable("a node did not respond in time")
                 if connection is not None and isinstance(error, Unavailable):
                     self.network.avoid(connection)
                 try:
@@ -118,7 +122,7 @@ class Requests:
             attempt += 1
 
     async def send(self, connection: Connection, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
-        """One attempt on one connection, once that has room for another request."""
+        """Makes one attempt on one connection, after waiting until the connection has capacity."""
         if not self.network.is_sweeping:
             self.network.begin_sweeping()
         if connection.is_full:
@@ -126,10 +130,10 @@ class Requests:
         return await connection.call(method, params, deadline_ms)
 
     def no_answer(self) -> QuorateError:
-        return Unavailable(f"no answer in time: {self.network.describe()}")
+        return Unavailable(f"the request timed out: {self.network.describe()}")
 
     async def _reader(self, deadline_ms: int, *, spread: bool) -> Connection:
-        """The connection for a read that any node can answer."""
+        """Returns the connection to use for a read that any node can serve."""
         if spread:
             return await self.leader.any_node(deadline_ms)
         if self.leader.connection is not None:

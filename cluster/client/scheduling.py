@@ -1,6 +1,6 @@
-"""When the client's work runs: its background tasks, and callers that wait for the same thing.
+"""The client's backoff, background tasks and lists of waiters.
 
-The rule: nothing in the client reads a clock or asks the event loop for a delay but through a Timing, so that tests can drive both.
+The client reads the time and schedules delays only through a Timing, so that tests can control both.
 """
 
 import asyncio
@@ -15,18 +15,18 @@ from quorate.errors import Overloaded, QuorateError
 FAILOVER_STEP_MS = 10
 """The first delays grow in small steps, because an election takes tens of milliseconds and each delay adds to the gap that callers see."""
 FAILOVER_ATTEMPT_COUNT = 25
-"""These attempts take about a second. A failure that lasts longer is an outage."""
+"""The number of attempts with short delays, which take about a second in total. A longer failure is treated as an outage."""
 OUTAGE_BACKOFF_MS = Backoff(40, 500)
-"""Each client polls a cluster that is down about twice a second."""
+"""The backoff during an outage. Each client polls an unavailable cluster about twice a second."""
 
 WAITERS_MAX = 100_000
-"""Each is a coroutine of about two kilobytes: beyond this the caller gets Overloaded."""
+"""The maximum number of waiters in one list. Each is a coroutine of about two kilobytes. Further callers get Overloaded."""
 
 T = TypeVar("T")
 
 
 def backoff_ms(attempt: int, rng: Random) -> int:
-    """The pause after a failed attempt (from 0), jittered so that many clients do not come back together."""
+    """Returns the delay after a failed attempt, counted from 0. Jitter prevents many clients from retrying at the same time."""
     if attempt < FAILOVER_ATTEMPT_COUNT:
         pause = min(OUTAGE_BACKOFF_MS.first, FAILOVER_STEP_MS * (attempt + 1))
     else:
@@ -35,7 +35,7 @@ def backoff_ms(attempt: int, rng: Random) -> int:
 
 
 class BackgroundTasks:
-    """A client's few long-lived tasks, which end with it. One that fails is reported to the event loop's exception handler."""
+    """The long-lived tasks of a client, which are cancelled when it closes. Failures are reported to the event loop's exception handler."""
 
     def __init__(self) -> None:
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -53,7 +53,7 @@ class BackgroundTasks:
             task.get_loop().call_exception_handler(context)
 
     async def close(self) -> None:
-        here = asyncio.get_running_loop()  # a forked child may close its copy of a client in a loop of its own
+        here = asyncio.get_running_loop()  # A forked child may close its copy of the client in a different loop.
         tasks = [task for task in self._tasks if task is not asyncio.current_task() and task.get_loop() is here]
         for task in tasks:
             task.cancel()
@@ -61,7 +61,7 @@ class BackgroundTasks:
 
 
 class Waiters(Generic[T]):
-    """A bounded list of futures that one event resolves."""
+    """A bounded list of futures that are all resolved by the same event."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -72,7 +72,7 @@ class Waiters(Generic[T]):
 
     def add(self, deadline_ms: int) -> "asyncio.Future[T]":
         if len(self._waiting) >= WAITERS_MAX:
-            raise Overloaded(f"{WAITERS_MAX} requests of this client already wait for {self._what}")
+            raise Overloaded(f"{WAITERS_MAX} requests from this client are already waiting for {self._what}")
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append((future, deadline_ms))
         return future
@@ -90,7 +90,7 @@ class Waiters(Generic[T]):
                 future.set_exception(make_error())
 
     def sweep(self, now_ms: int, make_error: Callable[[], QuorateError]) -> bool:
-        """Fail what is overdue, forget what was cancelled. True while someone waits."""
+        """Fails the waiters that have timed out and drops the cancelled ones. Returns whether any waiters remain."""
         keep = [entry for entry in self._waiting if entry[1] > now_ms and not entry[0].done()]
         if len(keep) < len(self._waiting):
             overdue = [future for future, deadline_ms in self._waiting if deadline_ms <= now_ms and not future.done()]
@@ -101,10 +101,10 @@ class Waiters(Generic[T]):
 
 
 async def wait_until_ended(task: "asyncio.Task[T]") -> None:
-    """Wait for the end of a task even if the caller is cancelled meanwhile; that cancellation is raised afterwards."""
+    """Waits for a task to finish even if the caller is cancelled. The cancellation is raised afterwards."""
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
-        ended = task.get_loop().create_future()  # less work than asyncio.wait: every transaction comes here
+        ended = task.get_loop().create_future()  # This is cheaper than asyncio.wait, and every transaction runs it.
         task.add_done_callback(partial(_resolve, ended))
         try:
             await ended

@@ -1,12 +1,12 @@
-"""The client's session: it lets the nodes apply each write once, however often the client sends it.
+"""Client sessions, which let the nodes apply each write only once, however often the client sends it.
 
-It is opened before the first write, kept alive while idle, and replaced when it has ended. Callers that need a session at the
-same time wait for one opening. An opening may be repeated: it is named by a nonce.
+A session is opened before the first write, kept alive while it is idle, and replaced when it expires. Concurrent callers wait for the same
+open request. That request carries a nonce, so it is safe to retry.
 
-The rule: a sequence names one write for good. It counts as answered once its caller has an outcome, whatever that is: after
-`Uncertain`, or a cancelled call, the low-water mark may pass it. The write may then still take effect, but only until a write
-whose mark has passed it is applied: a copy that comes after is refused as stale. The mark waits for every earlier write that is
-still in flight; until then an uncertain write may take effect even after a later one was acknowledged.
+A sequence number permanently identifies one write. It is complete once its caller has any outcome, so the low-water mark can advance past
+it after `Uncertain` or a cancellation. Such a write can still take effect, but only until a write with a higher mark is applied. A copy
+that arrives later is rejected as stale. The mark cannot advance past an earlier write that is still in flight. Until it does, an uncertain
+write can take effect even after a later write was acknowledged.
 """
 
 import secrets
@@ -20,15 +20,15 @@ from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.protocols.shared.sessions import NONCE_BYTES, RESULTS_MAX, Status, close, in_session, open_session, opened, plain, touch
 
 OPEN_MS_MAX = 5_000
-"""One opening; callers with a later deadline start another."""
+"""The minimum timeout for opening a session. Callers with a later deadline start another attempt."""
 TOUCHES_PER_TTL = 3
-"""An idle session is touched so often within its TTL: two may fail."""
+"""The number of times that an idle session is refreshed per TTL, which allows for failed refreshes."""
 WINDOW = RESULTS_MAX - 256
-"""Sequences between the mark and the newest: the nodes keep a result for each."""
+"""The maximum distance from the low-water mark to the newest sequence number. The nodes keep a result for each number in between."""
 
 
 class Session:
-    """One open session. `begin` a write, make its `envelope` for each attempt, `end` it once."""
+    """An open session. For each write, call `begin` once, `envelope` for every attempt, and `end` once."""
 
     is_exactly_once = True
 
@@ -38,7 +38,7 @@ class Session:
         self.low_water = 0
         self.sequence = 0
         self._answered: set[int] = set()
-        """Sequences above the mark that are answered."""
+        """The completed sequence numbers above the low-water mark."""
 
     def __repr__(self) -> str:
         return f"<Session {self.id} sequence={self.sequence} low_water={self.low_water}>"
@@ -59,7 +59,7 @@ class Session:
         return in_session(self.id, sequence, self.low_water, command)
 
     def end(self, sequence: int) -> None:
-        """This write has its outcome. The mark rises over all that are answered without a gap."""
+        """Marks a write as complete, and advances the low-water mark over all consecutive completed writes."""
         answered = self._answered
         if sequence != self.low_water + 1:
             answered.add(sequence)
@@ -71,7 +71,7 @@ class Session:
 
 
 class NoSession:
-    """Writes outside any session: an uncertain one cannot be repeated."""
+    """A stand-in for Session when `exactly_once` is false. A write with an unknown outcome cannot be retried."""
 
     is_exactly_once = False
     is_full = False
@@ -88,12 +88,14 @@ class NoSession:
 
 
 def nonce() -> bytes:
-    """Names an attempt to open a session, over all its repetitions. From the system: forked processes must draw different ones."""
+    """Returns the nonce that identifies an open request across its retries. It comes from the OS, so that forked processes get different
+    values.
+    """
     return secrets.token_bytes(NONCE_BYTES)
 
 
 class SessionKeeper:
-    """`current` is the session to write under, if there is one: the caller on the hot path looks at it itself."""
+    """Opens and refreshes the session. `current` is the session for new writes, or None. The hot path reads that attribute directly."""
 
     def __init__(self, requests: Requests, *, exactly_once: bool, ttl_ms: int, make_nonce: Callable[[], bytes] = nonce) -> None:
         self.current: Session | NoSession | None = None if exactly_once else NoSession()
@@ -106,7 +108,7 @@ class SessionKeeper:
         requests.network.on_sweep.append(lambda now_ms: self._waiters.sweep(now_ms, self._late))
 
     async def wait(self, deadline_ms: int) -> Session | NoSession:
-        """The session, opened first if there is none."""
+        """Returns the current session, opening one if necessary."""
         while self.current is None:
             if self._network.is_closed:
                 raise self._network.closed()
@@ -119,12 +121,12 @@ class SessionKeeper:
         return self.current
 
     def expired(self, session: Session | NoSession) -> None:
-        """The nodes no longer know this one: the next write opens another."""
+        """Discards a session that the nodes no longer know. The next write opens a new one."""
         if session is self.current:
             self.current = None
 
     async def close(self, deadline_ms: int) -> None:
-        """Tell the nodes that the session is no longer needed, if the deadline allows; else it expires."""
+        """Closes the session on the nodes if the deadline allows. Otherwise the session is left to expire."""
         session, self.current = self.current, None
         if isinstance(session, Session) and self._requests.timing.now_ms() < deadline_ms:
             with suppress(QuorateError):
@@ -136,7 +138,7 @@ class SessionKeeper:
         try:
             reply = await self._propose(open_session(self._make_nonce(), self._ttl_ms), deadline_ms)
             if not reply or reply[0] != Status.OPENED:
-                raise Overloaded("the cluster holds as many sessions as it may: close clients that are not needed")
+                raise Overloaded("the cluster has reached its limit of sessions: close clients that are no longer needed")
         except QuorateError as error:
             failure = self._late() if isinstance(error, Uncertain) else error
             self._waiters.fail(lambda: type(failure)(failure.message, **failure.details))
@@ -148,7 +150,7 @@ class SessionKeeper:
         self._network.tasks.start(self._keep(session))
 
     async def _keep(self, session: Session) -> None:
-        """Touch the session while nothing is written under it."""
+        """Refreshes the session while it has no writes."""
         interval_ms = max(1, session.ttl_ms // TOUCHES_PER_TTL)
         written = session.sequence
         while self.current is session:
@@ -159,7 +161,7 @@ class SessionKeeper:
             try:
                 reply = await self._propose(touch(session.id), self._requests.timing.now_ms() + interval_ms)
             except QuorateError:
-                continue  # the next write finds out whether the session has ended
+                continue  # The next write will detect an expired session.
             if reply and reply[0] == Status.EXPIRED:
                 self.expired(session)
 
@@ -168,7 +170,7 @@ class SessionKeeper:
         return reply if type(reply) is bytes else b""
 
     def _late(self) -> QuorateError:
-        # Definite: the caller's own write was never sent.
+        # The error is definite, because the caller's write was never sent.
         if self._requests.leader.connection is None:
             return self._requests.leader.no_leader()
-        return Unavailable(f"no session could be opened in time: {self._network.describe()}")
+        return Unavailable(f"timed out opening a session: {self._network.describe()}")

@@ -1,4 +1,4 @@
-"""What a node tells about itself, typed. Fields that an older or newer node lacks have their empty value."""
+"""Typed records for the status that a node reports. A field that an older or newer node omits keeps its default value."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,141 +10,199 @@ from quorate.errors import ProtocolError
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """A member as the asked node knows it. `match` and what follows it are known to the leader only."""
+    """A member of a group, as seen by the queried node. Only the leader reports `match`, `state`, `active` and `caught_up`."""
 
     name: str = ""
+    """The name of the member."""
     number: int = 0
+    """The member number, which is never reused."""
     voter: bool = True
+    """True for a voter, and false for a learner."""
     promote: bool = False
+    """True if this learner is promoted automatically once it has caught up."""
     storage: str = ""
+    """The storage ID of the member's data directory."""
     peer_address: str = ""
+    """The address at which other nodes reach the member."""
     client_address: str = ""
+    """The address at which clients reach the member."""
     match: int | None = None
+    """The highest log index that is known to be replicated on the member."""
     state: str | None = None
+    """The replication state, such as `"probe"`, `"replicate"` or `"snapshot"`. The values depend on the engine."""
     active: bool | None = None
+    """True if the leader has recently heard from the member."""
     caught_up: bool | None = None
-    """It follows the leader's log closely enough that commits would not wait for it."""
+    """True if the member follows the leader's log closely enough that it would not delay commits."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """One group on the asked node."""
+    """The status of one replication group on the queried node."""
 
     role: str = ""
+    """The node's role in the group, such as `"leader"` or `"follower"`. It is `"failed"` if the replica has stopped after an error."""
     term: int = 0
+    """The current term."""
     leader: str = ""
+    """The name of the leader. It is empty if the node knows of no leader."""
     leader_address: str = ""
+    """The client address of the leader."""
     leadership_ms: int = 0
-    """For how long this node has seen neither the term nor the leader change."""
+    """The time in milliseconds since this node last saw the term or the leader change."""
     commit: int = 0
+    """The index of the last log entry that the node knows to be committed."""
     applied: int = 0
+    """The index of the last log entry that the node has applied to its state machine."""
     first: int = 0
+    """The index of the first entry in the node's log."""
     last: int = 0
+    """The index of the last entry in the node's log."""
     durable: int = 0
+    """The index of the last log entry that the node has synced to disk."""
     snapshot_index: int = 0
+    """The log index of the node's latest snapshot."""
     keys: int = 0
+    """The number of keys, if the group is a key-value store."""
     revision: int = 0
+    """The current revision, if the group is a key-value store."""
     members: tuple[MemberStatus, ...] = ()
+    """The members of the group."""
     free_number: int | None = None
-    """One that no member has or had; None once all were given."""
+    """A member number that has never been used, or `None` if all numbers have been used."""
     refuses_writes: bool = False
-    """A majority of its voters is low on disk."""
+    """True if the group rejects writes because a majority of its voters are low on disk space."""
     caught_up: bool | None = None
-    """Whether the node has caught up with the group's leader, as `/ready` requires. None from a node that does not report it."""
+    """True if the node has caught up with the group's leader, as `/ready` requires. It is `None` if the node does not report this."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFact:
-    """What holds for the asked node alone, in words for the page at a glance: its certificate, its refusals."""
+    """A human-readable status line about the queried node, such as its certificate expiry or its number of denied requests."""
 
     what: str = ""
+    """The label of the line."""
     how: str = ""
+    """The value of the line."""
     is_alarming: bool = False
+    """True if the condition needs an operator's attention."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One node."""
+    """The status of one node, returned by `Client.status`."""
 
     node: str = ""
+    """The name of the node."""
     number: int = 0
+    """The node's member number, or 0 if the node is not a member."""
     cluster: str = ""
+    """The name of the cluster."""
     storage: str = ""
+    """The storage ID of the node's data directory."""
     version: str = ""
+    """The Quorate version that the node runs."""
     engine: str = ""
+    """The name of the consensus engine."""
     incarnation: int = 0
+    """A counter that increases each time the node starts."""
     uptime_ms: int = 0
+    """The time in milliseconds since the node started."""
     ready: bool = False
+    """True if the node has caught up with the leader of every group and is not shutting down."""
     ready_detail: str = ""
+    """The reason why the node is not ready."""
     peer_address: str = ""
+    """The address at which other nodes reach the node."""
     client_address: str = ""
+    """The address at which clients reach the node."""
     http_address: str = ""
+    """The address of the node's HTTP server."""
     disk_free_bytes: int = 0
-    """For its data directory."""
+    """The free space on the file system that holds the data directory."""
     sync_p99_us: int = 0
-    """What 99 of 100 writes to its log's disk took at most, in the last minute or two; 0 if there was none."""
+    """The 99th percentile latency of log syncs over the last one to two minutes, in microseconds. It is 0 if there were no syncs."""
     groups: Mapping[str, GroupStatus] = field(default_factory=dict)
+    """The status of each group that the node hosts, keyed by group name."""
     unknown_groups: tuple[str, ...] = ()
-    """Peers speak of these, but this node does not host them."""
+    """The groups that peers have sent messages for but that this node does not host."""
     data_directory: str = ""
+    """The path of the node's data directory."""
     is_low_on_disk: bool = False
+    """True if the node is low on disk space."""
     last_backup_unix_ms: int = 0
-    """When a backup of the cluster was last completed; 0 if this node knows of none."""
+    """The Unix time in milliseconds of the last completed cluster backup, or 0 if this node knows of none."""
     facts: tuple[NodeFact, ...] = ()
+    """Human-readable status lines about the node."""
     cluster_id: str = ""
-    """What tells the cluster from every other of the same name; empty while the node does not know it."""
+    """The ID that distinguishes the cluster from others with the same name. It is empty until the node learns the ID."""
     store_bytes: int = 0
-    """The memory that the data and history of all groups take."""
+    """The memory used by the data and history of all groups."""
     quota_bytes: int = 0
-    """The storage quota in force, which is the smallest of this node and the voters; 0 if there is none."""
+    """The effective storage quota, which is the smallest quota among this node and the voters. It is 0 if there is no quota."""
     quota_node: str = ""
-    """The node whose quota is in force."""
+    """The name of the node that has the effective quota."""
     is_over_quota: bool = False
-    """True while writes that add data are refused."""
+    """True while writes that add data are rejected because the quota is exceeded."""
     disk_size_bytes: int = 0
-    """The size of the file system that holds its data directory."""
+    """The size of the file system that holds the data directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInfo:
-    """A snapshot that a node has just taken."""
+    """A description of a snapshot, returned by `Client.snapshot`."""
 
     id: str = ""
+    """The snapshot ID."""
     index: int = 0
+    """The index of the last log entry that the snapshot includes."""
     term: int = 0
+    """The term of the last log entry that the snapshot includes."""
     size: int = 0
+    """The size of the snapshot in bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """Who a node is; it tells this even before it is part of a cluster."""
+    """The identity of a node, returned by `Client.identity`. A node reports its identity even before it joins a cluster."""
 
     node: str = ""
+    """The name of the node."""
     cluster: str = ""
+    """The name of the cluster."""
     storage: str = ""
+    """The storage ID of the node's data directory."""
     protocol: int = 0
+    """The protocol version that the node uses."""
     engine: str = ""
+    """The name of the consensus engine."""
     version: str = ""
+    """The Quorate version that the node runs."""
     peer_address: str = ""
+    """The address at which other nodes reach the node."""
     client_address: str = ""
+    """The address at which clients reach the node."""
     cluster_id: str = ""
+    """The ID that distinguishes the cluster from others with the same name. It is empty until the node learns the ID."""
     upgrade_finished: bool = False
-    """Whether the node can no longer go back to the release before its own."""
+    """True if the node can no longer be downgraded to the previous release."""
 
 
 T = TypeVar("T")
 
 
 def decode_status(body: object) -> NodeStatus:
-    """The reply to `status`. ProtocolError if it is none."""
+    """Decodes the response to `status`. Raises ProtocolError if the response is invalid."""
     return decode(NodeStatus, body)
 
 
 def decode(kind: type[T], body: object) -> T:
-    """Reads one of this module's records from a reply. A nil counts as a missing field, and a value of another type is a ProtocolError."""
+    """Decodes one of this module's records from a response. A nil is treated as a missing field. A value of the wrong type raises
+    ProtocolError.
+    """
     given = _map(body)
     known: dict[str, Any] = {}
-    for name, container, types in _fields(kind):  # type: ignore[arg-type]  # mypy does not see that a class is hashable
+    for name, container, types in _fields(kind):  # type: ignore[arg-type]  # mypy does not know that a class is hashable.
         value = given.get(name)
         if value is None:
             continue
@@ -152,10 +210,10 @@ def decode(kind: type[T], body: object) -> T:
             value = {str(key): decode(types[1], each) for key, each in _map(value).items()}
         elif container is tuple:
             if not isinstance(value, list):
-                raise ProtocolError(f"{name} are a list, not {value!r:.100}")
+                raise ProtocolError(f"status field {name} must be a list, got {value!r:.100}")
             value = tuple(str(each) if types[0] is str else decode(types[0], each) for each in value)
         elif type(value) is not types[0]:
-            raise ProtocolError(f"{name} of a status is {types[0].__name__}, not {value!r:.100}")
+            raise ProtocolError(f"status field {name} must be of type {types[0].__name__}, got {value!r:.100}")
         known[name] = value
     return kind(**known)
 
@@ -168,5 +226,5 @@ def _fields(kind: type) -> list[tuple[str, object, tuple[Any, ...]]]:
 
 def _map(body: object) -> Mapping[object, object]:
     if not isinstance(body, dict):
-        raise ProtocolError(f"a status is a map, not {body!r:.100}")
+        raise ProtocolError(f"a status must be a map, got {body!r:.100}")
     return body

@@ -1,7 +1,7 @@
-"""Notifications of a service: what the leader's node sends unasked, once a method of the service was called for it.
+"""Subscriptions to the notifications that a service sends from the leader.
 
-The rule: never a silent gap. A subscription belongs to one connection to one leader. When that connection is lost, or the node leads no
-longer, the reader gets an error and subscribes anew; whether something was missed meanwhile only the service knows.
+Notifications are never dropped silently. A subscription is bound to one connection to one leader. If that connection is lost or the node
+loses leadership, the reader gets an error and must subscribe again. Only the service can determine whether anything was missed.
 """
 
 import asyncio
@@ -15,13 +15,20 @@ from quorate.cluster.client.status import decode_status
 from quorate.errors import BadRequest, Overloaded, QuorateError, Unavailable, Uncertain
 
 WAITING_MAX = 10_000
-"""Notifications that wait for a slow reader."""
+"""The maximum number of notifications that are buffered for a slow reader."""
 QUIET_MS = 1_500
-"""After so long without one, the node is asked whether it still leads: a node that is cut off sends nothing."""
+"""After this long without a notification, the client checks that the node is still the leader, because a partitioned node sends nothing."""
 
 
 class Subscription:
-    """`async with` begins and ends it; iterate over it for the parameters of each notification."""
+    """A stream of notifications from a service, returned by `Client.subscribe`.
+
+    Entering the `async with` block starts the subscription, and exiting the block ends it. Iteration yields the parameters of each
+    notification as a list, without the subscription ID.
+
+    Iteration raises `Unavailable` if the connection is lost or the node is no longer the leader. It raises `Overloaded` if more than 10,000
+    notifications are unread. In both cases, notifications may have been missed, and you must subscribe again.
+    """
 
     def __init__(self, requests: Requests, method: str, params: tuple[object, ...], end: str, timeout_ms: int) -> None:
         self._requests = requests
@@ -36,7 +43,7 @@ class Subscription:
         self._failure: QuorateError | None = None
         self._arrived = asyncio.Event()
         self.reply: object = None
-        """What the method answered."""
+        """The result of the method that started the subscription."""
 
     async def __aenter__(self) -> "Subscription":
         self._network.on_notification.append(self._on_notification)
@@ -55,7 +62,7 @@ class Subscription:
         return self
 
     async def __anext__(self) -> list[object]:
-        """The next one, however long that takes. Unavailable when the node that sends them is lost or leads no longer."""
+        """Waits for the next notification, without a timeout. Raises Unavailable if the node is disconnected or is no longer the leader."""
         while not self._waiting:
             if self._failure is not None:
                 raise self._failure
@@ -70,7 +77,7 @@ class Subscription:
         return self._waiting.popleft()
 
     async def _begin(self, deadline_ms: int) -> None:
-        """Repeated as often as need be: a subscription that may have begun is ended before the next attempt."""
+        """Subscribes, with retries. A subscription that may have started is cancelled before the next attempt."""
         attempt = 0
         while True:
             try:
@@ -92,7 +99,7 @@ class Subscription:
     async def _check_leader(self) -> None:
         connection = self._connection
         if connection is None:
-            raise BadRequest("a subscription is read inside its `async with` block")
+            raise BadRequest("a subscription can only be iterated inside its `async with` block")
         deadline_ms = self._requests.timing.now_ms() + QUIET_MS
         try:
             reply = await self._requests.send(connection, "status_of", (self._requests.group,), deadline_ms)
@@ -101,23 +108,25 @@ class Subscription:
         except QuorateError:
             leads = False
         if not leads:
-            self._fail(Unavailable(f"{connection.peer_name} does not lead any more, and may have sent less than there was; subscribe anew"))
+            self._fail(
+                Unavailable(f"{connection.peer_name} is no longer the leader, and notifications may have been missed; subscribe again")
+            )
 
     def _on_notification(self, connection: Connection, method: str, params: list[object]) -> None:
         if connection is not self._connection or method != self._method or not params or params[0] != self._id or self._failure is not None:
             return
         if len(self._waiting) >= WAITING_MAX:
-            self._fail(Overloaded(f"{WAITING_MAX} notifications of {self._method} wait to be read; read faster, and subscribe anew"))
+            self._fail(Overloaded(f"{WAITING_MAX} notifications from {self._method} are unread; subscribe again and read them faster"))
             return
         self._waiting.append(params[1:])
         self._arrived.set()
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
         if connection is self._connection:
-            self._fail(Unavailable(f"the connection to {endpoint}, which sent the notifications, is lost; subscribe anew"))
+            self._fail(Unavailable(f"lost the connection to {endpoint}, which was sending the notifications; subscribe again"))
 
     def _fail(self, error: QuorateError) -> None:
-        """Once what has arrived is read."""
+        """Records an error to raise after the buffered notifications have been read."""
         self._failure = self._failure or error
         self._arrived.set()
 

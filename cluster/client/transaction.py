@@ -1,7 +1,10 @@
-"""Multi-key transactions: conditions, and the operations of the two branches.
+"""Conditions and operations for multi-key transactions. Import this module with `from quorate import txn`.
 
-    from quorate import txn
+If all conditions are true, the `then` operations run. If any is false, the `otherwise` operations run. The transaction is atomic and
+creates at most one revision. Each operation sees the effects of the operations before it.
 
+Example:
+    ```python
     result = await (
         client.txn()
         .when(txn.value("x").equals("1"), txn.absent("lock"))
@@ -9,9 +12,8 @@
         .otherwise(txn.get("x"))
         .commit()
     )
-    if result.succeeded: ...
-
-All conditions hold, or `otherwise` runs: one write, one revision. Each operation sees those before it.
+    print(result.succeeded)
+    ```
 """
 
 from collections.abc import Awaitable, Callable
@@ -57,14 +59,32 @@ __all__ = [
 
 
 def bounds(start: Text, end: Text, prefix: Text | None) -> tuple[bytes, bytes]:
-    """Returns the first key and the exclusive end of a range as bytes: `start` and `end`, or the range of all keys with `prefix`.
+    """Converts a range or a prefix to a pair of byte strings.
 
-    Raises BadRequest if both a range and a prefix are given."""
+    Args:
+        start: The first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix, or `None` to use `start` and `end`.
+
+    Returns:
+        The first key and the exclusive end of the range.
+
+    Raises:
+        BadRequest: Both a range and a prefix are given.
+    """
     return commands.bounds(start, end, prefix)
 
 
 class Subject:
-    """What of a key is compared. Make a condition of it: `value("x").equals("1")`."""
+    """An attribute of a key that a condition can compare, as in `value("x").equals("1")`.
+
+    Use `value`, `version`, `create_revision`, `mod_revision` or `lease_of` to create one. A value is compared with `bytes` or `str`, in
+    byte order. The other attributes are compared with an `int`. An operand of the wrong type raises `BadRequest`.
+
+    Args:
+        key: The key.
+        target: The attribute to compare.
+    """
 
     __slots__ = ("_key", "_target")
 
@@ -73,52 +93,70 @@ class Subject:
         self._target = target
 
     def equals(self, operand: Text | int) -> Comparison:
+        """Returns the condition that the attribute is equal to `operand`."""
         return self._compare(Relation.EQUAL, operand)
 
     def differs(self, operand: Text | int) -> Comparison:
+        """Returns the condition that the attribute is not equal to `operand`."""
         return self._compare(Relation.NOT_EQUAL, operand)
 
     def below(self, operand: Text | int) -> Comparison:
+        """Returns the condition that the attribute is less than `operand`."""
         return self._compare(Relation.LESS, operand)
 
     def above(self, operand: Text | int) -> Comparison:
+        """Returns the condition that the attribute is greater than `operand`."""
         return self._compare(Relation.GREATER, operand)
 
     def _compare(self, relation: Relation, operand: Text | int) -> Comparison:
         if isinstance(operand, int) == (self._target is Target.VALUE):
             wanted = "bytes or str" if self._target is Target.VALUE else "an int"
-            raise BadRequest(f"the {self._target.name.lower()} of a key is compared with {wanted}, not {operand!r:.100}")
+            raise BadRequest(f"the {self._target.name.lower()} of a key must be compared with {wanted}, got {operand!r:.100}")
         return compare(self._key, self._target, relation, operand if isinstance(operand, int) else to_bytes(operand))
 
 
 def value(key: Text) -> Subject:
+    """Selects the value of `key` for a comparison. If the key does not exist, only `differs` is true."""
     return Subject(key, Target.VALUE)
 
 
 def version(key: Text) -> Subject:
-    """How often it was put since it was created; 0 while it is absent."""
+    """Selects the version of `key` for a comparison. The version counts the puts since the key was created, and is 0 if the key does not
+    exist.
+    """
     return Subject(key, Target.VERSION)
 
 
 def create_revision(key: Text) -> Subject:
+    """Selects the revision at which `key` was created, for a comparison. The revision is 0 if the key does not exist."""
     return Subject(key, Target.CREATE_REVISION)
 
 
 def mod_revision(key: Text) -> Subject:
+    """Selects the revision at which `key` was last modified, for a comparison. The revision is 0 if the key does not exist."""
     return Subject(key, Target.MOD_REVISION)
 
 
 def lease_of(key: Text) -> Subject:
-    """The id of the lease that it is on, 0 for none."""
+    """Selects the ID of the lease that `key` is attached to, for a comparison. The ID is 0 if the key has no lease or does not exist."""
     return Subject(key, Target.LEASE)
 
 
 def exists(key: Text) -> Comparison:
+    """Returns the condition that `key` exists."""
     return version(key).above(0)
 
 
 class KeyValueTransaction:
-    """Built step by step, then committed once."""
+    """A builder for an atomic multi-key transaction, returned by `Client.txn`.
+
+    Add conditions and operations from `quorate.txn`, and then call `commit` once.
+
+    Example:
+        ```python
+        result = await client.txn().when(txn.absent("owner")).then(txn.put("owner", "a")).otherwise(txn.get("owner")).commit()
+        ```
+    """
 
     def __init__(self, commit: Callable[[list[Comparison], list[Operation], list[Operation]], Awaitable[TxnResult]]) -> None:
         self._commit = commit
@@ -127,19 +165,26 @@ class KeyValueTransaction:
         self._otherwise: list[Operation] = []
 
     def when(self, *conditions: Comparison) -> "KeyValueTransaction":
+        """Adds `conditions`, all of which must be true for the `then` operations to run. Returns this builder."""
         self._comparisons += conditions
         return self
 
     def then(self, *operations: Operation) -> "KeyValueTransaction":
+        """Adds `operations` to run if all conditions are true. Returns this builder."""
         self._then += operations
         return self
 
     def otherwise(self, *operations: Operation) -> "KeyValueTransaction":
+        """Adds `operations` to run if any condition is false. Returns this builder."""
         self._otherwise += operations
         return self
 
     async def commit(self) -> TxnResult:
-        """One write; its errors are those of every write."""
+        """Executes the transaction as a single write. It raises the same errors as `Client.transaction`.
+
+        Returns:
+            Whether the conditions were true, and the result of each operation that ran.
+        """
         return await self._commit(self._comparisons, self._then, self._otherwise)
 
 

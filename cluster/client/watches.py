@@ -1,11 +1,11 @@
-"""Watches: asynchronous iterators over changes, in order, each once, across any failover.
+"""Client-side watches: asynchronous iterators that deliver each change exactly once and in order, across failovers.
 
-The rule: a watch's position is (everything up to `revision`, and `seen` events of the next one). It moves only with what is in
-the buffer, so whichever node is asked to go on from it leaves nothing out and repeats nothing. When the history is gone the
-caller gets Compacted: never a silent gap.
+The position of a watch is the last complete `revision` plus the number of events `seen` in the next revision. The position advances only as
+events enter the buffer, so the watch can resume on any node without gaps or duplicates. If the required history has been compacted, the
+caller gets Compacted. Events are never skipped silently.
 
-A node that has lost the cluster sends nothing, over a connection that stays open. So the nodes that serve watches are asked for
-their status now and then; one that is not ready twice running loses its watches to another.
+A partitioned node keeps its connections open but sends nothing. The client therefore polls the status of the nodes that serve its watches,
+and moves the watches away from a node that is not ready twice in a row.
 """
 
 import asyncio
@@ -26,25 +26,37 @@ from quorate.cluster.kv_api.results import FutureRevision, WatchEvent
 from quorate.errors import BadRequest, Compacted, ProtocolError, QuorateError, Unavailable, Uncertain, from_wire
 
 BUFFER_EVENTS_MAX = 10_000
-"""Events that wait for a slow caller; with more the watch is dropped at the node, and taken up again once these are read."""
+"""The maximum number of events that are buffered for a slow caller. Above this limit, the watch is cancelled on the node and resumes once
+the buffer has been read.
+"""
 BUFFER_BYTES_MAX = 16 << 20
-"""The same bound in bytes."""
+"""The maximum size of the events that are buffered for a slow caller."""
 STATUS_POLL_MS = 1_500
-"""How often nodes that serve watches are asked for their status: one that has lost the cluster is left after about twice this."""
+"""The interval for polling the nodes that serve watches. Watches leave a partitioned node after about two intervals."""
 UNREADY_COUNT_MAX = 2
-"""A node may report so often running that it is not ready: an election is no reason to move every watch."""
+"""The number of consecutive "not ready" reports after which watches leave a node. A brief election should not move every watch."""
 
 
 class Watch:
-    """Iterate over it. `async with` subscribes at once and ends the watch with the block."""
+    """An asynchronous iterator of `WatchEvent` objects, returned by `Client.watch`.
+
+    Entering the watch with `async with` starts it immediately, and exiting the block closes it. Without `async with`, the watch starts on
+    the first iteration. It resumes automatically after a failover. Only one task can iterate over a watch at a time.
+
+    Iteration raises `Compacted` if the next change is no longer in the history. In that case, read the current state and start a new watch
+    at the following revision.
+    """
 
     def __init__(
         self, watches: "Watches", start: bytes, end: bytes, *, from_revision: int, previous: bool, from_leader: bool, timeout_ms: int
     ) -> None:
         self.revision = from_revision - 1 if from_revision else -1
-        """Everything up to this revision has been received; -1 until a watch from now on has begun."""
+        """The revision up to which all changes have been received. For a watch without `from_revision`, it is -1 until the watch starts."""
         self.connection: Connection | None = None
-        """The connection that serves it; None while it is not subscribed."""
+        """The connection that serves the watch, or `None` while the watch is not subscribed.
+
+        :meta private:
+        """
         self.id = 0
         self._watches = watches
         self._start = start
@@ -54,16 +66,16 @@ class Watch:
         self._timeout_ms = timeout_ms
         self._begun = False
         self._partial = 0
-        """The revision that was last received in part, or last of all ..."""
+        """The revision of the last received event. That revision may be incomplete."""
         self._seen = 0
-        """... how many of its events were received ..."""
+        """The number of events received for revision `_partial`."""
         self._skip = 0
-        """... and how many of them are still to come again after a new subscription."""
+        """The number of those events that the node will send again after a resubscription."""
         self._events: deque[WatchEvent] = deque()
         self._batches: deque[list[int]] = deque()
-        """[events not read yet, bytes] of each batch in the buffer."""
+        """The [number of unread events, size in bytes] of each batch in the buffer."""
         self._bytes = 0
-        """The sum of these bytes."""
+        """The total size of the batches in the buffer."""
         self._lost: Connection | None = None
         self._failure: QuorateError | None = None
         self._waiter: asyncio.Future[None] | None = None
@@ -88,7 +100,7 @@ class Watch:
         return self
 
     async def __anext__(self) -> WatchEvent:
-        """The next change, however long that takes. Compacted if the next one is no longer known."""
+        """Waits for the next change, without a timeout. Raises Compacted if that change is no longer in the history."""
         events = self._events
         while not events:
             if self._closed:
@@ -107,17 +119,17 @@ class Watch:
         return events.popleft()
 
     def close(self) -> None:
-        """End the watch; whoever waits for the next change finds the iteration over."""
+        """Closes the watch and discards its unread events. A task that is waiting for the next event stops iterating."""
         self._closed = True
         self._events.clear()
         self._batches.clear()
         self._watches.unsubscribe(self)
         self._wake()
 
-    # What the node sends
+    # Notifications from the node
 
     def _on_events(self, payload: bytes) -> None:
-        """Take one batch. A batch without events only advances the revision, and wakes nobody."""
+        """Buffers one batch. An empty batch only advances the revision and does not wake the reader."""
         batch = decode_batch(payload)
         events = self._events
         held = len(events)
@@ -140,14 +152,14 @@ class Watch:
             self._wake()
 
     def _on_end(self, error: QuorateError | None) -> None:
-        """The node ended it. The watch resumes elsewhere where it can; else the caller gets the error."""
+        """Handles a watch that the node has ended. The watch resumes if the error is retryable, and otherwise the caller gets the error."""
         self._watches.unsubscribe(self)
         if error is not None and not isinstance(error, RETRYABLE):
             self._failure = error
         self._wake()
 
     def _on_lost(self, connection: Connection) -> None:
-        """The connection is gone, or its node is cut off: go on at another."""
+        """Makes the watch resume on another node, because the connection was lost or its node is partitioned."""
         self._lost = connection
         self._wake()
 
@@ -157,7 +169,7 @@ class Watch:
 
     async def _wait(self) -> None:
         if self._waiter is not None:
-            raise BadRequest("two tasks iterate over one watch; give each its own")
+            raise BadRequest("only one task can iterate over a watch at a time; create a separate watch for each task")
         self._waiter = asyncio.get_running_loop().create_future()
         self._watches.awaited.add(self)
         try:
@@ -167,21 +179,21 @@ class Watch:
             self._waiter = None
 
     async def _subscribe(self) -> None:
-        """The first time within the timeout; later, with a position to go on from, however long it takes."""
+        """Subscribes on a node. The first subscription has a timeout, whereas resuming is retried indefinitely."""
         deadline_ms = None if self._begun else self._watches.timing.now_ms() + self._timeout_ms
         self._skip = self._seen
         request = commands.encode(commands.watch(self._start, self._end, from_revision=self.revision + 1, previous=self._previous))
         try:
             _, first = await self._watches.subscribe(self, request, avoid=self._lost, deadline_ms=deadline_ms)
         except DeadlinePassed:
-            raise Unavailable("the watch could not begin in time") from None
+            raise Unavailable("timed out starting the watch") from None
         except FutureRevision as error:
             if not self._begun:
                 raise
             last = error.details.get("revision")
             self._failure = Compacted(
-                f"the cluster no longer knows revision {self.revision}, which this watch has seen: it was restored from an older state; "
-                "read the present state and watch from there",
+                f"the cluster was restored from an older state and no longer has revision {self.revision}, which this watch has "
+                "seen; read the current state and watch from there",
                 revision=last + 1 if isinstance(last, int) else 0,
             )
             return
@@ -192,13 +204,13 @@ class Watch:
 
 
 class Watches:
-    """Those of one group: which connection serves which, and what arrives for them."""
+    """Assigns the watches of one group to connections and dispatches their notifications."""
 
     def __init__(self, requests: Requests) -> None:
         self.timing = requests.timing
         self._requests = requests
         self._network = requests.network
-        # Weak: a watch that its caller has dropped without closing it ends.
+        # The references are weak, so that a watch ends when its caller drops it without closing it.
         self._active: WeakValueDictionary[tuple[Connection, int], Watch] = WeakValueDictionary()
         self.awaited: set[Watch] = set()
         """Strong references to the watches that a task is waiting for. Without them, the garbage collector could destroy that task."""
@@ -208,7 +220,7 @@ class Watches:
         self._network.on_lost.append(self._on_lost)
 
     async def subscribe(self, watch: Watch, request: bytes, *, avoid: Connection | None, deadline_ms: int | None) -> tuple[int, int]:
-        """(watch id, the first revision it will see) at a node that takes the watch, tried one after the other."""
+        """Tries the nodes in turn until one accepts the watch. Returns the watch ID and the first revision that the watch will see."""
         attempt = 0
         while True:
             attempt_ms = self.timing.now_ms() + ATTEMPT_MS_MAX
@@ -230,11 +242,11 @@ class Watches:
             connection.notify("unwatch", (self._requests.group, watch.id))
 
     def abandon(self, connection: Connection, id: int) -> None:
-        """End a watch that its reader dropped without closing it. From any thread."""
+        """Cancels a watch that its reader dropped without closing it. This method is thread-safe."""
         connection.notify_threadsafe("unwatch", (self._requests.group, id))
 
     def leave_to_parent(self) -> None:
-        """This is a forked child: no event comes here."""
+        """Detaches the watches in a forked child, which receives no events."""
         for watch in list(self._active.values()):
             watch.connection = None
 
@@ -248,7 +260,7 @@ class Watches:
     async def _begin(self, watch: Watch, connection: Connection, request: bytes, deadline_ms: int) -> tuple[int, int]:
         id = watch.id = next(self._network.watch_ids)
         watch.connection = connection
-        # Before the reply: events may follow it in the same packet.
+        # Register the watch first, because events may follow the response in the same packet.
         self._active[connection, id] = watch
         try:
             first = await self._requests.send(connection, "watch", (self._requests.group, id, request), deadline_ms)
@@ -257,7 +269,7 @@ class Watches:
             raise
         if type(first) is not int:
             self.unsubscribe(watch)
-            raise ProtocolError(f"the reply to watch is a revision, not {first!r:.100}")
+            raise ProtocolError(f"the response to watch must be a revision, got {first!r:.100}")
         if not self._is_checking:
             self._is_checking = True
             self._network.tasks.start(self._check_nodes())
@@ -267,27 +279,27 @@ class Watches:
         match method, params:
             case "watch_events", [int(id), bytes(payload), *_]:
                 watch = self._active.get((connection, id))
-                if watch is not None:  # else it was ended meanwhile, or is of another group
+                if watch is not None:  # Otherwise the watch has been closed or belongs to another group.
                     watch._on_events(payload)
             case "watch_end", [int(id), error, *_]:
                 watch = self._active.get((connection, id))
                 if watch is not None:
                     watch._on_end(None if error is None else from_wire(error))
             case "watch_events" | "watch_end", _:
-                raise ProtocolError(f"not a notification: {method!r:.100} {params!r:.100}")
-            # Others are of newer nodes.
+                raise ProtocolError(f"invalid notification: {method!r:.100} {params!r:.100}")
+            # Ignore other notifications, which newer nodes may send.
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
         self._unready.pop(connection, None)
         self._resume_elsewhere(connection)
 
     def _resume_elsewhere(self, connection: Connection) -> None:
-        """The watches that this connection serves go on elsewhere."""
+        """Moves the watches on this connection to other nodes."""
         for watch in [watch for (at, _), watch in list(self._active.items()) if at is connection]:
             self.unsubscribe(watch)
             watch._on_lost(connection)
 
-    # Nodes that have lost the cluster
+    # Detection of partitioned nodes
 
     async def _check_nodes(self) -> None:
         while self._active:
@@ -314,5 +326,5 @@ class Watches:
         if self._unready[connection] >= UNREADY_COUNT_MAX and len(self._network.open_connections()) > 1:
             self._unready[connection] = 0
             self._network.avoid(connection)
-            self._requests.leader.refused(connection)  # otherwise requests for the leader would return to this node
+            self._requests.leader.refused(connection)  # Otherwise requests for the leader would return to this node.
             self._resume_elsewhere(connection)

@@ -1,7 +1,7 @@
-"""Writes: a fast path for the first attempt, and retries that make sure that each write is applied once.
+"""Writes, with a fast path for the first attempt and retries that apply each write only once.
 
-The rule: every attempt of a write carries the same session and sequence, so it may be repeated after any uncertain end. Its
-outcome is definite only if no attempt before the last had an uncertain end.
+Every attempt of a write carries the same session ID and sequence number, so the write can be retried after an unknown outcome. The final
+error is definite only if no earlier attempt had an unknown outcome.
 """
 
 from quorate.backoff import Backoff
@@ -17,13 +17,15 @@ from quorate.errors import BadRequest, Overloaded, QuorateError, SessionExpired,
 from quorate.protocols.shared.sessions import Status
 
 WINDOW_PAUSE_MS = 5
-"""The pause before a full session is checked again: it is full only when one write is stuck and thousands after it are done."""
+"""The interval for rechecking a full session. A session is full only when one write is stuck and thousands of later writes have
+completed.
+"""
 LOCKED_BACKOFF_MS = Backoff(2, 50)
-"""The upper bounds of the delays. Each delay is drawn at random, so that the writers of one key do not retry together."""
+"""The upper bounds of the retry delays for a locked key. Each delay is random, so that writers of the same key do not retry together."""
 
 
 class Writes:
-    """Commands to the leader, in the client's session."""
+    """Proposes commands to the leader within the client's session."""
 
     def __init__(self, requests: Requests, sessions: SessionKeeper) -> None:
         self._requests = requests
@@ -34,8 +36,10 @@ class Writes:
         self._now_ms = requests.timing.now_ms
 
     async def propose(self, command: bytes, deadline_ms: int) -> bytes:
-        """Apply a command once; the machine's result. Errors are definite unless they say otherwise."""
-        if len(command) > CLIENT_FRAME_MAX:  # The node refuses smaller commands that are over the limit.
+        """Applies a command once and returns the state machine's result. An error's `definite` attribute is false if the command may have
+        been applied.
+        """
+        if len(command) > CLIENT_FRAME_MAX:  # Smaller commands that exceed the limit are rejected by the node.
             raise too_large(f"a command of {len(command)} bytes", COMMAND_BYTES_MAX)
         session = self._sessions.current
         connection = self._leader.connection
@@ -51,7 +55,7 @@ class Writes:
             write.session, write.sequence = session, sequence
             return await write.resume(error, connection)
         except BaseException:
-            session.end(sequence)  # cancelled: the caller has gone, nobody will repeat it
+            session.end(sequence)  # The caller was cancelled, so the write will not be retried.
             raise
         if type(reply) is bytes and reply and not reply[0]:
             session.end(sequence)
@@ -61,8 +65,10 @@ class Writes:
         return await write.resume(write.refusal(reply), connection)
 
     async def repeat_while_locked(self, command: bytes, result: bytes, deadline_ms: int) -> bytes:
-        """Retries a key-value command while its `result` says that a distributed transaction holds the key, which usually lasts
-        milliseconds. Returns the last refusal if the key is still locked at the deadline."""
+        """Retries a key-value command while its `result` reports that a distributed transaction has locked the key.
+
+        Such a lock usually lasts milliseconds. If the key is still locked at the deadline, the last result is returned.
+        """
         pause_ms = LOCKED_BACKOFF_MS.first
         while result[1] == LOCKED and self._now_ms() + pause_ms < deadline_ms:
             await sleep(self._requests.timing, self._network.rng.randint(1, pause_ms))
@@ -74,7 +80,7 @@ class Writes:
         session = await self._sessions.wait(deadline_ms)
         while session.is_full:
             if self._now_ms() >= deadline_ms:
-                raise Overloaded("one write of this client is stuck, and thousands after it wait for its outcome")
+                raise Overloaded("one write from this client is stuck, and thousands of later writes are waiting for its outcome")
             await sleep(self._requests.timing, WINDOW_PAUSE_MS)
             session = await self._sessions.wait(deadline_ms)
         return session
@@ -84,7 +90,7 @@ class Writes:
 
 
 class _Write:
-    """One write off the fast path: its attempts, and whether one of them had an uncertain end."""
+    """A write on the slow path. It tracks its attempts and whether any of them had an unknown outcome."""
 
     __slots__ = ("attempt", "command", "deadline_ms", "is_uncertain", "requests", "sequence", "session", "writes")
 
@@ -99,7 +105,7 @@ class _Write:
         self.is_uncertain = False
 
     async def resume(self, error: QuorateError, connection: Connection) -> bytes:
-        """Go on after a first attempt that failed."""
+        """Continues the write after its first attempt has failed."""
         try:
             await self._recover(error, connection)
             return await self._attempts()
@@ -113,17 +119,17 @@ class _Write:
             self._end()
 
     def refusal(self, reply: object) -> QuorateError:
-        """The error that a reply without a result is."""
+        """Converts a response that has no result to an error."""
         status = reply[0] if type(reply) is bytes and reply else -1
         match status:
             case Status.EXPIRED:
-                return SessionExpired("this client's session had expired: the write may have been made under it")
+                return SessionExpired("this client's session has expired; the write may have been applied before the expiry")
             case Status.FULL:
-                return Overloaded("the cluster keeps as many results for this session as it may")
+                return Overloaded("the cluster has reached its limit of stored results for this session")
             case Status.MALFORMED:
-                return BadRequest("the node does not understand this client's envelope")
+                return BadRequest("the node cannot parse this client's session envelope")
             case _:
-                return Uncertain(f"the node answered a write with {reply!r:.100}")
+                return Uncertain(f"unexpected response to a write: {reply!r:.100}")
 
     async def _attempts(self) -> bytes:
         while True:
@@ -142,12 +148,12 @@ class _Write:
                 await self._recover(error, connection)
 
     async def _recover(self, error: QuorateError, connection: Connection | None) -> None:
-        """Get ready for another attempt, or raise the caller's error."""
+        """Prepares for another attempt, or raises the error that the caller should see."""
         if isinstance(error, SessionExpired) and self.session is not None:
             self.writes.expired(self.session)
             if self.is_uncertain:
                 raise error from None
-            # The only attempt that can have reached the log was refused there: it is safe under a new session.
+            # The only attempt that could have reached the log was rejected, so it is safe to retry in a new session.
             self._end()
             return
         if isinstance(error, Uncertain):
@@ -161,7 +167,7 @@ class _Write:
         self.attempt += 1
 
     def _outcome(self, error: QuorateError) -> QuorateError:
-        """What the last error means, after all attempts."""
+        """Returns the error to report after the last attempt."""
         if self.is_uncertain:
             return self._uncertain(error)
         if isinstance(error, Unavailable) and type(error) is not Unavailable:
@@ -169,8 +175,8 @@ class _Write:
         return error
 
     def _uncertain(self, error: QuorateError) -> QuorateError:
-        why = "no reply in time" if isinstance(error, DeadlinePassed) else error.message
-        return Uncertain(f"the write may have been made, or may still be: {why}; {self.requests.network.describe()}")
+        why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
+        return Uncertain(f"the write may have been applied or may still be applied: {why}; {self.requests.network.describe()}")
 
     def _end(self) -> None:
         if self.session is not None:

@@ -1,1 +1,1 @@
-"""What the key-value client and server share: the wire format, commands, results and limits. It imports neither of them."""
+"""The wire format, commands, results and limits that the key-value client and server share. This package imports neither of them."""

@@ -1,12 +1,14 @@
-"""The wire format of the key-value service: the numbers of its operations, their flags, and the statuses of their results.
+"""The wire format of the key-value service: operation codes, flags and result statuses.
 
-A command or query is one msgpack array, [number, ...]. The common forms are the shortest: a plain put is [PUT, key, value], a plain get is
-[GET, key], and options only lengthen the array.
+A command or query is one msgpack array, [operation code, ...]. The most common forms are the shortest. A plain put is [PUT, key, value] and
+a plain get is [GET, key]. Options are appended to the array.
 
-A result is a msgpack array: [0, ...] when the operation was carried out, [status, message, number] when it was refused. A refusal
-changes nothing, so all of these errors are definite. A key-value pair is [key, record]; a record is [value, create_revision,
-mod_revision, version] and the lease if it has one: the very bytes that the store keeps. A newer node may append fields to any of
-these arrays, and refuse with a status that is not known here: `decode_...` ignores the fields, and the status becomes Refused.
+A result is also a msgpack array. It is [0, ...] if the operation succeeded, and [status, message, number] if the operation was rejected. A
+rejected operation changes nothing, so all of these errors are definite. A key-value pair is [key, record]. A record is [value,
+create_revision, mod_revision, version], followed by the lease ID if the key has a lease. Records are sent exactly as they are stored.
+
+A newer node may append fields to any of these arrays or return an unknown status. The decoders ignore extra fields and map an unknown
+status to Refused.
 """
 
 from msgpack import packb
@@ -33,8 +35,9 @@ PREPARED = 21
 
 VERSIONS = {PUT: 0, DELETE: 0, DELETE_RANGE: 0, SWAP: 0, TXN: 0, LEASE_GRANT: 0, LEASE_REVOKE: 0, LEASE_EXPIRE: 0, COMPACT: 0}
 VERSIONS |= {PREPARE: 1, FINISH: 1, LEASE_GRANT_TO: 2}
-"""The version (COMMANDS_VERSION) that brought each command; 0: they were there before versions. The state machine carries out none that
-its log is not marked for."""
+"""The version (COMMANDS_VERSION) that introduced each command. Version 0 predates versioning. The state machine executes a command only if
+the log is marked with at least that version.
+"""
 
 OK = 0
 BAD_REQUEST = 1
@@ -49,30 +52,35 @@ CHANGED = 9
 ROLLED_BACK = 10
 
 PREVIOUS = 1
-"""Flag of put and the deletes: the result carries what was there before."""
+"""Put and delete flag: include the previous key-value pairs in the result."""
 KEEP_LEASE = 2
-"""Flag of put: the key stays on the lease it is on."""
+"""Put flag: keep the key's current lease."""
 
 KEYS_ONLY = 1
-"""Flag of range: values come back empty."""
+"""Range flag: return empty values."""
 COUNT_ONLY = 2
-"""Flag of range: no items, only their count."""
+"""Range flag: return only the number of keys."""
 DESCENDING = 4
-"""Flag of range: the largest key first."""
+"""Range flag: return the keys in descending order."""
 QUEUE_ENDS = 8
-"""Flag of a range in a transaction, before its writes, which the lock clients of older releases send: of the keys that have a lease and a
-value, the oldest and the newest, with their number as `total`. The answer may also be that of a plain range, as it is before version 2."""
+"""A range flag that the lock clients of older releases send in a transaction, before any write.
+
+Among the keys that have a lease and a value, the result contains the oldest and the newest, and `total` is the number of such keys. The
+node may return a plain range result instead, and always does so before version 2.
+"""
 
 
 def version_of(command: bytes) -> int | None:
-    """The version that brought a command; None for an unknown one. What is no command at all is as old as any: it gets a result."""
-    # A short array, and a number below 128: so `commands.encode` begins every operation.
+    """Returns the version that introduced a command, or None for an unknown command. Malformed input has version 0, so that it gets an
+    error result.
+    """
+    # `commands.encode` starts every operation with a fixarray header and an operation code below 128.
     if len(command) > 1 and 0x90 < command[0] < 0xA0 and command[1] < 0x80:
         return VERSIONS.get(command[1])
     return 0
 
 
 def refusal(status: int, message: str, number: int = 0) -> bytes:
-    """The bytes of a result that is an error."""
+    """Encodes an error result."""
     packed: bytes = packb((status, message, number))
     return packed

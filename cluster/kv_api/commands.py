@@ -1,10 +1,10 @@
 """Builds the commands and queries of the key-value service.
 
-Functions such as `put` and `get` return an Operation, which is a plain tuple. `encode` makes bytes of it, and a transaction takes
-Operations. Keys and values are bytes, or text that is sent as UTF-8.
+Functions such as `put` and `get` return an Operation, which is a plain tuple. An Operation can be serialized with `encode` or included in a
+transaction. Keys and values are bytes, or text that is encoded as UTF-8.
 
-Ranges are half-open, [start, end). An empty `end` is no upper bound, so ("", "") is every key. A single key is not a
-range; `prefix(p)` is the range of all keys that begin with p. Revision 0 in a query means now.
+Ranges are half-open: [start, end). An empty `end` means no upper bound, so ("", "") covers every key. A single key is not a range.
+`prefix(p)` returns the range of all keys that start with p. In a query, revision 0 means the current revision.
 """
 
 from collections.abc import Callable
@@ -19,17 +19,17 @@ from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencoda
 from quorate.errors import BadRequest
 
 Operation = tuple[object, ...]
-"""One command or query: its number and its arguments. Only `encode` and the state machine look inside."""
+"""A command or query, consisting of an operation code and arguments. It is opaque except to `encode` and the state machine."""
 
 Text = str | bytes
-"""Keys and values: bytes, or text that is sent as UTF-8."""
+"""The type of keys and values. Text is encoded as UTF-8."""
 
 _pack: Callable[[object], bytes] = Packer(autoreset=True, use_bin_type=True).pack
-"""One Packer for all: it never calls back into Python, so nothing can interleave."""
+"""A shared Packer. It never calls back into Python, so calls cannot interleave."""
 
 
 def encode(operation: object) -> bytes:
-    """Returns the bytes of an Operation. Raises BadRequest if an argument cannot be encoded."""
+    """Serializes an Operation. Raises BadRequest if an argument cannot be encoded."""
     try:
         return _pack(operation)
     except UNENCODABLE as error:
@@ -37,9 +37,9 @@ def encode(operation: object) -> bytes:
 
 
 def to_bytes(text: Text) -> bytes:
-    """Raises BadRequest for anything but bytes and text, and TooLarge for what no request can hold."""
+    """Converts a key or value to bytes. Raises BadRequest if it is neither bytes nor str, and TooLarge if it cannot fit in a request."""
     if not isinstance(text, (bytes, str)):
-        raise BadRequest(f"keys and values are bytes or str, not {type(text).__name__}")
+        raise BadRequest(f"keys and values must be bytes or str, got {type(text).__name__}")
     if len(text) > COMMAND_BYTES_MAX:
         raise too_large(f"a request with a key or value of {len(text)} bytes", COMMAND_BYTES_MAX)
     try:
@@ -49,24 +49,24 @@ def to_bytes(text: Text) -> bytes:
 
 
 def prefix(beginning: bytes) -> tuple[bytes, bytes]:
-    """(start, end) of the range of all keys that begin so."""
+    """Returns the (start, end) range of all keys with the given prefix."""
     stem = beginning.rstrip(b"\xff")
     if not stem:
-        return beginning, b""  # nothing sorts after a run of 0xff: no upper bound
+        return beginning, b""  # Every later key has this prefix, so there is no upper bound.
     return beginning, stem[:-1] + bytes((stem[-1] + 1,))
 
 
 def single(key: bytes) -> tuple[bytes, bytes]:
-    """(start, end) of the range that holds just this key, for watches."""
+    """Returns the (start, end) range that contains only this key."""
     return key, key + b"\0"
 
 
 def bounds(start: Text, end: Text, beginning: Text | None) -> tuple[bytes, bytes]:
-    """The range that a caller means: [start, end), or all keys with a prefix."""
+    """Returns the (start, end) range for either explicit bounds or a prefix."""
     if beginning is None:
         return to_bytes(start), to_bytes(end)
     if start or end:
-        raise BadRequest("give a range (start, end) or a prefix, not both")
+        raise BadRequest("pass either a range (start, end) or a prefix, not both")
     return prefix(to_bytes(beginning))
 
 
@@ -74,7 +74,15 @@ def bounds(start: Text, end: Text, beginning: Text | None) -> tuple[bytes, bytes
 
 
 def put(key: Text, value: Text, *, lease: int = 0, keep_lease: bool = False, previous: bool = False) -> Operation:
-    """Set a key. `lease` ties it to a lease, 0 to none, unless `keep_lease`. Gives a PutResult."""
+    """Returns an operation that sets the value of a key. Its result is a `PutResult`.
+
+    Args:
+        key: The key.
+        value: The value.
+        lease: The ID of the lease to attach the key to. With 0, the key has no lease.
+        keep_lease: Whether the key keeps its current lease. If true, `lease` is ignored.
+        previous: Whether the result includes the key-value pair that is replaced.
+    """
     flags = (codes.PREVIOUS if previous else 0) | (codes.KEEP_LEASE if keep_lease else 0)
     if lease or flags:
         return PUT, to_bytes(key), to_bytes(value), lease, flags
@@ -82,18 +90,37 @@ def put(key: Text, value: Text, *, lease: int = 0, keep_lease: bool = False, pre
 
 
 def delete(key: Text, *, previous: bool = False) -> Operation:
-    """Remove a key; an absent one is no error. Gives a DeleteResult."""
+    """Returns an operation that deletes a key, if the key exists. Its result is a `DeleteResult`.
+
+    Args:
+        key: The key.
+        previous: Whether the result includes the deleted key-value pair.
+    """
     return (codes.DELETE, to_bytes(key), codes.PREVIOUS) if previous else (codes.DELETE, to_bytes(key))
 
 
 def delete_range(start: Text = "", end: Text = "", *, prefix: Text | None = None, limit: int = 0, previous: bool = False) -> Operation:
-    """Remove the first `limit` keys of a range, or all with 0. Refused as TooLarge where that is more than
-    limits.DELETED_KEYS_MAX keys. Gives a DeleteResult."""
+    """Returns an operation that deletes the keys in a range or with a prefix. Its result is a `DeleteResult`.
+
+    A request that would delete more than 10,000 keys fails with `TooLarge`.
+
+    Args:
+        start: The first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `start` or `end`.
+        limit: The maximum number of keys to delete, or 0 to delete all of them.
+        previous: Whether the result includes the deleted key-value pairs.
+    """
     return codes.DELETE_RANGE, *bounds(start, end, prefix), limit, codes.PREVIOUS if previous else 0
 
 
 def get(key: Text, *, revision: int = 0) -> Operation:
-    """Query: one key, now or as it was at a revision. Gives a GetResult."""
+    """Returns an operation that reads a key. Its result is a `GetResult`.
+
+    Args:
+        key: The key.
+        revision: The revision to read at, or 0 for the current revision. It must be 0 in a transaction.
+    """
     return (GET, to_bytes(key), revision) if revision else (GET, to_bytes(key))
 
 
@@ -108,14 +135,27 @@ def range(
     count_only: bool = False,
     descending: bool = False,
 ) -> Operation:
-    """Query: the keys of a range in order, at most `limit` (0: as many as one reply holds). Gives a RangeResult."""
+    """Returns an operation that reads the keys in a range or with a prefix, in key order. Its result is a `RangeResult`.
+
+    Args:
+        start: The first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `start` or `end`.
+        limit: The maximum number of items, or 0 for as many as fit in one response.
+        revision: The revision to read at, or 0 for the current revision. It must be 0 in a transaction.
+        keys_only: Whether to return the items with empty values.
+        count_only: Whether to return only the number of keys and no items.
+        descending: Whether to return the items in descending key order.
+    """
     flags = (codes.KEYS_ONLY if keys_only else 0) | (codes.COUNT_ONLY if count_only else 0) | (codes.DESCENDING if descending else 0)
     return codes.RANGE, *bounds(start, end, prefix), limit, revision, flags
 
 
 def compare_and_swap(key: Text, expected: Text | int | None, value: Text | None, *, lease: int = 0) -> Operation:
-    """Set the key to `value` (None: delete it) if it is as expected: its value, its mod revision (an int), or absent (None or 0).
-    Gives a SwapResult."""
+    """Returns a command that sets the key to `value`, or deletes it if `value` is None, provided that the key matches `expected`.
+
+    `expected` is a value, a mod revision (an int), or None or 0 if the key must not exist. The result is a SwapResult.
+    """
     wanted = expected if expected is None or isinstance(expected, int) else to_bytes(expected)
     return codes.SWAP, to_bytes(key), wanted, None if value is None else to_bytes(value), lease
 
@@ -124,7 +164,7 @@ def compare_and_swap(key: Text, expected: Text | int | None, value: Text | None,
 
 
 class Target(IntEnum):
-    """What of a key a transaction compares. An absent key has version, revisions and lease 0, and no value."""
+    """The attribute of a key that a transaction compares. A missing key has no value, and its version, revisions and lease are 0."""
 
     VALUE = 0
     VERSION = 1
@@ -134,7 +174,7 @@ class Target(IntEnum):
 
 
 class Relation(IntEnum):
-    """How. A value that is absent differs from every value and is neither less nor greater."""
+    """A comparison operator. A missing value is unequal to every value, and is neither less nor greater than any."""
 
     EQUAL = 0
     NOT_EQUAL = 1
@@ -143,22 +183,25 @@ class Relation(IntEnum):
 
 
 Comparison = tuple[int, bytes, int, bytes | int]
-"""(target, key, relation, operand): the operand is bytes for Target.VALUE and an int otherwise."""
+"""A (target, key, relation, operand) tuple. The operand is bytes for Target.VALUE and an int otherwise."""
 
 
 def compare(key: bytes, target: Target, relation: Relation, operand: bytes | int) -> Comparison:
-    """One condition of a transaction."""
+    """Returns a condition for a transaction."""
     return int(target), key, int(relation), operand
 
 
 def absent(key: Text) -> Comparison:
-    """The condition that a key does not exist."""
+    """Returns the condition that `key` does not exist."""
     return compare(to_bytes(key), Target.VERSION, Relation.EQUAL, 0)
 
 
 def transaction(comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None) -> Operation:
-    """If all comparisons hold do `then`, else `otherwise`, as one write with one revision. Both are lists of put, delete,
-    delete_range, get and range at revision 0; each sees the ones before it. Gives a TxnResult."""
+    """Returns a command that atomically runs `then` if all comparisons are true, and `otherwise` if not. The result is a TxnResult.
+
+    Both lists can contain put, delete, delete_range, and get or range at revision 0. Each operation sees the effects of the earlier ones,
+    and all changes share one revision.
+    """
     return codes.TXN, comparisons, then, otherwise or []
 
 
@@ -166,62 +209,71 @@ def transaction(comparisons: list[Comparison], then: list[Operation], otherwise:
 
 
 def lease_grant(ttl_ms: int, *, id: int = 0) -> Operation:
-    """Make a lease. With id 0 the log chooses one that was never used; an id of your own is at least
-    limits.CHOSEN_LEASE_ID_MIN. Gives a LeaseGranted."""
+    """Returns a command that grants a lease. The result is a LeaseGranted.
+
+    If `id` is 0, the state machine assigns an ID that has never been used. Any other ID must be at least limits.CHOSEN_LEASE_ID_MIN.
+    """
     return codes.LEASE_GRANT, ttl_ms, id
 
 
 def lease_grant_to(owner: bytes, ttl_ms: int, *, id: int) -> Operation:
-    """What a node proposes for the `lease_grant` of the user with this tag."""
+    """Returns the command that a node proposes in place of `lease_grant` to record the lease's owner."""
     return codes.LEASE_GRANT_TO, ttl_ms, id, owner
 
 
 def lease_revoke(id: int) -> Operation:
-    """End a lease and delete its keys in one revision. Gives a LeaseRevoked."""
+    """Returns a command that revokes a lease and deletes its keys in one revision. The result is a LeaseRevoked."""
     return codes.LEASE_REVOKE, id
 
 
 def lease_expire(id: int, granted: int, term: int) -> Operation:
-    """The leader of `term` found the lease that entry `granted` made overdue. Only StateMachine.due proposes it: it does
-    nothing in another term, or to a later lease of the same id. Gives a LeaseRevoked."""
+    """Returns the command with which the leader of `term` expires the lease that log entry `granted` created.
+
+    Only StateMachine.due proposes this command. It has no effect in another term or on a later lease with the same ID. The result is a
+    LeaseRevoked.
+    """
     return codes.LEASE_EXPIRE, id, granted, term
 
 
 def lease(id: int, *, keys: bool = False) -> Operation:
-    """Query: a lease's TTL and how many keys are on it, or with `keys` which. Gives a LeaseInfo."""
+    """Returns a query for a lease's TTL, its number of keys and, if `keys` is true, the keys themselves. The result is a LeaseInfo."""
     return codes.LEASE, id, keys
 
 
 def leases(*, after: int = 0) -> Operation:
-    """Query: the ids of the leases above `after`, in order, as many as one reply holds. Gives a LeaseList."""
+    """Returns a query for one page of the lease IDs greater than `after`, in ascending order. The result is a LeaseList."""
     return codes.LEASES, after
 
 
 # Branches of distributed transactions
 
 Seen = tuple[bytes, int]
-"""A key that was read, and its mod revision then; 0 if it was absent."""
+"""A key that was read and its mod revision at that time, which is 0 if the key did not exist."""
 SeenRange = tuple[bytes, bytes, int, int]
-"""A range that was read, (start, end), the revision it was read at, and how many keys it had."""
+"""A range that was read: its start, its end, the revision of the read, and the number of keys that it contained."""
 Write = tuple[bytes, bytes | None, int]
-"""A key, the value to put or None to delete it, and the lease to tie it to or 0."""
+"""A write: the key, the new value (None to delete the key), and the lease ID (0 for no lease)."""
 
 
 def prepare(id: str, began: int, reads: list[Seen], ranges: list[SeenRange], writes: list[Write]) -> Operation:
-    """Lock what a transaction has read and will write here, if nothing that it has read has changed, until `finish`. `id` names the
-    branch, `began` is when its transaction began: of two that meet, the older one goes first. KeyLocked, KeyChanged; Refused once it
-    was rolled back. The result has no fields."""
+    """Returns a command that validates the reads of a branch and then locks its reads and writes until `finish`.
+
+    `id` identifies the branch. `began` is the start time of its transaction, and the older transaction has priority in a conflict. The
+    command fails with KeyLocked or KeyChanged on a conflict, and with Refused if the branch was rolled back. The result has no fields.
+    """
     return codes.PREPARE, id, began, reads, ranges, writes
 
 
 def finish(id: str, began: int, *, commit: bool) -> Operation:
-    """Carry out the decision: make the writes in one revision or drop them, and unlock. A rollback also makes a `prepare` that comes
-    later fail. Gives a FinishResult, the same one each time."""
+    """Returns an idempotent command that commits or rolls back a branch and releases its locks. The result is a FinishResult.
+
+    A commit applies all writes in one revision. A rollback discards them and makes any later `prepare` of the branch fail.
+    """
     return codes.FINISH, id, began, commit
 
 
 def prepared(*, after: str = "") -> Operation:
-    """Query: the ids of the branches above `after` that are prepared, in order. Gives a PreparedList."""
+    """Returns a query for the IDs of the prepared branches that sort after `after`, in order. The result is a PreparedList."""
     return codes.PREPARED, after
 
 
@@ -229,15 +281,19 @@ def prepared(*, after: str = "") -> Operation:
 
 
 def compact(revision: int) -> Operation:
-    """Forget the history before `revision`: reads at it still work, reads below are Compacted. Gives a CompactResult."""
+    """Returns a command that discards the history before `revision`, so that older reads fail with Compacted. The result is a
+    CompactResult.
+    """
     return codes.COMPACT, revision
 
 
 def stats() -> Operation:
-    """Query: sizes and revisions. Gives a Stats."""
+    """Returns a query for the size and revisions of the store. The result is a Stats."""
     return (codes.STATS,)
 
 
 def watch(start: bytes, end: bytes, *, from_revision: int = 0, previous: bool = False) -> Operation:
-    """Changes of [start, end), or of all keys from `start` on if `end` is empty. `from_revision` 0: all that come after now."""
+    """Returns a request to watch [start, end). An empty `end` means no upper bound. If `from_revision` is 0, only future
+    changes are sent.
+    """
     return (start, end, from_revision, previous)

@@ -1,4 +1,4 @@
-"""Turns the bytes of a key-value result into its type in results.py, or raises the error that they stand for."""
+"""Decodes the result of a key-value operation to its type in results.py, or raises the error that the result represents."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
@@ -21,14 +21,14 @@ _ERRORS: dict[int, type[QuorateError]] = {
 
 
 def error_of(data: bytes) -> QuorateError | None:
-    """The error that these result bytes are, or None."""
+    """Returns the error that an encoded result represents, or None if the operation succeeded."""
     result = unpackb(data, use_list=False)
     return _error(*result) if result[0] else None
 
 
 def _error(status: int, message: str = "", number: int | None = None, *_: object) -> QuorateError:
     if number is None:
-        return BadRequest("this is no answer about keys: the group has another state machine")
+        return BadRequest("the response is not a key-value result: the group runs a different state machine")
     if status == codes.COMPACTED:
         return Compacted(message, revision=number)
     if status == codes.LOCKED:
@@ -38,13 +38,13 @@ def _error(status: int, message: str = "", number: int | None = None, *_: object
 
 Record = tuple[bytes, int, int, int] | tuple[bytes, int, int, int, int]
 Pair = tuple[bytes, Record]
-"""What a decoded result holds. Its shape is trusted: it comes from a node that has passed its handshake."""
+"""A key and its record in a decoded result. The structure is not validated, because it comes from a node that has passed the handshake."""
 
 _new_tuple = tuple.__new__
 
 
 def _array(data: bytes) -> tuple[Any, ...]:
-    """The whole array of a result, or its error."""
+    """Returns the decoded array of a result, or raises the error that the result represents."""
     result: tuple[Any, ...] = unpackb(data, use_list=False)
     if result[0]:
         raise _error(*result)
@@ -56,7 +56,7 @@ def _pair(pair: Pair | None) -> KeyValue | None:
 
 
 def _pairs(pairs: tuple[Pair, ...]) -> tuple[KeyValue, ...]:
-    """As `_pair` of each, without the constructor's call, which is most of what a long range costs. 0 is the lease of one without."""
+    """Decodes many pairs. It bypasses the constructor, which dominates the cost of a large range. A missing lease defaults to 0."""
     return tuple([_new_tuple(KeyValue, (pair[0], *pair[1], 0)[:6]) for pair in pairs]) if pairs else ()
 
 
@@ -132,7 +132,7 @@ Plain = TypeVar("Plain", bound=NamedTuple)
 
 
 def _decoder(kind: type[Plain]) -> Callable[[bytes], Plain]:
-    """Returns the decoder of a result whose fields stand in the order of its type."""
+    """Returns a decoder for a result whose fields are encoded in the same order as the fields of `kind`."""
     return lambda data: kind(*_array(data)[1 : len(kind._fields) + 1])
 
 
@@ -146,7 +146,7 @@ decode_stats = _decoder(results.Stats)
 
 
 def decode_batch(data: bytes) -> results.WatchBatch:
-    """What a watch delivers; a batch is never an error."""
+    """Decodes a batch of watch events. A batch never represents an error."""
     revision, rows, *_ = unpackb(data, use_list=False)
     return results.WatchBatch(revision, tuple(_event(*row) for row in rows))
 

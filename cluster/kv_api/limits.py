@@ -1,10 +1,11 @@
-"""What a command may be: the bounds of the key-value service with their reasons, and the checks of arguments.
+"""The limits of the key-value service and the validation of command arguments.
 
-The bounds are part of the replicated behaviour: a command over a limit is refused by `apply`, on every node alike. Two nodes
-with different numbers would diverge, so a number changes only together with the version of the data format.
+The limits are part of the replicated behaviour, because `apply` rejects a command that exceeds one on every node. Nodes with different
+limits would diverge, so a limit can change only together with the version of the data format.
 
-A caller's mistake becomes a Refusal, and that a result; never an exception of `apply`. A Refusal is raised before anything has
-changed. All checks depend on the command and the state alone, so that every replica refuses the same commands with the same bytes.
+An invalid command raises a Refusal before anything has changed. `apply` turns the Refusal into an error result and never propagates it.
+Every check depends only on the command and the state, so all replicas reject the same commands with the same bytes. Sessions store these
+results in snapshots, so the messages of rejected commands must also stay the same across releases.
 """
 
 from msgpack import unpackb
@@ -13,80 +14,86 @@ from msgpack.exceptions import UnpackException
 from quorate.cluster.kv_api.codes import BAD_REQUEST, TOO_LARGE, refusal
 
 KEY_BYTES_MAX = 4_096
-"""Keys are names; every index entry, event and comparison copies or scans one."""
+"""The maximum size of a key. Every index entry, event and comparison copies or scans a key."""
 
 VALUE_BYTES_MAX = 1_048_576
-"""Coordination data, not blobs: one value must never hold up heartbeats on a slow link."""
+"""The maximum size of a value. The store is for coordination data, and one value must never delay heartbeats on a slow link."""
 
 TXN_OPERATIONS_MAX = 512
-"""Comparisons and operations of one transaction, both branches: it runs in one piece on every replica."""
+"""The maximum number of comparisons and operations in a transaction, counting both branches. A transaction runs without interruption on
+every replica.
+"""
 
 DELETED_KEYS_MAX = 10_000
-"""Keys that one command may delete: at about 3 microseconds each, 30 ms without a heartbeat. Larger ranges go in pieces."""
+"""The maximum number of keys that one command can delete. At about 3 microseconds per key, this delays heartbeats by 30 ms. Larger ranges
+must be deleted in batches.
+"""
 
 PREPARED_ITEMS_MAX = TXN_OPERATIONS_MAX
-"""Keys and ranges that a branch of a distributed transaction reads and writes."""
+"""The maximum number of keys and ranges that a branch of a distributed transaction can read and write."""
 
 PREPARED_KEYS_MAX = DELETED_KEYS_MAX
-"""Keys in the ranges that a branch has read: all are looked at when it is prepared."""
+"""The maximum number of keys in the ranges that a branch has read. Each key is validated when the branch is prepared."""
 
 PREPARED_BYTES_MAX = 64 * 1_048_576
-"""What all prepared branches take in memory and in every snapshot. Each is prepared for milliseconds; so many only while nobody decides."""
+"""The maximum total size of the prepared branches, in memory and in each snapshot. A branch normally stays prepared for milliseconds, so
+the limit is reached only while no coordinator is making decisions.
+"""
 
 BRANCH_ID_LENGTH_MAX = 200
-"""A branch's id names the coordinator, the transaction and the branch."""
+"""The maximum length of a branch ID, which identifies the coordinator, the transaction and the branch."""
 
 LEASE_KEYS_MAX = DELETED_KEYS_MAX
-"""Keys on one lease: its expiry deletes them all in one revision."""
+"""The maximum number of keys attached to one lease. They are all deleted in one revision when the lease expires."""
 
 LEASES_MAX = 100_000
-"""Leases in all: the leader looks at each deadline in memory; a lease is a process, not a key."""
+"""The maximum number of leases. The leader tracks every deadline in memory. A lease is meant to represent a process, not a single key."""
 
 LEASE_TTL_MS_MIN = 100
-"""Below the 100 ms at which the leader looks for expired leases a TTL means nothing."""
+"""The minimum TTL. The leader checks for expired leases every 100 ms, so a shorter TTL could not be enforced."""
 
 LEASE_TTL_MS_MAX = 365 * 24 * 3_600_000
-"""A year: longer is not a lease, and sums with it stay far below 64 bits."""
+"""The maximum TTL, which is one year. Deadlines computed from it fit easily in 64 bits."""
 
 CHOSEN_LEASE_ID_MIN = 1 << 53
-"""Lease ids that callers choose start here; below are those the log chose (the index of the granting entry)."""
+"""The smallest lease ID that a caller can choose. Smaller IDs are assigned automatically, from the log index of the grant."""
 
 CHOSEN_LEASE_ID_MAX = (1 << 63) - 1
-"""A signed 64-bit integer, as other languages have it."""
+"""The largest lease ID. It fits in a signed 64-bit integer, for clients in other languages."""
 
 RANGE_ITEMS_MAX = 5_000
-"""Items of one range reply: 2 to 5 ms of work; `more` says that there are others."""
+"""The maximum number of items in a range response, which takes 2 to 5 ms to build. `more` is true if items were omitted."""
 
 RANGE_BYTES_MAX = 1_048_576
-"""Bytes of one range reply (or one item, if that alone is larger), so that one reply never fills a client's window."""
+"""The maximum size of a range response, so that one response never fills a client's window. A single larger item is still returned."""
 
 HISTORY_EVENTS_MAX = 100_000
-"""Events kept for reads at a revision and for watches that resume: seconds at full load, hours in ordinary use."""
+"""The maximum number of events kept for historical reads and resuming watches. They cover seconds at full load and hours in normal use."""
 
 HISTORY_BYTES_MAX = 64 * 1_048_576
-"""The same bound in bytes; the history stands in memory and in every snapshot."""
+"""The maximum size of the history, which is kept in memory and in every snapshot."""
 
 WATCHERS_MAX = 100_000
-"""Watchers of one node; each costs about one kilobyte."""
+"""The maximum number of watchers on one node. Each uses about one kilobyte."""
 
 WATCH_EVENTS_MAX = 1_000
-"""Events of one batch to a watcher; a revision is split over batches only if it is larger than that."""
+"""The maximum number of events in a watch batch. A revision is split across batches only if it has more events than this."""
 
 WATCH_BYTES_MAX = 1_048_576
-"""Bytes of one batch to a watcher (or one event, if that alone is larger)."""
+"""The maximum size of a watch batch. A single larger event is still delivered."""
 
 WATCH_SCAN_MAX = 20_000
-"""Events of history read in one step for a watcher that lags, about 2 ms."""
+"""The maximum number of history events that one step reads for lagging watchers, which takes about 2 ms."""
 
 INTEGER_MAX = (1 << 63) - 1
-"""Revisions, limits and ids are signed 64-bit integers, as other languages have them."""
+"""The largest revision, limit or ID. These are signed 64-bit integers, for clients in other languages."""
 
 MALFORMED = (ValueError, TypeError, UnpackException)
-"""What the decoder raises for bytes that are no msgpack value."""
+"""The exceptions that the decoder raises for invalid msgpack."""
 
 
 class Refusal(Exception):
-    """The command is answered with an error and changes nothing."""
+    """Raised to reject a command with an error result, leaving the state unchanged."""
 
     def __init__(self, status: int, message: str, number: int = 0) -> None:
         super().__init__(message)
@@ -98,7 +105,7 @@ def bad(message: str) -> Refusal:
 
 
 def decoded(data: bytes) -> list[object]:
-    """The array of a command or query, not empty."""
+    """Decodes a command or query to a non-empty array."""
     try:
         command = unpackb(data)
     except MALFORMED:
@@ -125,7 +132,9 @@ def checked_value(value: object) -> bytes:
 
 
 def checked_bound(bound: object) -> bytes:
-    """The start or end of a range: any bytes, also none; one longer than a key, for the end of the longest one's range."""
+    """Validates the start or end of a range. A bound can be empty, or one byte longer than the longest key so that a range can end just
+    after that key.
+    """
     if type(bound) is not bytes or len(bound) > KEY_BYTES_MAX + 1:
         raise bad(f"the bounds of a range are bytes, at most {KEY_BYTES_MAX + 1}")
     return bound

@@ -1,4 +1,4 @@
-"""The results of key-value operations as programs see them, and the errors that only this service raises."""
+"""The result types of key-value operations, and the errors that are specific to the key-value service."""
 
 from enum import IntEnum
 from typing import NamedTuple
@@ -7,179 +7,229 @@ from quorate.errors import QuorateError, Refused
 
 
 class FutureRevision(QuorateError):
-    """That revision does not exist yet here; read without one, or wait for it."""
+    """The revision does not exist yet on this node. Read without a revision, or retry later."""
 
 
 class LeaseExists(QuorateError):
-    """A lease with that id is alive; choose another id, or let the service choose."""
+    """A lease with this ID already exists. Choose another ID, or let the cluster assign one."""
 
 
 class LimitReached(QuorateError):
-    """The store holds as many of these as it may; remove some first."""
+    """The store has reached its limit for this kind of object. Remove some of them first."""
 
 
 class KeyLocked(Refused):
-    """A distributed transaction that has not ended yet holds the key. Nothing was written; try again."""
+    """The key is locked by a distributed transaction that is still in progress. Nothing was written, and the request can be retried."""
 
     @property
     def began(self) -> int:
-        """When the transaction that holds it began, by its branch."""
+        """The start time of the transaction that holds the lock, as recorded by its branch."""
         value = self.details.get("began")
         return value if isinstance(value, int) else 0
 
 
 class KeyChanged(Refused):
-    """What a distributed transaction has read was changed by others since. Nothing was written; begin it again."""
+    """Data that the distributed transaction read has since been modified. Nothing was written. Retry the transaction."""
 
 
 class KeyValue(NamedTuple):
-    """A key as one revision saw it. `version` counts its puts since it was created, `lease` is 0 for none."""
+    """A key-value pair and its metadata at one revision."""
 
     key: bytes
+    """The key."""
     value: bytes
+    """The value."""
     create_revision: int
+    """The revision at which the key was created."""
     mod_revision: int
+    """The revision at which the key was last modified."""
     version: int
+    """The number of puts since the key was created, starting at 1. Deleting the key resets its version."""
     lease: int = 0
+    """The ID of the lease that the key is attached to, or 0 if the key has no lease."""
 
     @property
     def text(self) -> str:
-        """The value as UTF-8 text. UnicodeDecodeError if it is none."""
+        """The value decoded as UTF-8. Raises `UnicodeDecodeError` if the value is not valid UTF-8."""
         return self.value.decode()
 
 
 class PutResult(NamedTuple):
-    """`previous` only if it was asked for and there was one."""
+    """The result of a put."""
 
     revision: int
+    """The revision of the write."""
     previous: KeyValue | None = None
+    """The replaced key-value pair, or `None` if it was not requested or the key did not exist."""
 
 
 class DeleteResult(NamedTuple):
-    """`revision` is the store's, raised only if something was deleted. `more`: the limit left keys in the range."""
+    """The result of deleting a key, a range or a prefix."""
 
     revision: int
+    """The store revision after the operation. A delete that matches no keys does not create a revision."""
     deleted: int
+    """The number of deleted keys."""
     more: bool
+    """True if keys remain in the range because of `limit`."""
     previous: tuple[KeyValue, ...] = ()
+    """The deleted key-value pairs, if they were requested."""
 
 
 class GetResult(NamedTuple):
-    """`revision` is the store's when it was read; the next write has a higher one."""
+    """The result of a get in a transaction."""
 
     revision: int
+    """The store revision at the time of the read. Any later write has a higher revision."""
     item: KeyValue | None
+    """The key-value pair, or `None` if the key does not exist."""
 
 
 class RangeResult(NamedTuple):
-    """`total` counts all keys of the range; `more`: the limits left some out. Go on from the last key + b"\\0"."""
+    """The result of reading a range or a prefix."""
 
     revision: int
+    """The store revision at the time of the read."""
     total: int
+    """The number of keys in the range, including any that were omitted from `items`."""
     more: bool
+    r"""True if a limit caused keys to be omitted. To continue in ascending order, start at the last key plus `b"\0"`."""
     items: tuple[KeyValue, ...]
+    """The key-value pairs, in the requested order."""
 
 
 class SwapResult(NamedTuple):
-    """`current` is what the key holds now: the new pair if it succeeded, else what stood in the way (None: absent)."""
+    """The result of a compare-and-swap."""
 
     succeeded: bool
+    """True if the key was in the expected state and the change was applied."""
     revision: int
+    """The store revision after the operation."""
     current: KeyValue | None
+    """The key-value pair after the operation, or `None` if the key does not exist. After a failed swap, this is the conflicting pair."""
 
 
 class TxnResult(NamedTuple):
-    """One result per operation of the branch that ran, in order."""
+    """The result of a key-value transaction."""
 
     succeeded: bool
+    """True if the `then` operations ran, and false if the `otherwise` operations ran."""
     revision: int
+    """The store revision after the transaction."""
     results: tuple[PutResult | DeleteResult | GetResult | RangeResult, ...]
+    """The result of each operation that ran, in order."""
 
 
 class LeaseGranted(NamedTuple):
-    """The lease lives at least `ttl_ms` after its grant or its last keep-alive."""
+    """The result of granting a lease. The lease remains valid for at least `ttl_ms` after the grant or the last keep-alive."""
 
     id: int
     ttl_ms: int
 
 
 class LeaseRevoked(NamedTuple):
-    """It is gone, and `deleted` keys with it."""
+    """The result of revoking a lease."""
 
     revision: int
+    """The store revision after the lease's keys were deleted."""
     deleted: int
+    """The number of deleted keys."""
 
 
 class LeaseInfo(NamedTuple):
-    """`keys` only if they were asked for."""
+    """Information about a lease, returned by `Client.lease_info`."""
 
     id: int
+    """The lease ID."""
     ttl_ms: int
+    """The granted time to live in milliseconds. This is not the remaining time."""
     key_count: int
+    """The number of keys that are attached to the lease."""
     keys: tuple[bytes, ...] = ()
+    """The attached keys, if they were requested."""
 
 
 class LeaseList(NamedTuple):
-    """`more`: ask again after the last id."""
+    """One page of lease IDs, returned by `Client.leases`."""
 
     ids: tuple[int, ...]
+    """The lease IDs in ascending order."""
     more: bool
+    """True if there are more leases. Pass the last ID as `after` to get the next page."""
 
 
 class BranchOutcome(IntEnum):
-    """What a store holds of a branch in the end."""
+    """The final outcome of a branch in one store."""
 
     COMMITTED = 1
     ROLLED_BACK = 2
     UNKNOWN = 3
-    """It was to be committed, and was never prepared."""
+    """A commit was requested for a branch that was never prepared."""
 
 
 class FinishResult(NamedTuple):
-    """`revision` is that of the commit, 0 without one or once it is no longer known."""
+    """The result of finishing a branch. `revision` is the commit revision, or 0 if there was no commit or its revision is no
+    longer known.
+    """
 
     outcome: BranchOutcome
     revision: int
 
 
 class PreparedList(NamedTuple):
-    """`more`: ask again after the last id."""
+    """One page of the IDs of prepared branches. If `more` is true, query again after the last ID."""
 
     ids: tuple[str, ...]
     more: bool
 
 
 class CompactResult(NamedTuple):
-    """Reads from `compacted` on and watches from the revision after it still work."""
+    """The result of a compaction."""
 
     revision: int
+    """The current store revision."""
     compacted: int
+    """The oldest revision that can still be read. A watch can start at any later revision."""
 
 
 class Stats(NamedTuple):
-    """`bytes` counts keys and records, `history_events` and `history_bytes` what is kept of the past."""
+    """Statistics about a key-value store, returned by `Client.stats`."""
 
     revision: int
+    """The current store revision."""
     compacted: int
+    """The oldest revision that can still be read."""
     keys: int
+    """The number of keys."""
     bytes: int
+    """The total size of the keys, values and their metadata, in bytes."""
     leases: int
+    """The number of leases."""
     history_events: int
+    """The number of events in the history."""
     history_bytes: int
+    """The size of the history in bytes."""
 
 
 class WatchEvent(NamedTuple):
-    """One change. `current` is None if the key was deleted; `previous` only if it was asked for and there was one."""
+    """A change to one key, delivered by a watch."""
 
     revision: int
+    """The revision of the change."""
     key: bytes
+    """The key that changed."""
     current: KeyValue | None
+    """The new key-value pair, or `None` if the key was deleted."""
     previous: KeyValue | None = None
+    """The previous key-value pair, or `None` if it was not requested or the key did not exist."""
 
 
 class WatchBatch(NamedTuple):
-    """With this batch everything up to `revision` has been delivered: resume from `revision + 1`. After a batch that ends
-    within a revision, its `revision` is the one before: resume there, and skip as many events of the next as you have seen."""
+    """A batch of watch events. All changes up to `revision` have been delivered, so a watch resumes at `revision + 1`.
+
+    If a batch ends in the middle of a revision, `revision` is the preceding one. A resuming client must then skip the events of the
+    incomplete revision that it has already seen.
+    """
 
     revision: int
     events: tuple[WatchEvent, ...]
