@@ -1,1 +1,1 @@
-"""The server side of the key-value service: the state machine of keys and leases, and the watches on it. Clients use only kv_api."""
+"""The server side of the key-value service: the state machine for keys and leases, and its watches. Clients import only kv_api."""

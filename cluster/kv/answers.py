@@ -1,4 +1,4 @@
-"""Results of the key-value service as bytes, made of the packed records that the store keeps."""
+"""Encodes the results of key-value operations directly from the store's packed records."""
 
 from itertools import islice
 
@@ -9,31 +9,33 @@ from quorate.cluster.kv_api.codes import OK
 from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
 
 Answer = tuple[int, bytes]
-"""A result without its revision, which a transaction knows only at its end: (array size, fields after the revision), packed."""
+"""A result without its revision, which is known only at the end of a transaction. It holds the array size and the packed fields that follow
+the revision.
+"""
 
 NOTHING = b"\xc0"
-"""An absent pair: nil."""
+"""The msgpack nil, which represents a missing key-value pair."""
 
 _PAIR = b"\x92"
 _HEADS = [bytes((0x90 + size, OK)) for size in range(16)]
-"""An array of so many fields, the first of them OK."""
+"""For each array size, the packed array header followed by the OK status."""
 EMPTY_RANGE: Answer = 5, pack(0) + pack(False) + pack(())
 
 
 def result_of(answer: Answer, revision: int) -> bytes:
-    """The result bytes [0, revision, ...] of an answer."""
+    """Completes a partial result and returns the packed array [0, revision, ...]."""
     size, rest = answer
     result: bytes = _HEADS[size] + pack(revision) + rest
     return result
 
 
 def pack_pair(key: bytes, record: bytes | None) -> bytes:
-    """[key, record], or nil."""
+    """Packs [key, record], or nil if there is no record."""
     return NOTHING if record is None else _PAIR + pack(key) + record
 
 
 def pack_pairs(parts: list[bytes]) -> bytes:
-    """The array of some packed pairs."""
+    """Combines packed pairs into a packed array."""
     header: bytes = packer.pack_array_header(len(parts))
     return header + b"".join(parts)
 
@@ -43,7 +45,9 @@ def get_answer(key: bytes, record: bytes | None) -> Answer:
 
 
 def range_answer(store: Store, start: bytes, end: bytes, limit: int, flags: int, overlay: Past) -> Answer:
-    """The answer of a range with `overlay` laid over the store: the past, or what a transaction has written so far."""
+    """Returns the partial result of a range read. `overlay` takes precedence over the store, and holds either historical records or the
+    pending writes of a transaction.
+    """
     total = store.count(start, end, overlay)
     if not total:
         return EMPTY_RANGE

@@ -1,7 +1,7 @@
-"""Writes that consist of several steps, drafted before they are carried out: transactions, swaps, and puts and deletes with options.
+"""Staging for multi-step writes: transactions, compare-and-swap, and puts and deletes with options.
 
-A Draft sees the store with its own changes laid over it, and nothing reaches the store before the last check has passed. A draft that is
-refused is dropped.
+A Draft overlays its own changes on the store. Nothing is written to the store until every check has passed, and a rejected draft is
+discarded.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,11 +27,11 @@ from quorate.cluster.kv_api.limits import (
 )
 
 _DELETED: list[Answer] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
-"""The answer to a plain delete, by how many keys there were."""
+"""The partial result of a plain delete, indexed by the number of deleted keys."""
 
 
 class Draft:
-    """The changes of one write, with the revision that they will have."""
+    """The staged changes of one write, and the revision that they will have."""
 
     def __init__(self, store: Store, queues: Queues | None = None) -> None:
         self._queues = queues
@@ -43,14 +43,14 @@ class Draft:
         self._answered = 0
 
     def run(self, operation: Sequence[object]) -> Answer:
-        """Draft one put, delete, delete_range, get or range."""
+        """Stages one put, delete, delete_range, get or range operation."""
         step = _STEPS.get((operation[0], len(operation)))
         if step is None:
             raise _no_operation()
         return step(self, *operation[1:])
 
     def record(self, key: bytes) -> bytes | None:
-        """A key's record as this draft has it."""
+        """Returns a key's record, taking the staged changes into account."""
         return self.changes[key] if key in self.changes else self._store.records.get(key)
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
@@ -60,7 +60,7 @@ class Draft:
         self.changes[key] = make_record(value, self._revision, self.record(key), lease)
 
     def delete(self, key: bytes) -> bool:
-        """True if it was there."""
+        """Stages a deletion and returns whether the key existed."""
         if self.record(key) is None:
             return False
         self._store.locks.check_write(key)
@@ -107,7 +107,7 @@ class Draft:
         if not isinstance(flags, int):
             raise _no_operation()
         start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
-        # One more than may go, so that `delete` refuses where no limit was given.
+        # Without a limit, take one key more than the maximum so that `delete` rejects the command.
         most = min(limit, DELETED_KEYS_MAX) if limit else DELETED_KEYS_MAX + 1
         overlay = self._within(start, end)
         total = self._store.count(start, end, overlay)
@@ -140,7 +140,7 @@ class Draft:
             raise Refusal(LIMIT_REACHED, f"lease {id} has {LEASE_KEYS_MAX} keys, the most there may be", LEASE_KEYS_MAX)
 
     def _answer(self, answer: Answer) -> Answer:
-        """Count what an answer carries: a transaction's must fit in one reply, and one item always does."""
+        """Checks that the results of a transaction still fit in one response. The first result is always accepted."""
         size = len(answer[1])
         if self._answered and self._answered + size > RANGE_BYTES_MAX:
             raise Refusal(TOO_LARGE, f"the answers are over {RANGE_BYTES_MAX} bytes; ask for less at once", RANGE_BYTES_MAX)
@@ -157,7 +157,7 @@ _STEPS: dict[tuple[object, int], Callable[..., Answer]] = {
     (codes.DELETE_RANGE, 5): Draft._delete_range,
     (codes.RANGE, 6): Draft._range,
 }
-"""By the operation's number and the length of its array."""
+"""The handler for each combination of operation code and array length."""
 
 
 def _no_operation() -> Refusal:
@@ -165,13 +165,13 @@ def _no_operation() -> Refusal:
 
 
 def transact(store: Store, queues: Queues | None, comparisons: object, then: object, otherwise: object) -> bytes:
-    """Carry out a transaction; gives the bytes of its TxnResult. No `queues` while the older release may replay the log."""
+    """Executes a transaction and returns the encoded TxnResult. `queues` is None while an older release may still replay the log."""
     if type(comparisons) is not list or type(then) is not list or type(otherwise) is not list:
         raise bad("a transaction is three lists: comparisons, operations, and operations otherwise")
     count = len(comparisons) + len(then) + len(otherwise)
     if count > TXN_OPERATIONS_MAX:
         raise Refusal(TOO_LARGE, f"a transaction of {count} operations; at most {TXN_OPERATIONS_MAX}", TXN_OPERATIONS_MAX)
-    # Every comparison is checked before any decides, so that a malformed one is an error whatever the others give.
+    # Evaluate every comparison, so that a malformed one is an error regardless of the results of the others.
     outcomes = [_holds(store, comparison) for comparison in comparisons]
     succeeded = all(outcomes)
     draft = Draft(store, queues)
@@ -184,7 +184,7 @@ def transact(store: Store, queues: Queues | None, comparisons: object, then: obj
 
 
 def swap(store: Store, key: bytes, expected: object, value: object, lease: int) -> bytes:
-    """Carry out a compare-and-swap; gives the bytes of its SwapResult."""
+    """Executes a compare-and-swap and returns the encoded SwapResult."""
     draft = Draft(store)
     current = store.records.get(key)
     match expected:
@@ -236,7 +236,7 @@ def _holds(store: Store, comparison: object) -> bool:
 
 
 def _target(record: bytes | None, target: int) -> bytes | int:
-    """What a comparison looks at; zeros for an absent key."""
+    """Returns the field that a comparison tests, or a zero value if the key does not exist."""
     value, created, modified, version, lease = (b"", 0, 0, 0, 0) if record is None else fields(record)
     return (value, version, created, modified, lease)[target]
 

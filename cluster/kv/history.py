@@ -1,10 +1,10 @@
-"""The recent past of the store: every change of the last revisions, for reads at a revision and for watches.
+"""The recent changes to the store, which serve historical reads and watches.
 
-The rule: history is part of the state. What is kept depends on the changes alone, never on a node's memory or clock, so
-that every replica answers a read of the past alike. `compacted` is the oldest revision that can be read: all changes after
-it are here. Reads need a revision >= compacted, watches one > compacted.
+The history is part of the replicated state. Retention depends only on the changes and never on a node's memory or clock, so every replica
+returns the same result for a historical read. `compacted` is the oldest readable revision, and all later changes are retained. A read
+requires a revision >= compacted, and a watch requires a revision > compacted.
 
-Changes stand in segments; full segments never change, so a frozen view shares them and eviction drops whole ones.
+Changes are stored in segments. Full segments are immutable, so a frozen view can share them. Eviction drops whole segments.
 """
 
 from bisect import bisect_right
@@ -13,33 +13,33 @@ from collections.abc import Iterator
 from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 
 SEGMENT_EVENTS = 1_024
-"""A segment is full with this many changes; eviction drops one at a time, about 0.2 ms."""
+"""The number of changes at which a segment is full. Evicting one segment takes about 0.2 ms."""
 
 SEGMENT_BYTES = 1_048_576
-"""... or with this many bytes."""
+"""The size at which a segment is full."""
 
 EVENT_OVERHEAD = 160
-"""About what a change costs in memory beyond key and records, so that the bound in bytes is honest."""
+"""The approximate memory overhead of a change beyond its key and records. It keeps the size limit close to the actual memory use."""
 
 Event = tuple[int, bytes, bytes | None, bytes | None]
-"""(revision, key, record it has now or None if deleted, record it had before or None). Records as the store packs them."""
+"""A change: (revision, key, new record or None if deleted, previous record or None). The records are in the store's packed format."""
 
 Segment = list[Event]
 
 
 def event_size(event: Event) -> int:
-    """What an event counts against the bound in bytes."""
+    """Returns the number of bytes that an event counts towards the size limit."""
     _, key, record, previous = event
     return EVENT_OVERHEAD + len(key) + len(record or b"") + len(previous or b"")
 
 
 class History:
-    """Changes in the order of their revisions; the changes of one revision stand in one segment."""
+    """The changes in revision order. All changes of one revision are in the same segment."""
 
     def __init__(self, compacted: int = 0) -> None:
         self.compacted = compacted
         self.tail: Segment = []
-        """The open segment, last in `segments`; the store appends to it."""
+        """The open segment, which is the last one in `_segments`. The store appends to it directly."""
         self.tail_bytes = 0
         self._segments: list[Segment] = [self.tail]
         self._firsts: list[int] = []
@@ -71,7 +71,7 @@ class History:
         return revision
 
     def seal(self) -> None:
-        """Close the open segment, at the end of a revision, and drop the oldest ones while there are too many."""
+        """Closes the open segment at the end of a revision, and evicts the oldest segments while the history exceeds its limits."""
         assert self.tail, self.compacted
         self._firsts.append(self.tail[0][0])
         self._sizes.append(self.tail_bytes)
@@ -83,22 +83,25 @@ class History:
             self._drop_oldest()
 
     def compact(self, revision: int) -> None:
-        """Forget what only reads before `revision` need. The segment it stands in stays until all of it is old."""
+        """Discards the changes that only reads before `revision` need. A segment is kept until all of its changes can be discarded."""
         assert revision >= self.compacted, (revision, self.compacted)
         self.compacted = revision
         while self._firsts and self._segments[0][-1][0] <= revision:
             self._drop_oldest()
 
     def since(self, revision: int) -> Iterator[Event]:
-        """The changes with a revision above `revision`, in order. The history must not change meanwhile."""
+        """Yields the changes after `revision`, in order. The history must not be modified during the iteration."""
         for segment in self._since(revision):
             yield from segment
 
     def before(self, start: bytes, end: bytes, revision: int) -> dict[bytes, bytes | None]:
-        """The keys of [start, end) that changed after `revision`, each with the record it had then. A scan at 0.2 to 0.4
-        microseconds a change: reads of the distant past are dear, and bounded by what is kept."""
+        """Returns the record at `revision` of each key in [start, end) that has changed since then.
+
+        The scan takes 0.2 to 0.4 microseconds per change. Reading an old revision is therefore expensive, but the history limits bound the
+        cost.
+        """
         found: dict[bytes, bytes | None] = {}
-        # From the latest change to the earliest: what a key had before the earliest one is what stays.
+        # Scan from the newest change to the oldest, so that each key ends up with its record from before the oldest change.
         for segment in reversed(self._since(revision)):
             if end:
                 found.update({key: previous for _, key, _, previous in reversed(segment) if start <= key < end})
@@ -109,31 +112,31 @@ class History:
         return found
 
     def previous(self, key: bytes, revision: int) -> tuple[bool, bytes | None]:
-        """(changed after `revision`, the record the key had then). A scan, at most of the whole history."""
+        """Returns whether the key has changed since `revision` and, if so, its record at that revision. This may scan the whole history."""
         for event in self.since(revision):
             if event[1] == key:
                 return True, event[3]
         return False, None
 
     def freeze(self) -> list[Segment]:
-        """All segments as they are now; they never change."""
+        """Returns an immutable view of the current segments."""
         return [*self._segments[:-1], self.tail.copy()]
 
     def free(self) -> Iterator[None]:
-        """Give the memory back, a segment a step. The history is of no use afterwards."""
+        """Frees one segment per step. The history cannot be used afterwards."""
         while self._segments:
             self._segments.pop()
             yield
 
     def load(self, segment: Segment, *, last: bool) -> None:
-        """Append a segment of a frozen history; the last one is the open one."""
+        """Appends a segment of a frozen history. The last segment stays open."""
         self.tail[:] = segment
         self.tail_bytes = sum(map(event_size, segment))
         if not last:
             self.seal()
 
     def _since(self, revision: int) -> list[Segment]:
-        """The segments after a revision, of the first one only what is after it."""
+        """Returns the segments that contain changes after `revision`, with earlier changes trimmed from the first one."""
         assert revision >= self.compacted, (revision, self.compacted)
         at = max(0, bisect_right(self._firsts, revision) - 1)
         segments = self._segments[at:]

@@ -1,7 +1,7 @@
-"""The keys in order: sorted lists of about a thousand keys each.
+"""The sorted key index, stored as chunks of about a thousand keys each.
 
-Puts to existing keys never come here; creation and deletion cost one bisection and a short memory move. `freeze` is
-copy-on-write: it hands out the lists as they are, and the first change to a list afterwards is made to a copy of it.
+A put to an existing key does not touch the index. Creating or deleting a key costs one binary search and a short memory move. `freeze` is
+copy-on-write: it returns the chunks without copying them, and each chunk is copied before it is next modified.
 """
 
 from bisect import bisect_left, insort
@@ -9,30 +9,30 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
 CHUNK_KEYS_MAX = 1_024
-"""A list is split in two beyond this. Longer ones cost memory moves, shorter ones a longer list of lists."""
+"""The size above which a chunk is split. Larger chunks need longer memory moves, and smaller ones need a longer list of chunks."""
 
 
 class KeyIndex:
-    """A sorted set of keys. Ranges are [start, end); an empty end is no upper bound."""
+    """A sorted set of keys. Ranges are [start, end), and an empty `end` means no upper bound."""
 
     def __init__(self) -> None:
         self._chunks: list[list[bytes]] = []
         self._lasts: list[bytes] = []
-        """The last key of each list, for bisection."""
+        """The last key of each chunk, for binary search."""
         self._shared = bytearray()
-        """1 for each list that a frozen view may still read."""
+        """For each chunk, 1 if a frozen view may still read it."""
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
     def add(self, key: bytes) -> None:
-        """Add a key that is not there."""
+        """Adds a key, which must not be in the index."""
         at = bisect_left(self._lasts, key)
         self._count += 1
         if at == len(self._lasts):
             if at == 0 or len(self._chunks[-1]) >= CHUNK_KEYS_MAX:
-                # Keys that arrive in order fill their lists to the end instead of leaving halves behind.
+                # Start a new chunk instead of splitting, so that keys inserted in order fill their chunks completely.
                 self._insert_chunk(at, [key])
                 return
             at -= 1
@@ -46,7 +46,7 @@ class KeyIndex:
             self._lasts[at] = chunk[-1]
 
     def remove(self, key: bytes) -> None:
-        """Remove a key that is there."""
+        """Removes a key, which must be in the index."""
         at = bisect_left(self._lasts, key)
         chunk = self._owned(at)
         position = bisect_left(chunk, key)
@@ -59,7 +59,7 @@ class KeyIndex:
             del self._chunks[at], self._lasts[at], self._shared[at]
 
     def extend(self, keys: list[bytes]) -> None:
-        """Append sorted keys, all above the last one: how a snapshot fills an empty index."""
+        """Appends sorted keys that are all greater than the last key. It is used to restore a snapshot."""
         if not keys:
             return
         assert not self._lasts or self._lasts[-1] < keys[0], keys[0]
@@ -68,7 +68,7 @@ class KeyIndex:
         self._count += len(keys)
 
     def ascending(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """The keys of a range. The index must not change meanwhile."""
+        """Yields the keys in a range in ascending order. The index must not be modified during the iteration."""
         first, offset, last, stop = self._bounds(start, end)
         if first == last:
             return iter(self._chunks[first][offset:stop] if offset < stop else ())
@@ -76,33 +76,33 @@ class KeyIndex:
         return chain(self._chunks[first][offset:], chain.from_iterable(islice(self._chunks, first + 1, last)), tail)
 
     def descending(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """The same, the largest key first."""
+        """Yields the keys in a range in descending order."""
         first, offset, last, stop = self._bounds(start, end)
         for at in range(min(last, len(self._chunks) - 1), first - 1, -1):
             chunk = self._chunks[at]
             yield from reversed(chunk[offset if at == first else 0 : stop if at == last else len(chunk)])
 
     def count(self, start: bytes, end: bytes) -> int:
-        """How many keys a range has, without visiting them."""
+        """Returns the number of keys in a range without iterating over them."""
         first, offset, last, stop = self._bounds(start, end)
         if first == last:
             return stop - offset
         return sum(map(len, islice(self._chunks, first, last))) + stop - offset
 
     def freeze(self) -> list[list[bytes]]:
-        """The lists as they are now; they never change. Costs one pointer per list."""
+        """Returns an immutable view of the current chunks. It copies only one pointer per chunk."""
         self._shared = bytearray(b"\1") * len(self._chunks)
         return self._chunks.copy()
 
     def free(self) -> Iterator[None]:
-        """Give the memory back, a list a step. The index is of no use afterwards."""
+        """Frees one chunk per step. The index cannot be used afterwards."""
         while self._chunks:
-            # The last keys with their lists: one key is enough to keep a megabyte of the allocator's.
+            # Drop each last key together with its chunk, because a single live key can pin a megabyte of allocator memory.
             del self._chunks[-1], self._lasts[-1]
             yield
 
     def _bounds(self, start: bytes, end: bytes) -> tuple[int, int, int, int]:
-        """Where a range begins and where it ends, each as (list, position in it); the same if it is empty or upside down."""
+        """Returns the (chunk, offset) positions of the start and the end of a range. They are equal if the range is empty or inverted."""
         first, offset = self._find(start)
         if not end:
             return first, offset, len(self._chunks), 0
@@ -110,14 +110,14 @@ class KeyIndex:
         return first, offset, last, stop
 
     def _find(self, key: bytes) -> tuple[int, int]:
-        """(list, position in it) of the first key that is not below `key`."""
+        """Returns the (chunk, offset) position of the first key that is greater than or equal to `key`."""
         at = bisect_left(self._lasts, key)
         if at == len(self._lasts):
             return at, 0
         return at, bisect_left(self._chunks[at], key)
 
     def _owned(self, at: int) -> list[bytes]:
-        """The list at `at`, a copy of it if a frozen view has it."""
+        """Returns the chunk at index `at` for modification, after copying it if a frozen view shares it."""
         if self._shared[at]:
             self._chunks[at] = self._chunks[at].copy()
             self._shared[at] = 0

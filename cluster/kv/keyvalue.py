@@ -1,10 +1,11 @@
-"""The state machine of the key-value service: carries out commands and queries on the store.
+"""The state machine of the key-value service, which executes commands and queries on the store.
 
-The rules: the state depends on the log alone. A caller's mistake is a result and changes nothing; anything unexpected in
-`apply` is raised, and the replica stops rather than diverge from the others.
+The state depends only on the log. An invalid command produces an error result and changes nothing. Any unexpected exception propagates from
+`apply`, so that the replica stops instead of diverging from the others. Sessions store error results in snapshots, so the error messages of
+commands must stay the same across releases.
 
-`apply` and `query` handle the plain put and the plain get without further calls, because nearly every request is one of them. Every
-other write of keys, but for the plain delete, is drafted first, see drafts.py.
+`apply` and `query` handle plain puts and gets inline, because they make up nearly all requests. Except for plain deletes, all other writes
+to keys are staged first (see drafts.py).
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -47,13 +48,13 @@ from quorate.protocols.core import Entry, MemoryUse
 _PUT, _DELETE, _GET = codes.PUT, codes.DELETE, codes.GET
 
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
-"""The memory that a key takes beyond its name and record, that a lease takes, and that a key takes more if it has a lease."""
+"""The memory overhead of a key beyond its name and record, the overhead of a lease, and the extra overhead of a key that has a lease."""
 
 NO_COMMAND = "not a command: unknown operation, or the wrong number or types of arguments"
 
 
 class KeyValueMachine:
-    """The StateMachine of the operations in kv_api/commands.py. `deadlines` is the serving leader's view of the leases."""
+    """The StateMachine for the operations in kv_api/commands.py. `deadlines` holds the serving leader's view of the leases."""
 
     newest_version = max(codes.VERSIONS.values())
     older_version = OLDER_COMMANDS_VERSION
@@ -61,7 +62,7 @@ class KeyValueMachine:
     def __init__(self, rules: Rules | None = None) -> None:
         self._rules = rules
         self.on_prepared: Callable[[], None] | None = None
-        """Told of each branch that is prepared, so that somebody sees to it that it is finished."""
+        """A callback that runs whenever a branch is prepared, so that the node can ensure that the branch is eventually finished."""
         self.version: int | None = None
         self._adopt(Store(rules))
 
@@ -69,12 +70,12 @@ class KeyValueMachine:
 
     @property
     def revision(self) -> int:
-        """Of the last write applied here."""
+        """The revision of the last write that this replica has applied."""
         return self.store.revision
 
     @property
     def history(self) -> History:
-        """What watches read."""
+        """The history that watches read from."""
         return self.store.history
 
     @property
@@ -142,12 +143,16 @@ class KeyValueMachine:
         return replaced.free()
 
     def begin_anew(self, index: int) -> None:
-        """Revisions go on from `index`; earlier ones are compacted, so that a watch of the old cluster's does not go on here."""
+        """Continues the revisions from `index` and compacts all earlier ones, so that a watch from the old cluster cannot resume on this
+        one.
+        """
         assert index >= self.store.revision, (index, self.store.revision)
         self.store.revision, self.store.history = index, History(index)
 
     def renumbering(self, index: int) -> "KeyValueMachine":
-        """A machine that only turns a restored state into that of `begin_anew(index)`, which is much faster than building it."""
+        """Returns a machine that only converts a snapshot to the state that `begin_anew(index)` would produce. This is much faster than
+        restoring it.
+        """
         return _EncodedKeys(index)
 
     def _adopt(self, store: Store) -> None:
@@ -168,7 +173,9 @@ class KeyValueMachine:
         brought, in_force = codes.version_of(entry.data), self.version
         if brought is None or (in_force is not None and brought > in_force):
             if in_force:
-                raise UnknownCommands(f"the log has an operation that version {in_force} of the commands does not: {entry.data[:2]!r}")
+                raise UnknownCommands(
+                    f"the log contains an operation that does not exist in command version {in_force}: {entry.data[:2]!r}"
+                )
             raise bad(NO_COMMAND)
         match command:
             case [codes.TXN, comparisons, then, otherwise]:
@@ -189,14 +196,15 @@ class KeyValueMachine:
                 return swap(self.store, checked_key(key), expected, value, checked_number(lease, "a lease id"))
             case [codes.LEASE_GRANT, ttl_ms, id]:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"))
-            # Else written in a longer form, whose version is not seen: the older release refuses that with a result.
+            # `introduced_in` is 0 for a non-canonical encoding, which hides the version. The older release rejects such a command with an
+            # error result.
             case [codes.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if brought:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"), owner)
             case [codes.LEASE_REVOKE, id]:
                 return self._end(self._lease(id))
             case [codes.LEASE_EXPIRE, id, granted, term]:
                 lease = self._lease(id)
-                # Valid only for this grant of the lease, and in the term of the leader that proposed it.
+                # The expiry is valid only for this grant of the lease, and only in the term of the leader that proposed it.
                 if lease.granted != granted or entry.term != term:
                     raise Refusal(LEASE_NOT_FOUND, f"the expiry is of another lease {id}, or another term's", lease.id)
                 return self._end(lease)
@@ -231,7 +239,7 @@ class KeyValueMachine:
                 sizes = (len(store.records), store.byte_count, len(store.leases), history.event_count, history.byte_count)
                 return _packed(OK, store.revision, history.compacted, *sizes)
             case _:
-                raise bad("not a query: unknown operation, or the wrong number or types of arguments")
+                raise bad("invalid query: unknown operation, or the wrong number or types of arguments")
 
     def _grant(self, index: int, ttl_ms: int, id: int, owner: bytes = b"") -> bytes:
         leases = self.store.leases
@@ -249,7 +257,7 @@ class KeyValueMachine:
         return _packed(OK, lease.id, ttl_ms)
 
     def _end(self, lease: Lease) -> bytes:
-        # Sorted, because the order of a set differs from process to process and the events would too.
+        # Sort the keys, because set order differs between processes and would change the order of the events.
         keys = sorted(lease.keys)
         self.store.locks.check_lease(lease.id, keys)
         revision = self.store.write((key, None) for key in keys)
@@ -269,7 +277,7 @@ class KeyValueMachine:
         return lease
 
     def _at(self, revision: object) -> int:
-        """A revision that can be read; 0 is now."""
+        """Validates that a revision can be read. Revision 0 means the current revision."""
         revision = checked_number(revision, "a revision")
         store = self.store
         if revision > store.revision:
@@ -293,10 +301,11 @@ def _adds_data(operation: object) -> bool:
 
 
 def is_coordination(command: bytes) -> bool:
-    """Returns whether the command grants a lease, or is a transaction that deletes a single key or puts one on a lease.
+    """Returns whether the command grants a lease, or is a transaction that deletes a single key or puts a key with a lease.
 
-    Locks, elections, service registrations and queue workers write nothing else. Deleting a range does not count: the producers of a
-    queue do that with each job that has an ID, and would leave no reserve for its workers."""
+    Locks, elections, service registrations and queue workers write nothing else. Range deletions are excluded, because queue producers
+    issue one for each job that has an ID and would use up the reserve that the workers need.
+    """
     try:
         operation = unpackb(command)
     except MALFORMED:
@@ -324,7 +333,7 @@ def _packed(*fields: object) -> bytes:
 
 
 class _EncodedKeys(KeyValueMachine):
-    """Keeps its state as bytes, renumbered to `index`, because building a million keys only to encode them again takes seconds."""
+    """Keeps its state encoded and only renumbers it to `index`, because decoding and re-encoding a million keys takes seconds."""
 
     def __init__(self, index: int) -> None:
         super().__init__()

@@ -1,9 +1,10 @@
-"""The key-value service of a node: methods beside commands and queries, which keep leases alive and serve watches.
+"""The key-value service of a node, which adds the RPC methods for lease keep-alives and watches.
 
-A lease is renewed first and confirmed after a read barrier: if another leader has meanwhile expired it, the barrier fails and the
-client gets no confirmation. Once an expiry is proposed, the answer waits until the log has decided.
+A lease is renewed first, and the renewal is confirmed after a read barrier. If another leader has expired the lease in the meantime, the
+barrier fails and the client gets no confirmation. Once an expiry has been proposed, the response waits until the log has decided the
+outcome.
 
-Events of watches are sent as they come. A client that does not read them delays only its own watches.
+Watch events are sent as soon as they are applied. A client that does not read its events delays only its own watches.
 """
 
 import asyncio
@@ -29,32 +30,32 @@ from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, Method, ServerConnection
 from quorate.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
 from quorate.protocols.core import HearsPrimary
 
-if TYPE_CHECKING:  # see quorate.cluster.node.services
+if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.replica import Replica
 
 PENDING_MAX = 10_000
-"""Keep-alives that wait for the outcome of an expiry; each lease has a client or two."""
+"""The maximum number of keep-alives that wait for the outcome of an expiry. A lease usually has only one or two clients."""
 BLOCKED_POLL_S = 0.02
-"""How often it is checked whether the clients of blocked watches have taken what was sent."""
+"""The interval for checking whether the clients of blocked watches have read their pending data."""
 PROGRESS_S = 1.0
-"""How often idle watches are sent the revision of a store that changes slowly."""
+"""The interval at which idle watches receive the current revision when the store changes slowly."""
 PROGRESS_WATCHES_MAX = 1_000
-"""A group with more watches reports less often, so that it sends about this many batches per PROGRESS_S."""
+"""A group with more watches than this reports progress less often, so that it sends about this many batches per PROGRESS_S."""
 WATCHES_OF_USER_MAX = WATCHERS_MAX // 2
-"""So that one user cannot take the places of all others."""
+"""The maximum number of watches per user, so that one user cannot exhaust the node's limit."""
 GAUGES = {
-    "quorate_keys": "keys in the store",
-    "quorate_leases": "leases that have not ended",
-    "quorate_watches": "watches that clients have open at this node",
+    "quorate_keys": "number of keys in the store",
+    "quorate_leases": "number of active leases",
+    "quorate_watches": "number of open watches on this node",
 }
-"""The metrics of each group, with their help."""
+"""The name and help text of each per-group metric."""
 
 TRIM_S = 5.0
-"""The timeout of a compaction for the storage quota."""
+"""The timeout of a compaction that enforces the storage quota."""
 
 
 class KeyValueService(Service):
-    """Keep-alives and watches of all groups of a node; made for a group when it is first asked for."""
+    """Serves keep-alives and watches for all groups of a node. The state for a group is created on first use."""
 
     name = "keyvalue"
 
@@ -141,14 +142,14 @@ class KeyValueService(Service):
 
 
 def _machine_of(replica: "Replica") -> KeyValueMachine:
-    """BadRequest where this group replicates something else."""
+    """Returns the replica's key-value state machine. Raises BadRequest if the group runs a different state machine."""
     if not isinstance(replica.machine, KeyValueMachine):
-        raise BadRequest(f"group {replica.group!r} holds no keys: its machine is {type(replica.machine).__name__}")
+        raise BadRequest(f"group {replica.group!r} is not a key-value store: its state machine is {type(replica.machine).__name__}")
     return replica.machine
 
 
 class KeepAlives:
-    """The keep-alives of one group."""
+    """Handles the lease keep-alives of one group."""
 
     def __init__(self, replica: "Replica", clock: Clock) -> None:
         self._replica = replica
@@ -156,20 +157,20 @@ class KeepAlives:
         self._clock = clock
         self._pending: list[tuple[ServerConnection, int, int]] = []
         replica.on_applied.append(self._retry)
-        # Else they would wait for entries that are never applied here.
+        # Otherwise pending keep-alives would wait for entries that this replica will never apply.
         replica.on_failed.append(lambda reason: self._retry())
 
     def keep_alive(self, connection: ServerConnection, id: int, lease: int) -> None:
-        """Replies with the TTL in ms that runs from when the request was taken in."""
+        """Renews a lease and responds with its TTL in ms, measured from when the request was received."""
         replica = self._replica
         if replica.failure:
-            raise Unavailable(f"{replica.node} stopped: {replica.failure}; mend the cause and restart the node")
+            raise Unavailable(f"{replica.node} stopped: {replica.failure}; fix the cause and restart the node")
         if not replica.serving:
             raise replica.not_leader()
         match self._machine.deadlines.renew(lease, self._clock.now_ms(), replica.applier.term):
             case Renewal.PENDING:
                 if len(self._pending) >= PENDING_MAX:
-                    raise Overloaded(f"{PENDING_MAX} keep-alives wait for the outcome of an expiry")
+                    raise Overloaded(f"{PENDING_MAX} keep-alives are already waiting for the outcome of a lease expiry")
                 self._pending.append((connection, id, lease))
             case Renewal.NOT_LEADING:
                 raise replica.not_leader()
@@ -183,7 +184,7 @@ class KeepAlives:
         return found.ttl_ms
 
     def _retry(self) -> None:
-        """More of the log is applied: perhaps the expiries that keep-alives wait for."""
+        """Retries the pending keep-alives, because the expiries that they are waiting for may have been applied."""
         pending, self._pending = self._pending, []
         for connection, id, lease in pending:
             try:
@@ -193,7 +194,7 @@ class KeepAlives:
 
 
 class Watching:
-    """The watches of one group on this node."""
+    """Serves the watches of one group on this node."""
 
     def __init__(self, replica: "Replica") -> None:
         self._replica = replica
@@ -204,30 +205,30 @@ class Watching:
         self._loop = asyncio.get_running_loop()
         self._advance_due = False
         self._tick_count = 0
-        """Calls of `tick` since progress was last reported."""
+        """The number of `tick` calls since progress was last reported."""
         self._may_roll_back = isinstance(replica.core, HearsPrimary)
         replica.on_applied.append(self._advance)
 
     def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
-        """Replies with the first revision that the watch will see; then notifications follow."""
+        """Starts a watch. The response contains the first revision that the watch will see, and the events follow as notifications."""
         start, end, from_revision, previous = _checked(request)
         if not 0 <= watch_id <= INTEGER_MAX:
-            raise BadRequest(f"watch id {watch_id} is out of range")
+            raise BadRequest(f"watch ID must be from 0 to 2**63 - 1, got {watch_id}")
         self._check_share(connection)
         client = self._clients.get(connection)
         if client is None:
             client = self._clients[connection] = _Client({}, {})
             connection.at_end.append(lambda: self._gone(connection))
         if watch_id in client.beginning or watch_id in client.sinks:
-            raise BadRequest(f"watch id {watch_id} is in use on this connection")
+            raise BadRequest(f"watch ID {watch_id} is already in use on this connection")
 
         def begin() -> int:
             if client.beginning.get(watch_id) is not beginning:
-                raise BadRequest("the watch was ended before it began")
+                raise BadRequest("the watch was cancelled before it started")
             del client.beginning[watch_id]
             revision = self._machine.revision
             if from_revision > revision + 1:
-                raise FutureRevision(f"revision {from_revision} does not exist yet, the last one is {revision}", revision=revision)
+                raise FutureRevision(f"revision {from_revision} does not exist yet; the current revision is {revision}", revision=revision)
             sink = _Sink(self, connection, watch_id)
             sink.watcher = self.hub.watch(start, end, from_revision, sink, previous=previous)
             client.sinks[watch_id] = sink
@@ -235,8 +236,8 @@ class Watching:
             return sink.watcher.cursor + 1
 
         beginning = client.beginning[watch_id] = _Beginning(connection, client, watch_id)
-        # "From now on" must mean what every other client would call now, also on a node that lags; and a revision that is
-        # unknown here may exist elsewhere.
+        # A watch that starts at the current revision needs a read barrier, because this node may lag behind the others. So does a watch
+        # that starts at a revision that is unknown here, because that revision may exist on other nodes.
         is_known = 0 < from_revision <= self._machine.revision + 1
         try:
             self._replica.read_for(beginning, id, begin, Consistency.LOCAL if is_known else Consistency.LINEARIZABLE)
@@ -250,10 +251,10 @@ class Watching:
             return
         own = [client for other, client in self._clients.items() if other.caller is not None and other.caller.owner == caller.owner]
         if sum(len(client.sinks) for client in own) >= WATCHES_OF_USER_MAX:
-            raise Overloaded(f"this user is at its limit of {WATCHES_OF_USER_MAX} watches at one node")
+            raise Overloaded(f"this user has reached the limit of {WATCHES_OF_USER_MAX} watches per node")
 
     def unwatch(self, connection: ServerConnection, id: int, watch_id: int) -> None:
-        """Also ends a watch that has not begun yet."""
+        """Cancels a watch, even if it has not started yet."""
         client = self._clients.get(connection)
         if client is not None:
             client.beginning.pop(watch_id, None)
@@ -266,7 +267,7 @@ class Watching:
         client = self._clients.get(connection)
         sink = client.sinks.get(watch_id) if client is not None else None
         if sink is None:
-            raise BadRequest(f"no watch {watch_id} on this connection")
+            raise BadRequest(f"watch {watch_id} does not exist on this connection")
         sink.watcher.progress()
         self._soon()
         connection.reply(id, None)
@@ -294,8 +295,8 @@ class Watching:
             self._report_progress()
 
     def tick(self) -> None:
-        """Called every PROGRESS_S."""
-        # A failover of log shipping reuses the revisions of lost writes, and a watch that had passed them would skip their new changes.
+        """Reports progress to idle watches if it is due. This method is called every PROGRESS_S."""
+        # A log shipping failover reuses the revisions of lost writes. A watch that had advanced past them would skip their new changes.
         if self._may_roll_back:
             return
         self._tick_count += 1
@@ -313,7 +314,7 @@ class Watching:
         self._blocked[sink] = None
 
     def _unblock(self) -> None:
-        """Resume those whose client has read at least half of what was unsent."""
+        """Resumes the watches whose send buffer has drained below half of the high-water mark."""
         for sink in [sink for sink in self._blocked if sink.connection.unsent_size < WRITE_HIGH_WATER // 2]:
             self._blocked.pop(sink, None)
             sink.watcher.resume()
@@ -327,20 +328,20 @@ class Watching:
 
     def _release(self, sink: "_Sink") -> None:
         self._blocked.pop(sink, None)
-        # The two refer to each other, and a node hardly ever collects such garbage (see node/process/main.py).
+        # Break the reference cycle, because a node rarely runs the cyclic garbage collector (see node/process/main.py).
         del sink.watcher
 
 
 class _Client(NamedTuple):
-    """The watches of one connection, by their ids."""
+    """The watches of one connection, keyed by watch ID."""
 
     beginning: "dict[int, _Beginning]"
-    """Those that wait for their read barrier."""
+    """The watches that are waiting for their read barrier."""
     sinks: "dict[int, _Sink]"
 
 
 class _Beginning:
-    """Takes the answer to a watch's read barrier. Responder."""
+    """The Responder that receives the outcome of a watch's read barrier."""
 
     def __init__(self, connection: ServerConnection, client: _Client, watch_id: int) -> None:
         self._connection = connection
@@ -386,6 +387,6 @@ def _checked(request: bytes) -> tuple[bytes, bytes, int, bool]:
             case [start, end, from_revision, bool(previous)]:
                 return checked_bound(start), checked_bound(end), checked_number(from_revision, "a revision"), previous
             case _:
-                raise BadRequest("a watch is [start, end, from_revision, previous]")
+                raise BadRequest("a watch request must be [start, end, from_revision, previous]")
     except Refusal as refusal:
-        raise error_of(refusal.result) or BadRequest("not a watch") from None
+        raise error_of(refusal.result) or BadRequest("invalid watch request") from None

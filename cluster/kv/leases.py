@@ -1,13 +1,13 @@
-"""Leases: keys that are deleted together unless their owner keeps the lease alive.
+"""Leases. The keys attached to a lease are deleted together unless the owner keeps the lease alive.
 
-Two things are kept apart. `Leases` is replicated: which leases exist, their TTLs, their keys; it changes by log entries
-only. `Deadlines` is the serving leader's own memory: when each lease will be overdue. It starts anew with every term, so a
-change of leader only ever lengthens a lease: a TTL is a lower bound.
+The state has two parts. `Leases` is replicated and changes only through log entries. It holds the leases with their TTLs and keys.
+`Deadlines` is local to the serving leader and holds the time at which each lease expires. The deadlines are reset in every term, so a
+leader change can only extend a lease, and a TTL is a lower bound.
 
-Order of a keep-alive, at the leader: `renew`, then a read barrier, then answer. The barrier proves that no other leader
-had expired the lease when it was renewed; without it a leader that was stopped for a while would confirm a lease that its
-successor has expired. Once an expiry is proposed nothing can take it back in this term: `renew` says PENDING until the
-entry is applied, and NOT_FOUND from then on.
+The leader handles a keep-alive by calling `renew`, passing a read barrier, and then responding. The barrier proves that no other leader had
+expired the lease at the time of the renewal. Without it, a leader that had been paused could confirm a lease that its successor has
+expired. A proposed expiry cannot be withdrawn in the same term. `renew` returns PENDING until the entry is applied, and NOT_FOUND
+afterwards.
 """
 
 from collections import Counter
@@ -18,27 +18,27 @@ from heapq import heapify, heappop, heappush
 from quorate.cluster.kv_api.commands import encode, lease_expire
 
 EXPIRIES_PER_CALL = 256
-"""Expiries proposed at once: each deletes its keys, and other commands wait for the log. The others follow 100 ms later."""
+"""The maximum number of expiries proposed at once, because deleting their keys delays other commands. The rest follow 100 ms later."""
 
 EXPIRED_KEYS_PER_CALL = 10_000
-"""With so many keys on them no further expiry is proposed at once: requests wait while they are deleted."""
+"""No more expiries are added to a batch once its leases have this many keys, because requests wait while the keys are deleted."""
 
 RETRY_MS = 2_000
-"""A proposed expiry that has not been applied by then was refused or lost; it is proposed again."""
+"""A proposed expiry that has not been applied after this time was rejected or lost, and is proposed again."""
 
 QUEUE_SLACK = 1_024
-"""Leases that are gone stay queued until they would have been due; beyond this many more than exist, they are swept."""
+"""Removed leases stay in the queue until their deadline. The queue is rebuilt when it exceeds twice the number of leases by this amount."""
 
 
 class Lease:
-    """One lease. `granted` is the index of the entry that made it: it distinguishes a lease from a later one with the same id."""
+    """A lease. `granted` is the log index of its grant, which distinguishes it from a later lease with the same ID."""
 
     __slots__ = ("granted", "id", "keys", "owner", "ttl_ms")
 
     def __init__(self, id: int, ttl_ms: int, granted: int, owner: bytes = b"") -> None:
         self.id = id
         self.owner = owner
-        """The tag of the user that asked for it; empty where access was not controlled."""
+        """The tag of the user who requested the lease. It is empty if access control was disabled."""
         self.ttl_ms = ttl_ms
         self.granted = granted
         self.keys: set[bytes] = set()
@@ -48,12 +48,12 @@ class Lease:
 
 
 class Leases:
-    """The leases that exist, in the order of their grants."""
+    """The existing leases, in the order in which they were granted."""
 
     def __init__(self) -> None:
         self._leases: dict[int, Lease] = {}
         self.counts: Counter[bytes] = Counter()
-        """By owner."""
+        """The number of leases per owner."""
         self.key_count = 0
 
     def __len__(self) -> int:
@@ -88,32 +88,34 @@ class Leases:
 
 
 class Renewal(Enum):
-    """What became of a keep-alive."""
+    """The outcome of a keep-alive."""
 
     RENEWED = "renewed"
-    """Its TTL runs anew. Answer after a read barrier."""
+    """The TTL was reset. The caller must pass a read barrier before responding."""
     PENDING = "pending"
-    """Its expiry is proposed: ask again when more of the log is applied."""
+    """The lease's expiry has been proposed. The caller should retry after more of the log has been applied."""
     NOT_FOUND = "not found"
-    """Expired, revoked, or never granted."""
+    """The lease has expired, was revoked, or was never granted."""
     NOT_LEADING = "not leading"
-    """A later term has begun here since: this node may not decide about leases of the older one."""
+    """A later term has started on this node, so it cannot renew leases on behalf of the older term."""
 
 
 class Deadlines:
-    """When leases are overdue, as the leader of one term sees it. Times are that leader's monotonic milliseconds."""
+    """The lease deadlines that the leader tracks during one term. Times are in milliseconds on the leader's monotonic clock."""
 
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
         self._term = -1
         self._known: dict[int, tuple[int, int]] = {}
-        """Lease id: (granted, deadline)."""
+        """Maps each lease ID to (granted, deadline)."""
         self._queue: list[tuple[int, int, int]] = []
-        """(deadline or earlier, lease id, granted), a heap. A renewal changes only `_known`; the queue follows when the entry is due."""
+        """A heap of (deadline or an earlier time, lease ID, granted). A renewal updates only `_known`, and the heap entry is updated when
+        it becomes due.
+        """
         self._proposed: set[int] = set()
 
     def renew(self, id: int, now_ms: int, term: int) -> Renewal:
-        """Let a lease's TTL run anew. See the module for what must follow."""
+        """Resets a lease's TTL. The module docstring describes the steps that must follow."""
         if term < self._term:
             return Renewal.NOT_LEADING
         self._observe(now_ms, term)
@@ -126,14 +128,14 @@ class Deadlines:
         return Renewal.RENEWED
 
     def remaining_ms(self, id: int, now_ms: int) -> int:
-        """About how long a lease still lives unrenewed, for people; 0 if this node does not keep its deadline."""
+        """Returns the approximate remaining lifetime of a lease, for display. Returns 0 if this node does not track its deadline."""
         lease, known = self._leases.get(id), self._known.get(id)
         if lease is None or known is None or known[0] != lease.granted:
             return 0
         return max(0, known[1] - now_ms)
 
     def overdue(self, now_ms: int, term: int) -> Iterable[bytes]:
-        """The expiries to propose now."""
+        """Returns the expiry commands to propose now."""
         if term < self._term:
             return []
         self._observe(now_ms, term)
@@ -156,7 +158,7 @@ class Deadlines:
         return found
 
     def _observe(self, now_ms: int, term: int) -> None:
-        """Start anew in a new term; take up the leases granted since the last look, which are the last ones."""
+        """Resets all deadlines in a new term, and starts tracking newly granted leases, which are at the end of `Leases`."""
         if term != self._term:
             self._term = term
             self._proposed = set()
@@ -179,7 +181,7 @@ class Deadlines:
         heapify(self._queue)
 
     def _forget(self, id: int, granted: int) -> None:
-        """A lease is gone; what is known of a later one with its id stays."""
+        """Stops tracking a removed lease. A later lease with the same ID is not affected."""
         if id in self._known and self._known[id][0] == granted:
             del self._known[id]
             self._proposed.discard(id)

@@ -1,11 +1,13 @@
-"""What branches of distributed transactions hold of a store between their preparation and the decision, and how branches have ended.
+"""The locks that prepared branches of distributed transactions hold in a store, and the outcomes of finished branches.
 
-Rules kept here, each with a test of what goes wrong without it:
-- a branch is prepared only if everything that it has read is unchanged (`validates_reads`);
-- until it is finished nobody writes what it has read, or writes or prepares what it will write (`locks`);
-- once it is rolled back it cannot be prepared any more, however late the command comes (`remembers_rollbacks`).
+This module maintains three invariants. For each, a test shows what fails without it:
 
-Nobody waits for a lock: who meets one is refused. Plain reads do not look at locks, and see the state before the transaction.
+- A branch is prepared only if everything that it has read is unchanged (`validates_reads`).
+- Until a branch is finished, no one else can write what it has read, or write or prepare what it will write (`locks`).
+- A branch that has been rolled back can never be prepared, however late the command arrives (`remembers_rollbacks`).
+
+A command never waits for a lock. It is rejected if it conflicts with one. Plain reads ignore locks and see the state before the
+transaction.
 """
 
 from collections import deque
@@ -18,21 +20,25 @@ from quorate.cluster.kv_api.commands import Seen, SeenRange, Write
 from quorate.cluster.kv_api.limits import Refusal
 
 ENDED_MAX = 20_000
-"""Branches that were prepared here and whose outcome is remembered, some 4 MB: for a FINISH that is repeated. A PREPARE comes once, because
-its client sends it in a session."""
+"""The maximum number of remembered outcomes of prepared branches (about 4 MB). They serve retried FINISH commands. A PREPARE is applied
+only once, because its client sends it in a session.
+"""
 ROLLBACKS_MAX = 100_000
-"""Rollbacks of branches that were never prepared here, some 20 MB. They are rare: a caller died, or gave up in the middle of a request.
-When there are more, the oldest are forgotten, and branches of transactions that began no later can no longer be prepared: so a PREPARE that
-comes after its rollback is refused, however late it comes."""
+"""The maximum number of remembered rollbacks of branches that were never prepared in this store (about 20 MB).
+
+Such rollbacks are rare. They occur when a caller crashes or gives up during a request. Above the limit, the oldest rollbacks are evicted,
+and branches of transactions that started no later than those can no longer be prepared. A PREPARE that arrives after its rollback is
+therefore always rejected.
+"""
 OLDEST_COUNT = 1_000
-"""Outcomes that are next to be forgotten and are looked up at once."""
+"""The number of eviction candidates that are fetched in one batch."""
 
 ITEM_BYTES = 400
-"""About what one locked key or range takes beyond its bytes."""
+"""The approximate memory overhead of one locked key or range."""
 
 
 class Rules:
-    """What keeps distributed transactions serializable and leaves no lock behind. Tests take one out at a time."""
+    """The rules that keep distributed transactions serializable and prevent orphaned locks. Tests disable one rule at a time."""
 
     def validates_reads(self) -> bool:
         return True
@@ -45,17 +51,17 @@ class Rules:
 
 
 class Branch(NamedTuple):
-    """One that is prepared."""
+    """A prepared branch."""
 
     began: int
-    """When its transaction began, by the clock of whoever coordinates: of two that meet, the older one may be repeated for longer."""
+    """The start time of the transaction, by the coordinator's clock. In a conflict, the older transaction may retry for longer."""
     reads: tuple[Seen, ...]
     ranges: tuple[SeenRange, ...]
     writes: tuple[Write, ...]
 
     @property
     def size(self) -> int:
-        """About the bytes that it takes."""
+        """The approximate memory use of the branch in bytes."""
         size = ITEM_BYTES * (len(self.reads) + len(self.ranges) + len(self.writes))
         for key, _ in self.reads:
             size += len(key)
@@ -67,20 +73,20 @@ class Branch(NamedTuple):
 
 
 Holders = dict[str, None]
-"""Ids of branches, in the order in which they came."""
+"""An ordered set of branch IDs, in order of arrival."""
 Lockable = TypeVar("Lockable", bytes, int)
 """A key or a lease."""
 
 
 class Locks:
-    """Of one store."""
+    """The locks that the prepared branches of one store hold."""
 
     def __init__(self, rules: Rules | None = None) -> None:
         self.rules = rules or Rules()
         self.branches: dict[str, Branch] = {}
-        """Those that are prepared, by id. Each write looks whether there are any."""
+        """The prepared branches, keyed by ID. Every write checks whether this dict is empty."""
         self.byte_count = 0
-        """About what they take."""
+        """The approximate memory use of the prepared branches."""
         self.outcomes = Outcomes()
         self._writers: dict[bytes, str] = {}
         self._readers: dict[bytes, Holders] = {}
@@ -88,7 +94,7 @@ class Locks:
         self._leases: dict[int, Holders] = {}
 
     def add(self, id: str, branch: Branch) -> None:
-        """Nobody else holds what it locks."""
+        """Acquires the locks of a branch. The caller must have checked that they do not conflict with other branches."""
         self.branches[id] = branch
         self.byte_count += branch.size
         if not self.rules.locks():
@@ -104,7 +110,7 @@ class Locks:
                 self._leases.setdefault(lease, {})[id] = None
 
     def remove(self, id: str) -> Branch | None:
-        """Unlock what it holds; None if it is not prepared."""
+        """Releases the locks of a branch and returns the branch, or None if it is not prepared."""
         branch = self.branches.pop(id, None)
         if branch is None:
             return None
@@ -119,7 +125,7 @@ class Locks:
         return branch
 
     def check_write(self, key: bytes) -> None:
-        """Refuse to write a key that a branch has read or will write."""
+        """Rejects a write to a key that a prepared branch has read or will write."""
         if not self.branches:
             return
         holder = self._writers.get(key)
@@ -129,18 +135,18 @@ class Locks:
             raise self._locked(f"the key {key!r:.80} is", holder)
 
     def check_read(self, key: bytes) -> None:
-        """Refuse to prepare a branch that has read what another will write."""
+        """Rejects a branch that has read a key that another branch will write."""
         if (holder := self._writers.get(key)) is not None:
             raise self._locked(f"the key {key!r:.80} is", holder)
 
     def check_range(self, start: bytes, end: bytes) -> None:
-        """The same for all keys of a range, also those that do not exist yet."""
+        """Rejects a branch that has read a range in which another branch will write, even if the key does not exist yet."""
         for key, holder in self._writers.items():
             if _is_within(key, start, end):
                 raise self._locked(f"the key {key!r:.80} is", holder)
 
     def check_lease(self, id: int, keys: Iterable[bytes]) -> None:
-        """Refuse to end a lease with these keys while a branch holds one of them, or will put another on it."""
+        """Rejects ending a lease while a branch has locked one of its keys or will attach another key to it."""
         if not self.branches:
             return
         if id in self._leases:
@@ -160,24 +166,26 @@ class Locks:
 
 
 class Outcomes:
-    """How branches have ended."""
+    """The outcomes of finished branches."""
 
     ROLLED_BACK = -1
 
     def __init__(self) -> None:
         self.ended: dict[str, tuple[int, int]] = {}
-        """Of those that were prepared: when their transactions began, and the revision of the commit or ROLLED_BACK. Oldest first."""
+        """For each branch that was prepared, the start time of its transaction and the commit revision or ROLLED_BACK. The
+        oldest is first.
+        """
         self.rolled_back: dict[str, int] = {}
-        """When the transactions of the others began; oldest rollback first."""
+        """For each branch that was rolled back without being prepared, the start time of its transaction. The oldest rollback is first."""
         self.forgotten_ended = 0
-        """The latest beginning of one that is no longer in `ended`."""
+        """The latest start time among the branches that were evicted from `ended`."""
         self.forgotten_rolled_back = 0
-        """... in `rolled_back`."""
+        """The latest start time among the branches that were evicted from `rolled_back`."""
         self._oldest: deque[str] = deque()
-        """The first keys of `ended`, looked up together: to find its first key a dictionary passes all that were deleted before it."""
+        """The first keys of `ended`, fetched in a batch because a dict scans all deleted slots to find its first key."""
 
     def add(self, id: str, began: int, revision: int) -> None:
-        """Of a branch that was prepared."""
+        """Records the outcome of a branch that was prepared."""
         self.ended[id] = began, revision
         if len(self.ended) > ENDED_MAX:
             if not self._oldest:
@@ -186,14 +194,14 @@ class Outcomes:
             self.forgotten_ended = max(self.forgotten_ended, self.ended.pop(oldest)[0])
 
     def add_rollback(self, id: str, began: int) -> None:
-        """Of a branch that was not."""
+        """Records the rollback of a branch that was never prepared."""
         self.rolled_back[id] = began
         if len(self.rolled_back) > ROLLBACKS_MAX:
             oldest = next(iter(self.rolled_back))
             self.forgotten_rolled_back = max(self.forgotten_rolled_back, self.rolled_back.pop(oldest))
 
     def revision(self, id: str) -> int | None:
-        """That of the commit, or ROLLED_BACK; None for a branch that is not known."""
+        """Returns the commit revision of a branch, ROLLED_BACK, or None if the branch is unknown."""
         if id in self.rolled_back:
             return self.ROLLED_BACK
         return self.ended[id][1] if id in self.ended else None
@@ -205,7 +213,7 @@ class Outcomes:
         return other
 
     def rows(self, slice_items: int) -> Iterator[tuple[object, ...]]:
-        """All of it in slices that `extend` takes; none if there is nothing to remember."""
+        """Yields the outcomes in slices that `extend` accepts. Yields nothing if there are no outcomes."""
         forgotten = self.forgotten_ended, self.forgotten_rolled_back
         ended = ((id, began, revision) for id, (began, revision) in self.ended.items())
         rolled_back = iter(self.rolled_back.items())

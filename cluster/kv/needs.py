@@ -1,7 +1,8 @@
-"""The rights that each operation on keys needs.
+"""The permissions that each key-value operation requires.
 
-The rules: whatever tells something of a key reads it, as comparisons and `previous` do. Both branches of a transaction count, whichever
-will run. A range counts whole, whatever its limit. What is not recognised needs all rights to the group.
+Anything that reveals information about a key requires read permission, including comparisons and `previous`. Both branches of a transaction
+are checked, regardless of which one will run. A range is checked in full, regardless of its limit. An unrecognized operation requires read
+and write permission on the whole group.
 """
 
 from ast import literal_eval
@@ -20,26 +21,26 @@ from quorate.cluster.wire.needs import NeedOfLease, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Caller
 from quorate.errors import LeaseNotFound, Overloaded, TooLarge
 
-if TYPE_CHECKING:  # see quorate.cluster.node.services
+if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.replica import Replica
 
 READ, WRITE = Verb.READ, Verb.WRITE
 TAKES_PART = Permission(WRITE, "_transactions")
-"""In distributed transactions. Who may write the coordinator's log decides about every branch anyway."""
+"""The permission to participate in distributed transactions. A user who can write the coordinator's log controls every branch anyway."""
 LEASES_OF_USER_MAX = LEASES_MAX // 2
-"""So that one user cannot take the places of all others."""
+"""The maximum number of leases per user, so that one user cannot exhaust the group's limit."""
 
 _PLAIN_PUT = commands.encode(commands.put("", ""))[:3]
-"""So begins a put without options whose key is shorter than 256 bytes. The key's length follows, then the key."""
+"""The prefix of an encoded put that has no options and a key shorter than 256 bytes. It is followed by the key's length and the key."""
 _READS_OF_KEYS = tuple(commands.encode(query)[:2] for query in (commands.get("key"), commands.range("a", "b")))
-"""The beginnings of the common queries, which need no second decoding."""
+"""The prefixes of the common queries, which do not need to be decoded a second time."""
 _LOCKED = codes.refusal(codes.LOCKED, "")[:2]
-"""The beginning of a result that reports a conflict with a prepared transaction."""
+"""The prefix of a result that reports a conflict with a prepared transaction."""
 _THE_KEY, _IS_LOCKED = "the key ", " is locked by "
 
 
 def needs(replica: "Replica", encoded: bytes) -> Iterable[Permission]:
-    """Of a command or a query."""
+    """Returns the permissions that an encoded command or query requires."""
     group = replica.group
     try:
         return list(_of_operation(replica, unpackb(encoded)))
@@ -48,28 +49,29 @@ def needs(replica: "Replica", encoded: bytes) -> Iterable[Permission]:
 
 
 def written_key(command: bytes) -> bytes | None:
-    """That of a plain put, without decoding its value."""
+    """Returns the key of a plain put without decoding its value, or None for any other command."""
     return command[4 : 4 + command[3]] if command[:3] == _PLAIN_PUT and len(command) > 3 else None
 
 
 def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
-    """In place of the grant of a lease, one to this owner; until an upgrade is finished, leases have none."""
+    """Rewrites a lease grant so that it records the owner. Leases have no owner until the upgrade is finished."""
     if not isinstance(machine := replica.machine, KeyValueMachine):
         return None
     with suppress(*MALFORMED):
         match unpackb(encoded):
             case [codes.LEASE_GRANT, ttl_ms, id] if (machine.version or 0) >= codes.VERSIONS[codes.LEASE_GRANT_TO]:
                 if machine.leases.counts[owner] >= LEASES_OF_USER_MAX:
-                    raise Overloaded(f"this user is at its limit of {LEASES_OF_USER_MAX} leases in one group")
+                    raise Overloaded(f"this user has reached the limit of {LEASES_OF_USER_MAX} leases per group")
                 return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
     return None
 
 
 def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
-    """Makes the listing of a lease leave out the keys that the caller may not read.
+    """Wraps a lease query so that its result omits the keys that the caller is not allowed to read.
 
-    Its rights were checked when the request arrived, but keys may be attached before it is answered, and an administrator may attach any
-    key to the caller's own lease."""
+    The caller's permissions were checked when the request arrived, but more keys can be attached before it is served. An administrator can
+    also attach any key to the caller's own lease.
+    """
     if query[:2] in _READS_OF_KEYS:
         return query
 
@@ -88,9 +90,11 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
 
 
 def redacted(group: str, result: bytes, caller: Caller) -> bytes:
-    """Removes the name of a locked key that the caller may not read, which deleting a range or revoking a lease can meet.
+    """Removes the name of a locked key from an error if the caller is not allowed to read that key.
 
-    The state machine cannot leave it out: sessions store its results, so they must be the same on replicas of every release."""
+    Such an error can occur when deleting a range or revoking a lease. The state machine cannot omit the name, because sessions store its
+    results, which must be identical on replicas of every release.
+    """
     if not result.startswith(_LOCKED):
         return result
     status, message, began = unpackb(result)
@@ -99,13 +103,15 @@ def redacted(group: str, result: bytes, caller: Caller) -> bytes:
         return result
     try:
         bounds = commands.single(literal_eval(subject.removeprefix(_THE_KEY)))
-    except (SyntaxError, ValueError, TypeError):  # The message has only the beginning of a long name.
+    except (SyntaxError, ValueError, TypeError):  # The message contains only the start of a long key.
         bounds = b"", b""
     return result if caller.may_read(group, *bounds) else codes.refusal(status, f"a key{_IS_LOCKED}{rest}", began)
 
 
 def of_using_lease(replica: "Replica", id: int) -> Iterator[Permission]:
-    """To keep it alive, or tie a key to it. One from before there were users is for whoever may write all its keys."""
+    """Yields the permissions required to renew a lease or attach a key to it. A lease without an owner requires write permission on all of
+    its keys.
+    """
     lease = _lease(replica, id)
     if lease is not None and lease.owner:
         yield Permission(Verb.ADMINISTER, owner=lease.owner)
@@ -114,7 +120,7 @@ def of_using_lease(replica: "Replica", id: int) -> Iterator[Permission]:
 
 
 def _of_operation(replica: "Replica", operation: object) -> Iterator[Permission]:
-    """ValueError or TypeError if one of its rows is malformed."""
+    """Yields the permissions that an operation requires. Raises ValueError or TypeError if one of its rows is malformed."""
     group = replica.group
     match operation:
         case [codes.TXN, list(comparisons), list(then), list(otherwise)]:
@@ -156,7 +162,7 @@ def _of_operation(replica: "Replica", operation: object) -> Iterator[Permission]
 
 
 def _of_step(replica: "Replica", step: object) -> Iterator[Permission]:
-    """Of what may stand alone or in a transaction."""
+    """Yields the permissions for an operation that can be used on its own or inside a transaction."""
     group = replica.group
     match step:
         case [codes.GET, bytes(key), *_]:
@@ -173,7 +179,7 @@ def _of_step(replica: "Replica", step: object) -> Iterator[Permission]:
         case [codes.DELETE_RANGE, bytes(start), bytes(end), _, int(flags)]:
             yield from _of_writing(group, (start, end), flags)
         case _:
-            # Not raised: the other branch of a transaction may run, and its needs must count.
+            # Do not raise an error here. The transaction's other branch may run, and its permissions must still be checked.
             yield from (Permission(READ, group), Permission(WRITE, group))
 
 
@@ -184,7 +190,10 @@ def _of_writing(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator
 
 
 def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Permission]:
-    """Not of its owner. A lease of another user that has no key yet may get any."""
+    """Returns the permissions on a lease's keys that users other than its owner need.
+
+    If another user's lease has no keys yet, any key could be attached to it, so permission on all keys is required.
+    """
     if lease is None or not (lease.keys or lease.owner):
         return (Permission(verb, group, None),)
     bounds = [commands.single(key) for key in lease.keys] or [(b"", b"")]
@@ -192,8 +201,11 @@ def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Permiss
 
 
 def _lease(replica: "Replica", id: int) -> Lease | None:
-    """None for one that has ended: the log refuses that, or gives the result of the request's first attempt. One that may be granted
-    between now and the request's entry cannot be judged, so that is refused here."""
+    """Returns a lease, or None if it has ended.
+
+    For an ended lease, the state machine rejects the request or returns the result of its first attempt. A lease that could still be
+    granted before the request is applied cannot be checked, so such a request is rejected here.
+    """
     if not isinstance(replica.machine, KeyValueMachine):
         return None
     lease = replica.machine.leases.get(id)
@@ -206,6 +218,6 @@ def _lease(replica: "Replica", id: int) -> Lease | None:
 
 
 def _check_count(*lists: list[object]) -> None:
-    """Before the work of looking at each."""
+    """Rejects an oversized transaction before its operations are examined."""
     if (count := sum(map(len, lists))) > TXN_OPERATIONS_MAX:
-        raise TooLarge(f"a transaction of {count} operations; at most {TXN_OPERATIONS_MAX}")
+        raise TooLarge(f"a transaction can have at most {TXN_OPERATIONS_MAX} operations, got {count}")

@@ -1,7 +1,7 @@
-"""Branches of distributed transactions in one store: validated and locked by one command, carried out or dropped by another.
+"""Branches of distributed transactions in one store. PREPARE validates and locks a branch, and FINISH commits or rolls it back.
 
-The rule: what is prepared can be committed whatever happens next, so all checks are made before. Both commands may be repeated, and come in
-any order; see locks.py for what is held meanwhile.
+A prepared branch must always be able to commit, so all checks happen during PREPARE. Both commands are idempotent and can arrive in any
+order. See locks.py for the locks that are held in between.
 """
 
 from quorate.cluster.kv.locks import Branch, Outcomes
@@ -26,7 +26,7 @@ _DONE: bytes = pack((OK,))
 
 
 def prepare(store: Store, id: object, began: object, reads: object, ranges: object, writes: object) -> bytes:
-    """Carry out PREPARE; gives the bytes of its result."""
+    """Executes PREPARE and returns the encoded result."""
     id, began = _checked_id(id), checked_number(began, "the time at which a transaction began")
     locks = store.locks
     outcome = locks.outcomes.revision(id)
@@ -54,7 +54,7 @@ def prepare(store: Store, id: object, began: object, reads: object, ranges: obje
 
 
 def finish(store: Store, id: object, began: object, commit: object) -> bytes:
-    """Carry out FINISH; gives the bytes of its FinishResult."""
+    """Executes FINISH and returns the encoded FinishResult."""
     id, began = _checked_id(id), checked_number(began, "the time at which a transaction began")
     if type(commit) is not bool:
         raise bad("a branch is committed or not: true or false")
@@ -71,14 +71,14 @@ def finish(store: Store, id: object, began: object, commit: object) -> bytes:
 
 
 def outcome(store: Store, id: str, began: int, *, commit: bool) -> FinishResult:
-    """What has become of a branch that is not prepared, and was to be committed or not."""
+    """Returns the outcome of a branch that is not currently prepared. `commit` is the coordinator's decision."""
     outcomes = store.locks.outcomes
     revision = outcomes.revision(id)
     if revision is not None:
         return _result(revision)
     if not commit:
         return _result(Outcomes.ROLLED_BACK)
-    # Only what is prepared is ever decided to be committed: one that may have been forgotten was committed before.
+    # A commit is decided only for prepared branches, so a branch whose outcome may have been evicted has already been committed.
     return FinishResult(BranchOutcome.COMMITTED if began <= outcomes.forgotten_ended else BranchOutcome.UNKNOWN, 0)
 
 
@@ -94,7 +94,7 @@ def _packed(result: FinishResult) -> bytes:
 
 
 def _write(store: Store, branch: Branch) -> int:
-    """All writes in one revision."""
+    """Applies all writes of a branch in one revision."""
     match branch.writes:
         case [(key, value, 0)] if value is not None:
             return store.put(key, value)
@@ -106,7 +106,7 @@ def _write(store: Store, branch: Branch) -> int:
 
 
 def _validate(store: Store, branch: Branch) -> None:
-    """Refuse a branch that has read what is no longer so."""
+    """Rejects a branch if anything that it has read has changed."""
     for key, revision in branch.reads:
         record = store.records.get(key)
         if (0 if record is None else fields(record)[2]) != revision:
@@ -117,7 +117,7 @@ def _validate(store: Store, branch: Branch) -> None:
         if looked_at > PREPARED_KEYS_MAX:
             message = f"a transaction has read ranges of more than {PREPARED_KEYS_MAX} keys; read less, or with a limit"
             raise Refusal(TOO_LARGE, message, PREPARED_KEYS_MAX)
-        # As many keys as then, and none changed since: so they are the same ones.
+        # If the number of keys is the same and no key has been modified since the read, the range is unchanged.
         if store.index.count(start, end) != count:
             raise _changed(start)
         for key in store.index.ascending(start, end):
@@ -130,7 +130,7 @@ def _changed(key: bytes) -> Refusal:
 
 
 def _check_lease(store: Store, id: int) -> None:
-    """Refuse to prepare a key for a lease that has ended, or that is full."""
+    """Rejects a write whose lease has ended or has reached its key limit."""
     if not id:
         return
     lease = store.leases.get(id)

@@ -1,36 +1,40 @@
-"""Ranges read as queues: the keys that have a lease and a value, in the order in which they were created. Locks are such queues.
+"""Reads a range as a queue, which consists of the keys that have a lease and a value, in creation order. Locks use such queues.
 
-The rule: the answer depends on the records alone. The order of a queue that was read lately is kept, and brought up to date from the
-history where that is less work than reading its keys again. So joining a busy lock does not read all who wait for it.
+The result depends only on the records. The order of a recently read queue is cached, and is updated from the history when that is cheaper
+than rereading the keys. Joining the queue of a contended lock therefore does not read every waiter.
 """
 
 from quorate.cluster.kv.answers import EMPTY_RANGE, Answer, pack_pair, pack_pairs
 from quorate.cluster.kv.store import Store, fields, pack
 
 VERSION = 2
-"""Of the commands, from which on the flag QUEUE_ENDS counts."""
+"""The first command version that supports the QUEUE_ENDS flag."""
 KEYS_MIN, KEYS_MAX = 3, 2_000
-"""Ranges outside these are listed as without the flag: a shorter one costs less so, and a longer one is to meet the limits of a reply."""
+"""The flag is ignored for ranges outside these sizes. A smaller range is cheaper to list, and a larger one must be subject to the response
+limits.
+"""
 KEPT_MAX = 64
-"""Queues whose order is kept: those read last."""
+"""The number of most recently read queues whose order is cached."""
 
 Order = dict[bytes, int]
-"""Key: its create revision. The oldest first, and those of one revision by key."""
+"""Maps each key to its create revision. Entries are ordered by revision and then by key."""
 
 
 class Queues:
-    """Of one store."""
+    """The cached queue orders of one store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._kept: dict[tuple[bytes, bytes], tuple[int, Order]] = {}
-        """By range: a revision, and the order at that revision."""
+        """Maps each range to a revision and the order at that revision."""
 
     def ends(self, start: bytes, end: bytes) -> Answer | None:
-        """The answer of a range with the first and the last of the queue, and its length as the total. None if it is to be listed."""
+        """Returns a range result with the first and last keys of the queue, and its length as the total. Returns None if the range should
+        be listed normally.
+        """
         store = self._store
         key_count = store.index.count(start, end)
-        if not key_count:  # a lock without rivals: the listing would count again
+        if not key_count:  # The lock is uncontended. A normal listing would count the keys again.
             return EMPTY_RANGE
         if not KEYS_MIN <= key_count <= KEYS_MAX:
             return None
@@ -48,7 +52,9 @@ class Queues:
         return {key: created for created, key in found if created}
 
     def _update(self, order: Order, start: bytes, end: bytes, revision: int, changes_max: int) -> bool:
-        """False if there were more changes since the revision, or if a key has come in elsewhere than at the end."""
+        """Updates `order` from the history. Returns False if there are more than `changes_max` changes, or if a key was not inserted at the
+        end.
+        """
         for count, (_, key, record, _) in enumerate(self._store.history.since(revision)):
             if count >= changes_max:
                 return False
@@ -66,7 +72,7 @@ class Queues:
 
 
 def _joined_at(record: bytes | None) -> int:
-    """The create revision of a key that is in the queue, else 0."""
+    """Returns the create revision of a record that belongs in the queue, and 0 for any other record."""
     if record is None:
         return 0
     value, created, _, _, lease = fields(record)

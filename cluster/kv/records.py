@@ -1,19 +1,19 @@
-"""The records of a store by key: a dictionary in many small ones.
+"""The records of a store, in a dictionary that is sharded by key.
 
-A dictionary that has to grow copies itself whole, which takes 0.4 s at 3 million keys, and everybody waits for that. Of the
-small ones each copies itself by itself, in 0.5 ms.
+A dictionary copies all of its entries when it grows, which blocks the node for 0.4 s at 3 million keys. Each shard grows independently and
+takes only 0.5 ms to copy.
 """
 
 from collections.abc import Iterator
 from itertools import chain
 
 SHARD_COUNT = 256
-"""A power of two."""
+"""The number of shards, which must be a power of two."""
 SHARD_MASK = SHARD_COUNT - 1
 
 
 class Records:
-    """Key -> record. The hot path reads `shards` itself: a key is in shards[hash(key) & SHARD_MASK]."""
+    """Maps keys to records. The hot path accesses `shards` directly, where a key is in shards[hash(key) & SHARD_MASK]."""
 
     __slots__ = ("shards",)
 
@@ -24,7 +24,7 @@ class Records:
         return sum(map(len, self.shards))
 
     def __iter__(self) -> Iterator[bytes]:
-        """All keys, in no order."""
+        """Iterates over all keys in arbitrary order."""
         return chain.from_iterable(self.shards)
 
     def __contains__(self, key: bytes) -> bool:
@@ -43,5 +43,5 @@ class Records:
         return self.shards[hash(key) & SHARD_MASK].get(key)
 
     def pop(self, key: bytes) -> bytes | None:
-        """Remove a key; gives its record, None if it is not there."""
+        """Removes a key and returns its record, or None if the key does not exist."""
         return self.shards[hash(key) & SHARD_MASK].pop(key, None)

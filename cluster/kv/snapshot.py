@@ -1,13 +1,12 @@
-"""A store as bytes: what a snapshot holds.
+"""The snapshot format of a store.
 
-A stream of msgpack arrays: [VERSION, revision, compacted], then leases, segments of history, keys with their records, and what there is
-of distributed transactions, each array a slice of about a quarter megabyte, and an end mark that counts the keys. Equal stores give equal
-bytes: keys are sorted, everything else stands in the order of the log.
+A snapshot is a stream of msgpack arrays. It starts with [VERSION, revision, compacted], followed by the leases, the history segments, the
+keys with their records, and the state of distributed transactions. Each array is a slice of about 256 KiB. An end marker holds the number
+of keys. Equal stores produce identical bytes, because keys are sorted and everything else is in log order.
 
-The rule: `encoder` fixes the state without copying it. The index is copy-on-write, so the view has the keys of that moment;
-from then on the store keeps for the view each record that it replaces, the first time it does. What was not kept still stands
-in the store. A million keys are fixed in about a millisecond; copying the dictionary took 30, on a busy machine
-100, with every request waiting.
+`encoder` freezes the state without copying it. The index is copy-on-write, so the view sees the keys as of that moment. From then on, the
+store saves a record for the view the first time that the record is replaced. The view reads all other records from the store. Freezing a
+million keys takes about a millisecond, whereas copying the dictionary would block all requests for 30 ms, or 100 ms on a busy machine.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -25,7 +24,7 @@ from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.protocols.core import StateMachine
 
 VERSION = 1
-"""Of this format. A reader refuses what it does not know."""
+"""The version of the snapshot format. A reader rejects unknown versions."""
 
 LEASES = 1
 HISTORY = 2
@@ -35,25 +34,25 @@ END = 5
 PREPARED = 6
 OUTCOMES = 7
 OWNED_LEASES = 8
-"""Only once a lease has an owner, which none has before an upgrade is finished."""
+"""The slice type for leases with owners. It is written only if a lease has an owner, which cannot happen before the upgrade is finished."""
 
 SLICE_BYTES = 262_144
-"""One slice of encoding or restoring, with SLICE_ITEMS: well below 2 ms."""
+"""The target size of a slice. Together with SLICE_ITEMS, it keeps each encoding or restoring step well below 2 ms."""
 
 SLICE_ITEMS = 1_000
 ITEM_WEIGHT = SLICE_BYTES // SLICE_ITEMS
 
 SLICE_BYTES_MAX = SLICE_BYTES + 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX)
-"""The largest array that a reader accepts: a slice ends with the item that fills it."""
+"""The size of the largest array that a reader accepts. A slice includes the item that takes it over SLICE_BYTES."""
 
 
 class View:
-    """A store as it was at one moment. It costs the store a little on every write until it is closed or forgotten."""
+    """A point-in-time view of a store. It adds a small cost to every write until it is closed or garbage collected."""
 
     def __init__(self, store: Store) -> None:
         self.head = (VERSION, store.revision, store.history.compacted)
         self.leases = list(store.leases)
-        """Of which the view reads what never changes."""
+        """The leases. The view reads only their immutable fields."""
         self.segments = store.history.freeze()
         self.branches = list(store.locks.branches.items())
         self.outcomes = store.locks.outcomes.copy()
@@ -64,7 +63,9 @@ class View:
         store.views.append(self._kept)
 
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
-        """All keys in order with their records, once. They are read a list of the index at a time, in about 0.2 ms."""
+        """Yields all keys in order with their records, and can be called only once. Each index chunk is read in one step of
+        about 0.2 ms.
+        """
         kept, replaced, shards = self._kept, self._kept.records.shards, self._store.records.shards
         self._chunks.reverse()
         while self._chunks:
@@ -81,7 +82,7 @@ class View:
 
 
 def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
-    """Fix the state of a store now; the result encodes it, once."""
+    """Freezes the state of a store and returns a function that encodes it. The function can be called only once."""
     view = View(store)
 
     def encode() -> Iterator[bytes]:
@@ -106,7 +107,7 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
 
 
 def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
-    """Fill an empty store from encoded bytes, stepwise. ValueError if they are cut, damaged or of another version."""
+    """Restores a snapshot into an empty store in steps. Raises ValueError if the snapshot is truncated, corrupt or of another version."""
     slices = _slices(chunks)
     store.revision, compacted = _revisions(next(slices, None))
     store.history = History(compacted)
@@ -114,7 +115,7 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
     ended = False
     for array in slices:
         if ended:
-            raise ValueError("the snapshot goes on after its end")
+            raise ValueError("the snapshot has data after its end marker")
         match array:
             case [int(kind), list(items)] if kind == LEASES:
                 for at in range(0, len(items), 3):
@@ -135,17 +136,17 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
                 store.locks.outcomes.extend(*outcomes)
             case [int(kind), int(count)] if kind == END:
                 if count != len(store.records):
-                    raise ValueError(f"the snapshot has {len(store.records)} keys of {count}")
+                    raise ValueError(f"the snapshot has {len(store.records)} keys, expected {count}")
                 ended = True
             case _:
-                raise ValueError(f"not a slice of a snapshot: {array!r:.100}")
+                raise ValueError(f"invalid snapshot slice: {array!r:.100}")
         yield
     if not ended:
-        raise ValueError("the snapshot is cut short")
+        raise ValueError("the snapshot is truncated")
 
 
 def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
-    """The same encoded store at a later revision and without its history. The store is not built."""
+    """Rewrites a snapshot to have a later revision and no history, without building the store."""
     slices = _slices(chunks)
     _revisions(next(slices, None))
     yield pack((VERSION, revision, revision))
@@ -158,16 +159,16 @@ def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
 
 
 def _revisions(head: object) -> tuple[int, int]:
-    """The last one, and the compacted one."""
+    """Returns the current revision and the compacted revision from a snapshot header."""
     match head:
         case [int(version), int(revision), int(compacted)] if version == VERSION:
             return revision, compacted
         case _:
-            raise ValueError(f"not a snapshot of version {VERSION}: it begins with {head!r:.100}")
+            raise ValueError(f"expected a snapshot of version {VERSION}, got the header {head!r:.100}")
 
 
 def digest(machine: StateMachine) -> str:
-    """A fingerprint of a machine's state: equal states have equal ones, on every replica."""
+    """Returns a hash of a state machine's state. Equal states have the same hash on every replica."""
     hashed = blake2b(digest_size=16)
     for part in machine.freeze()():
         hashed.update(part)
@@ -193,7 +194,7 @@ def _keys(view: View) -> Iterator[bytes]:
     size = 0
     for key, record in view.pairs():
         items += (key, record)
-        # Counted alike on every node: the lists of the index are cut where their own past has cut them.
+        # Slice by size so that every node produces the same bytes. The chunk boundaries of the index depend on each node's own history.
         size += len(record) + ITEM_WEIGHT
         if size >= SLICE_BYTES:
             yield pack((KEYS, items))
@@ -203,7 +204,7 @@ def _keys(view: View) -> Iterator[bytes]:
 
 
 def _transactions(view: View) -> Iterator[bytes]:
-    """Nothing for a store without any."""
+    """Yields the slices for distributed transactions, or nothing if the store has no such state."""
     for id, branch in view.branches:
         yield pack((PREPARED, id, branch))
     for rows in view.outcomes.rows(SLICE_ITEMS):
@@ -211,7 +212,7 @@ def _transactions(view: View) -> Iterator[bytes]:
 
 
 def _slices(chunks: Iterable[bytes]) -> Iterator[object]:
-    """The arrays of a byte stream whose chunks may be cut anywhere."""
+    """Yields the arrays in a byte stream. The chunks can be split at any position."""
     unpacker = Unpacker(max_buffer_size=SLICE_BYTES_MAX + 2 * SLICE_BYTES)
     try:
         for chunk in chunks:
@@ -219,11 +220,11 @@ def _slices(chunks: Iterable[bytes]) -> Iterator[object]:
                 unpacker.feed(chunk[start : start + SLICE_BYTES])
                 yield from unpacker
     except (UnpackException, TypeError) as problem:
-        raise ValueError(f"the snapshot is damaged: {problem}") from problem
+        raise ValueError(f"the snapshot is corrupt: {problem}") from problem
 
 
 def _load(store: Store, items: list[bytes]) -> None:
-    """Add a slice of keys and records, above all keys so far."""
+    """Adds a slice of keys and records. Its keys must be greater than all keys loaded so far."""
     keys, records = items[::2], items[1::2]
     store.index.extend(keys)
     store.byte_count += sum(map(len, items))

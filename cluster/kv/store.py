@@ -1,11 +1,11 @@
-"""The multi-version store: records by key, their order, their past, and the one revision that numbers every write.
+"""The multi-version store. It holds the records, the key index, the history, and the revision counter that orders all writes.
 
-The rule: a write is a set of changes with one new revision, all of it or nothing. Callers check first, then write; a write
-cannot fail. A write that changes nothing has no revision.
+A write is an atomic set of changes with one new revision. Callers validate first and then write, so a write cannot fail. A write that
+changes nothing does not create a revision.
 
-A record is the packed bytes [value, create_revision, mod_revision, version] with the lease as a fifth element only for a
-key on one: one compact object per key that the garbage collector never visits, that a get copies into its reply as it is,
-and that a snapshot shares. Its first byte tells whether it has a lease.
+A record is the packed array [value, create_revision, mod_revision, version], with the lease ID as a fifth element if the key has a lease.
+The first byte therefore shows whether there is a lease. This format uses one compact object per key. The garbage collector never visits
+that object, a get copies it into the response unchanged, and a snapshot can share it.
 """
 
 from collections.abc import Iterable, Iterator
@@ -19,26 +19,26 @@ from quorate.cluster.kv.locks import Locks, Rules
 from quorate.cluster.kv.records import SHARD_MASK, Records
 
 HAS_LEASE = 0x95
-"""The first byte of a record with a lease: an array of five."""
+"""The first byte of a record that has a lease, which is the header of a five-element array."""
 
 Fields = tuple[bytes, int, int, int, int]
-"""A record unpacked: value, create revision, mod revision, version, lease."""
+"""An unpacked record: (value, create revision, mod revision, version, lease ID)."""
 
 KEYS_FREED_AT_ONCE = 2_000
-"""Takes about 0.3 ms."""
+"""The number of keys freed per step, which takes about 0.3 ms."""
 
 packer = Packer(autoreset=True, use_bin_type=True)
 pack = packer.pack
 
 
 def fields(record: bytes) -> Fields:
-    """Unpack a record."""
+    """Unpacks a record."""
     unpacked: Fields = unpackb(record, use_list=False)
     return unpacked if record[0] == HAS_LEASE else (*unpacked[:4], 0)
 
 
 def lease_of(record: bytes) -> int:
-    """The lease of a record, 0 for none."""
+    """Returns the lease ID of a record, or 0 if the record has no lease."""
     if record[0] != HAS_LEASE:
         return 0
     lease: int = unpackb(record)[4]
@@ -46,7 +46,7 @@ def lease_of(record: bytes) -> int:
 
 
 def make_record(value: bytes, revision: int, old: bytes | None, lease: int) -> bytes:
-    """The record of a key that is put at `revision` over `old`."""
+    """Returns the record that results from a put at `revision`. `old` is the key's previous record."""
     if old is None:
         created, version = revision, 1
     else:
@@ -57,13 +57,13 @@ def make_record(value: bytes, revision: int, old: bytes | None, lease: int) -> b
 
 
 class Kept:
-    """For one frozen view: records that have been replaced or deleted since, as they were, of the keys it has yet to read."""
+    """The original records of keys that were replaced or deleted after a view was frozen, and that the view has not read yet."""
 
     __slots__ = ("read", "records")
 
     def __init__(self) -> None:
         self.read = b""
-        """The last key that the view has read; no key is empty."""
+        """The last key that the view has read. It starts empty, which sorts before every valid key."""
         self.records = Records()
 
     def keep(self, key: bytes, record: bytes) -> None:
@@ -72,7 +72,7 @@ class Kept:
 
 
 class Store:
-    """What one replica holds. Equal logs make equal stores."""
+    """The key-value state of one replica. Equal logs produce equal stores."""
 
     def __init__(self, rules: Rules | None = None) -> None:
         self.revision = 0
@@ -82,12 +82,12 @@ class Store:
         self.leases = Leases()
         self.locks = Locks(rules)
         self.byte_count = 0
-        """Bytes of all keys and records."""
+        """The total size of all keys and records."""
         self.views: list[Kept] = []
-        """One for each frozen view."""
+        """The saved records for each frozen view."""
 
     def put(self, key: bytes, value: bytes) -> int:
-        """Write one key without a lease; gives the new revision. The same as `write`, laid out flat: it is the hot path."""
+        """Writes one key without a lease and returns the new revision. This is an inlined version of `write` for the hot path."""
         revision = self.revision = self.revision + 1
         shard = self.records.shards[hash(key) & SHARD_MASK]
         old = shard.get(key)
@@ -114,7 +114,7 @@ class Store:
         return revision
 
     def delete(self, key: bytes) -> int:
-        """Delete one key; gives how many were there. Laid out flat as `put`: each release of a lock is one."""
+        """Deletes one key and returns the number of deleted keys. It is inlined like `put`, because every lock release is a delete."""
         old = self.records.pop(key)
         if old is None:
             return 0
@@ -134,7 +134,10 @@ class Store:
         return 1
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> int:
-        """Carry out changes (key, record made for revision + 1, or None to delete), each key once; gives the revision."""
+        """Applies changes and returns the resulting revision.
+
+        Each change is a key and either a record built for the next revision or None to delete the key. A key can appear only once.
+        """
         revision = self.revision + 1
         history = self.history
         for key, record in changes:
@@ -149,7 +152,7 @@ class Store:
         return self.revision
 
     def record_at(self, key: bytes, revision: int) -> bytes | None:
-        """A key's record as `revision` saw it; revision 0 means now."""
+        """Returns a key's record at `revision`. Revision 0 means the current revision."""
         record = self.records.get(key)
         if not revision or revision >= self.revision or (record is not None and fields(record)[2] <= revision):
             return record
@@ -157,18 +160,18 @@ class Store:
         return previous if changed else record
 
     def past(self, start: bytes, end: bytes, revision: int) -> "Past":
-        """What differs in a range between `revision` and now."""
+        """Returns the overlay that restores a range to its state at `revision`."""
         return self.history.before(start, end, revision) if 0 < revision < self.revision else {}
 
     def keys(self, start: bytes, end: bytes, past: "Past", *, descending: bool = False) -> Iterator[bytes]:
-        """The keys of a range in order, with the differences in `past` laid over."""
+        """Yields the keys in a range in order, with an overlay applied."""
         now = self.index.descending(start, end) if descending else self.index.ascending(start, end)
         return merged(now, past, descending=descending) if past else now
 
     def free(self) -> Iterator[None]:
-        """Give its memory back stepwise, once another store has taken its place: to free millions of keys at once takes long."""
+        """Frees the memory of a replaced store in steps, because freeing millions of keys at once would block the node."""
         if self.views:
-            return  # a snapshot of it is still being written
+            return  # A snapshot of this store is still being written.
         freed = 0
         for shard in self.records.shards:
             freed += len(shard)
@@ -180,14 +183,14 @@ class Store:
         yield from self.history.free()
 
     def count(self, start: bytes, end: bytes, past: "Past") -> int:
-        """How many keys that range has."""
+        """Returns the number of keys in a range, with an overlay applied."""
         count = self.index.count(start, end)
         if past:
             count += sum((record is not None) - (key in self.records) for key, record in past.items())
         return count
 
     def _account(self, key: bytes, record: bytes | None, old: bytes | None) -> None:
-        """One change to records, order, leases and sizes."""
+        """Applies one change to the records, the index, the leases and the size counters."""
         if old is None:
             self.index.add(key)
             self.byte_count += len(key)
@@ -210,11 +213,15 @@ class Store:
 
 
 Past = dict[bytes, bytes | None]
-"""Key: the record it had then, None if it did not exist. Keys that are missing were as they are now."""
+"""Maps keys to records that override the store's current ones. None means that the key does not exist. Keys that are not in the overlay are
+unchanged.
+"""
 
 
 def merged(now: Iterable[bytes], past: Past, *, descending: bool = False) -> Iterator[bytes]:
-    """Sorted keys with `past` laid over: those that were absent left out, those that have gone since put in."""
+    """Merges sorted keys with an overlay. Keys that the overlay marks as missing are omitted, and keys that exist only in the overlay are
+    added.
+    """
     gone = sorted((key for key, record in past.items() if record is not None), reverse=descending)
     position = 0
     for key in now:

@@ -1,15 +1,15 @@
-"""Watches: every change of a range from a revision on, in order, each once.
+"""Server-side watches, which deliver every change to a range exactly once and in order, starting at a given revision.
 
-The rule: never a silent gap. A watcher is a cursor into the store's history and holds no events of its own. One that keeps
-up gets new changes as they are applied; one whose sink is full waits, however long, and reads on from history; if history
-has moved on without it, it ends with Compacted. So a slow client costs nothing but its own watch.
+Events are never skipped silently. A watcher is a cursor into the store's history and does not buffer events. A synced watcher receives
+changes as they are applied. A watcher whose sink is full waits indefinitely and then catches up from the history. If that part of the
+history has been compacted, the watch ends with Compacted. A slow client therefore affects only its own watch.
 
-No sockets and no clock: whoever applies calls `advance` after each slice, and again while it says that there is more to do.
-A batch is the packed array [revision, events]: with it, everything up to `revision` has been delivered. An event is
-[revision, key, record or nil, previous record or nil]; the events of one revision come in the same order from every node, so
-a client that saw some of them resumes at that revision and skips as many. `results.decode_batch` reads it.
+This module uses no sockets and no clock. The caller invokes `advance` after applying each slice of the log, and again for as long as it
+returns True. A batch is the packed array [revision, events], and means that all changes up to `revision` have been delivered. An event is
+[revision, key, record or nil, previous record or nil]. Every node sends the events of a revision in the same order, so a client can resume
+in the middle of a revision by skipping the events that it has seen. `decoding.decode_batch` decodes a batch.
 
-A client resumes from the revision of its last batch. So that this revision stays within the history when the watched keys are quiet,
+A client resumes from the revision of its last batch. To keep that revision within the history while the watched keys are idle,
 `report_progress` sends an empty batch to every watcher that has not been sent the current revision.
 """
 
@@ -35,23 +35,25 @@ from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Compacted, QuorateError
 
 PROGRESS_PER_HISTORY = 4
-"""Progress is reported this often while the history turns over once, which leaves three quarters of it for a client to reconnect."""
+"""The number of progress reports per turnover of the history. With four, a client has three quarters of the history in which to
+reconnect.
+"""
 PROGRESS_BATCHES_MAX = 500
-"""Empty batches in one step, about 1 ms."""
+"""The maximum number of empty batches per step, which takes about 1 ms."""
 
 
 class Sink(Protocol):
-    """Where a watcher's batches go. It must not call back into the hub."""
+    """The destination of a watcher's batches. It must not call back into the hub."""
 
     def deliver(self, batch: bytes) -> bool:
-        """Take a batch. False: no more until `Watcher.resume`; this one is taken all the same."""
+        """Accepts a batch. Returns False to pause further deliveries until `Watcher.resume` is called."""
 
     def end(self, error: QuorateError) -> None:
-        """The watch is over; nothing follows."""
+        """Ends the watch with an error. No more batches follow."""
 
 
 class Watcher:
-    """One watch. Made by WatchHub.watch."""
+    """One watch, created by WatchHub.watch."""
 
     __slots__ = ("_hub", "blocked", "cursor", "end", "reported", "sink", "skip", "start", "synced", "with_previous")
 
@@ -60,11 +62,11 @@ class Watcher:
         self.start = start
         self.end = end
         self.cursor = cursor
-        """All changes up to this revision are delivered."""
+        """All changes up to this revision have been delivered."""
         self.skip = 0
-        """And so many of its range in the next revision that has any."""
+        """The number of events already delivered from the next revision that changes the watched range."""
         self.reported = cursor
-        """The revision of its last batch, from which its client would resume."""
+        """The revision of the last batch, from which the client would resume."""
         self.sink = sink
         self.with_previous = with_previous
         self.synced = False
@@ -75,46 +77,49 @@ class Watcher:
         return f"<Watcher {self.start!r}..{self.end!r} at {self.cursor}+{self.skip} {state}>"
 
     def resume(self) -> None:
-        """The sink can take more. Call `advance` soon."""
+        """Resumes deliveries to a sink that was full. The caller must call `advance` soon afterwards."""
         self._hub._resume(self)
 
     def progress(self) -> None:
-        """Have a batch delivered, empty if need be, once the watcher has caught up. Call `advance` soon."""
+        """Requests a batch, which may be empty, once the watcher has caught up. The caller must call `advance` soon afterwards."""
         self._hub._ask(self)
 
     def cancel(self) -> None:
-        """Deliver nothing more; `end` is not called."""
+        """Stops all deliveries without calling the sink's `end`."""
         self._hub._cancel(self)
 
 
 class WatchHub:
-    """All watchers of one machine on one node."""
+    """Delivers changes to all watchers of one state machine on one node."""
 
     def __init__(self, machine: KeyValueMachine) -> None:
         self._machine = machine
         self._seen = machine.revision
-        """Synced watchers have had all changes up to here."""
+        """Synced watchers have received all changes up to this revision."""
         self._watchers: dict[Watcher, None] = {}
-        """Ordered, so that a simulation sends batches in the same order in each run."""
+        """An ordered set, so that a simulation sends batches in the same order in every run."""
         self._tables = _Tables()
         self._behind: deque[Watcher] = deque()
-        """Those that can read on from history; a watcher is in here at most once."""
+        """The watchers that can catch up from the history. Each appears at most once."""
         self._asking: dict[Watcher, None] = {}
         self._progress_revision = 0
         """Every synced watcher has been sent this revision or a later one, or is in `_idle`."""
         self._idle: dict[Watcher, None] = {}
         self._unreported_count = self._unreported_bytes = 0
-        """What has been added to the history since `_progress_revision`."""
+        """The number and size of the events added to the history since `_progress_revision`."""
 
     def __len__(self) -> int:
         return len(self._watchers)
 
     def watch(self, start: bytes, end: bytes, from_revision: int, sink: Sink, *, previous: bool = False) -> Watcher:
-        """Watch [start, end), or every key from `start` on if `end` is empty, from a revision on; 0 means from now, and one
-        that this node does not have yet is waited for. Compacted if that revision is no longer kept, LimitReached beyond WATCHERS_MAX."""
+        """Creates a watcher for [start, end). An empty `end` means no upper bound.
+
+        If `from_revision` is 0, only future changes are delivered. If this node has not reached `from_revision` yet, the watcher waits for
+        it. Raises Compacted if the revision has been compacted, and LimitReached if there are already WATCHERS_MAX watchers.
+        """
         machine = self._machine
         if len(self._watchers) >= WATCHERS_MAX:
-            raise LimitReached(f"this node has {WATCHERS_MAX} watchers, the most there may be")
+            raise LimitReached(f"this node has reached its limit of {WATCHERS_MAX} watchers")
         if 0 < from_revision <= machine.history.compacted:
             raise _compacted(from_revision, machine.history.compacted)
         watcher = Watcher(self, start, end, from_revision - 1 if from_revision else machine.revision, sink, previous)
@@ -123,7 +128,9 @@ class WatchHub:
         return watcher
 
     def advance(self) -> bool:
-        """Deliver what there is, in a bounded step. True: there is more to do, call again in the next turn."""
+        """Delivers a bounded amount of pending events. Returns True if work remains and the caller should call again in the next loop
+        iteration.
+        """
         if not self._watchers:
             self._behind.clear()
             self._seen = self._machine.revision
@@ -138,12 +145,12 @@ class WatchHub:
 
     @property
     def has_progress(self) -> bool:
-        """Whether the store has changed since progress was last reported."""
+        """True if the store has changed since progress was last reported."""
         return self._seen > self._progress_revision
 
     @property
     def is_progress_urgent(self) -> bool:
-        """Whether the revision that was last reported is about to leave the history, or has been compacted."""
+        """True if the last reported revision is about to be evicted from the history or has been compacted."""
         return (
             self._unreported_count * PROGRESS_PER_HISTORY >= HISTORY_EVENTS_MAX
             or self._unreported_bytes * PROGRESS_PER_HISTORY >= HISTORY_BYTES_MAX
@@ -151,19 +158,23 @@ class WatchHub:
         )
 
     def report_progress(self) -> None:
-        """Have the current revision sent to every watcher that lacks it, as soon as it has caught up. Call `advance` soon."""
+        """Schedules the current revision to be sent to every watcher that has not received it, once that watcher has caught up.
+
+        The caller must call `advance` soon afterwards.
+        """
         self._progress_revision = revision = self._seen
         self._unreported_count = self._unreported_bytes = 0
         self._idle.update((watcher, None) for watcher in self._watchers if watcher.synced and watcher.reported < revision)
 
     def _fan_out(self) -> None:
-        """New changes to the synced watchers."""
+        """Delivers new changes to the synced watchers."""
         history, revision = self._machine.history, self._machine.revision
         seen, self._seen = self._seen, revision
         if revision < seen:
             self._give_up(revision)
         if revision < seen or seen < history.compacted:
-            # The state was replaced by a snapshot, or more was applied at once than history keeps: each reads on from history.
+            # The state was replaced by a snapshot, or more changes were applied at once than the history retains. Every watcher has to
+            # catch up from the history.
             for watcher in self._tables.clear():
                 watcher.cursor = max(watcher.cursor, seen)
                 self._fall_behind(watcher)
@@ -181,14 +192,16 @@ class WatchHub:
                 self._fall_behind(watcher)
 
     def _give_up(self, revision: int) -> None:
-        """The state was rolled back (log shipping does that): other changes will have the revisions that these were told of."""
+        """Ends the watchers that are ahead of the state after a log shipping rollback, because their revisions will be reused for other
+        changes.
+        """
         self._progress_revision = min(self._progress_revision, revision)
         for watcher in [watcher for watcher in self._watchers if watcher.cursor > revision]:
             self._cancel(watcher)
             watcher.sink.end(_given_up(revision))
 
     def _catch_up(self) -> None:
-        """Read history for those that are behind, WATCH_SCAN_MAX changes in all, one after the other."""
+        """Reads the history for each lagging watcher in turn, until WATCH_SCAN_MAX changes have been scanned in total."""
         scanned = 0
         for _ in range(len(self._behind)):
             if scanned >= WATCH_SCAN_MAX:
@@ -214,7 +227,7 @@ class WatchHub:
                 self._behind.append(watcher)
 
     def _read(self, watcher: Watcher) -> tuple[list[Event], int, int]:
-        """(changes of its range not yet delivered, the revision up to which that is all, how many were looked at)."""
+        """Returns the watcher's undelivered changes, the revision up to which they are complete, and the number of changes scanned."""
         start, end = watcher.start, watcher.end
         found: list[Event] = []
         cost, last = 0, watcher.cursor
@@ -230,7 +243,7 @@ class WatchHub:
         return found[watcher.skip :], last, cost
 
     def _deliver(self, watcher: Watcher, events: list[Event], upto: int) -> bool:
-        """Batch by batch; False as soon as the sink is full before everything up to `upto` is delivered."""
+        """Delivers events in batches. Returns False as soon as the sink is full."""
         position = 0
         while position < len(events):
             stop = _batch_end(events, position)
@@ -244,7 +257,7 @@ class WatchHub:
         return True
 
     def _answer(self) -> None:
-        """Progress for those that asked and have caught up."""
+        """Sends a progress batch to each watcher that requested one and has caught up."""
         for watcher in [watcher for watcher in self._asking if watcher.synced]:
             del self._asking[watcher]
             self._deliver_progress(watcher)
@@ -287,11 +300,11 @@ class WatchHub:
 
 
 class _Tables:
-    """Synced watchers by what they watch: single keys and prefixes are looked up, other ranges are gone through."""
+    """An index of the synced watchers. Single keys and prefixes are found by lookup, and other ranges are scanned linearly."""
 
     def __init__(self) -> None:
         self._prefixes: dict[int, dict[bytes, dict[Watcher, None]]] = {}
-        """By length, then by prefix."""
+        """The prefix watchers, keyed by prefix length and then by prefix."""
         self._keys: dict[bytes, dict[Watcher, None]] = {}
         self._ranges: dict[Watcher, None] = {}
 
@@ -321,7 +334,7 @@ class _Tables:
                 del self._prefixes[len(start)]
 
     def clear(self) -> list[Watcher]:
-        """Take all out."""
+        """Removes and returns all watchers."""
         exact = [watcher for place in self._keys.values() for watcher in place]
         prefixed = [watcher for prefixes in self._prefixes.values() for place in prefixes.values() for watcher in place]
         found = [*exact, *prefixed, *self._ranges]
@@ -338,7 +351,7 @@ class _Tables:
 
 
 def _batch_end(events: list[Event], position: int) -> int:
-    """Where a batch that begins at `position` ends: at a bound, after at least one."""
+    """Returns the end index of the batch that starts at `position`. The batch respects the size limits but has at least one event."""
     size = 0
     last = min(len(events), position + WATCH_EVENTS_MAX)
     for at in range(position, last):
@@ -349,20 +362,20 @@ def _batch_end(events: list[Event], position: int) -> int:
 
 
 def _cursor(watcher: Watcher, events: list[Event], position: int, stop: int, upto: int) -> tuple[int, int]:
-    """(cursor, skip) once events[position:stop] are delivered, of which the rest follows."""
+    """Returns the watcher's (cursor, skip) after events[position:stop] have been delivered."""
     if stop == len(events):
         return max(upto, watcher.cursor), 0
     revision = events[stop - 1][0]
     if events[stop][0] != revision:
         return revision, 0
     skip = sum(event[0] == revision for event in events[position:stop])
-    # The batch before this one may have ended within the same revision.
+    # The previous batch may have ended within the same revision.
     return revision - 1, skip + (watcher.skip if watcher.cursor == revision - 1 else 0)
 
 
 @lru_cache(maxsize=1)
 def _empty_batch(revision: int) -> bytes:
-    """Encoded once for all idle watchers."""
+    """Returns an empty batch. It is cached so that it is encoded only once for all idle watchers."""
     return _encoded([], revision, False)
 
 
@@ -377,14 +390,15 @@ def _encoded(events: list[Event], revision: int, with_previous: bool) -> bytes:
 
 def _given_up(revision: int) -> Compacted:
     message = (
-        f"this node gave up its history above revision {revision}: what this watch was told of it never happened; "
-        "read the present state and watch from there"
+        f"this node rolled back to revision {revision}, so the later changes that this watch received were lost; read the "
+        "current state and watch from there"
     )
     return Compacted(message, revision=revision + 1)
 
 
 def _compacted(wanted: int, compacted: int) -> Compacted:
     message = (
-        f"changes of revision {wanted} are no longer kept, the oldest are of {compacted + 1}; read the present state and watch from there"
+        f"revision {wanted} has been compacted, and the oldest revision that can be watched is {compacted + 1}; read the "
+        "current state and watch from there"
     )
     return Compacted(message, revision=compacted + 1)
