@@ -1,4 +1,7 @@
-"""The seeded simulator that runs any core: simulated time, network, disks and clocks, faults, clients, invariants, scenarios."""
+"""A deterministic simulator that runs any consensus core from a seed.
+
+It provides simulated time, network, disks and clocks, together with fault injection, clients, invariant checks and scripted scenarios.
+"""
 
 from quorate.testkit.engine_simulator.campaign import Campaign, Result
 from quorate.testkit.engine_simulator.engines.engine import Engine

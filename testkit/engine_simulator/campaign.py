@@ -1,9 +1,12 @@
-"""One seed from beginning to end: a safety phase in which anything may fail, then a liveness phase in which the cluster must make progress.
+"""Runs one seed: a safety phase in which anything may fail, followed by a liveness phase in which the cluster must make progress.
 
-Liveness is checked only where consensus guarantees it: once a quorum of voters runs, sees each other and has working disks, a proposal
-commits within LIVENESS_TIMEOUTS election timeouts, whatever the other nodes and links go through; and where the others can only send to the
-quorum, or only receive from it, its leader stays. Then everything is healed and the clients stop, and every member must advance at least
-once every CONVERGENCE_TIMEOUTS until all of them agree."""
+Liveness is checked only where consensus guarantees it. Once a quorum of voters is running, is fully connected and has working disks, a
+proposal must commit within LIVENESS_TIMEOUTS election timeouts, regardless of the other nodes and links. If the other nodes can only send
+to the quorum, or only receive from it, the quorum must also keep its leader.
+
+Finally, all faults are healed and the clients stop. The members must then advance at least once every CONVERGENCE_TIMEOUTS election
+timeouts until they all agree.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -25,13 +28,13 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.policy import Jitter
 from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION, World
 
-# A split vote costs up to two timeouts and happens again with falling odds; a catch-up by snapshot may lie in between.
+# A split vote costs up to two timeouts and can repeat, with decreasing probability. A snapshot catch-up may also be needed.
 LIVENESS_TIMEOUTS = 30
-# A frame may be a second late, a former leader that still gets late answers steps down an election timeout after the last, and a split vote
-# or two may follow; after that nothing may change.
+# A frame may be one second late. A former leader steps down one election timeout after the last late response, and one or two split votes
+# may follow. After that, the leader must not change.
 SETTLING_TIMEOUTS = 15
 STABLE_TIMEOUTS = 5
-# A snapshot transfer may break several times before it gets through.
+# A snapshot transfer may fail several times before it succeeds.
 CONVERGENCE_TIMEOUTS = 30
 
 PROGRESS = "a healed quorum commits within its bound"
@@ -46,31 +49,37 @@ SAFETY, LIVENESS, AGREEMENT = "safety", "liveness", "convergence"
 
 @dataclass(slots=True)
 class Result:
-    """The result of one seed."""
+    """The result of running one seed."""
 
     seed: int
     settings: Settings
     omitted: frozenset[int] = frozenset()
     events: int = 0
-    """With a violation: the event at which it was found."""
+    """The number of events that ran. After a violation, this is the event at which it was detected."""
     steps: int = 0
-    """How many of them belong to the safety phase."""
+    """The number of events in the safety phase."""
     fingerprint: int = 0
     violation: Violation | None = None
     phase: str = SAFETY
-    """The last phase that began. A violation of SAFETY shows again with `run(events, liveness=False)`; one of a later phase needs
-    these phases, after fewer steps perhaps."""
+    """The last phase that started.
+
+    A violation in the SAFETY phase can be reproduced with `run(events, liveness=False)`. A violation in a later phase requires the later
+    phases, but may be reproducible with fewer steps.
+    """
     strikes: list[Strike] = field(default_factory=list)
     coverage: dict[tuple[str, str, str], int] = field(default_factory=dict)
-    """(fault, role of the victim, phase of the cluster): how often that was reached."""
+    """The number of injected faults, by (fault, role of the affected node, phase of the cluster)."""
     sometimes: dict[str, int] = field(default_factory=dict)
-    """How often each branch of recovery and of the engine's was taken."""
+    """The number of times that each recovery branch and engine branch was taken."""
     counts: dict[str, int] = field(default_factory=dict)
     lines: list[str] = field(default_factory=list)
 
 
 class Campaign:
-    """One world with its clients and its nemesis. Strikes whose numbers are `omitted` do not happen, and change no other."""
+    """One simulated world with its clients and its nemesis.
+
+    Faults whose numbers are in `omitted` are not injected. Omitting a fault does not affect the others.
+    """
 
     def __init__(
         self,
@@ -107,7 +116,7 @@ class Campaign:
         self.workload = Workload(self.settings, Random(f"{seed}/workload"), self.world.schedule, self, application, observer)
         self.workload.history_may_change = engine.manual_failover
 
-    # --- the cluster as clients see it ---
+    # --- the clients' view of the cluster ---
 
     def serving(self) -> list[NodeId]:
         return [name for name, node in self.world.nodes.items() if node.core is not None]
@@ -118,7 +127,7 @@ class Campaign:
     def give_up(self, name: NodeId, operation: Operation) -> None:
         self.world.give_up(name, operation)
 
-    # --- the phases ---
+    # --- phases ---
 
     def run(self, events: int = EVENTS, *, liveness: bool = True) -> Result:
         result = Result(self.seed, self.settings, self._omitted)
@@ -132,7 +141,8 @@ class Campaign:
             self.world.checker.full_check()
         except Violation as violation:
             result.violation = violation
-        except Exception as problem:  # of a core that is made or fed outside a step: at the beginning, or when all is healed
+        # A core can also raise outside a step, when it is started at the beginning or during the final healing.
+        except Exception as problem:
             result.violation = Violation(CORE_ASSERTION, f"{type(problem).__name__}: {problem}")
         result.events = self.world.events
         result.steps = min(events, result.events)
@@ -169,29 +179,32 @@ class Campaign:
         isolated = self._isolate_rest(quorum)
         self.workload.long_timeouts = True
         before = self.workload.done("write")
-        # While all clients are idle no progress is expected.
+        # No progress is expected while all clients are idle.
         limit = self._timeouts(LIVENESS_TIMEOUTS) + self.workload.idle_ns()
         while self.workload.done("write") == before:
             if world.schedule.now > limit:
                 raise Violation(
-                    PROGRESS, f"{[world.nodes[name] for name in quorum]} acknowledged no write in {LIVENESS_TIMEOUTS} election timeouts"
+                    PROGRESS, f"{[world.nodes[name] for name in quorum]} acknowledged no write within {LIVENESS_TIMEOUTS} election timeouts"
                 )
             world.step()
         if isolated:
             self._stability(quorum)
 
     def _isolate_rest(self, quorum: list[NodeId]) -> bool:
-        """Leave the other nodes as they are, or cut one direction between them and the quorum for good. True if one direction is cut."""
+        """Applies a randomly chosen permanent partition, or none, to the nodes outside the quorum.
+
+        Returns True if the partition cuts exactly one direction between those nodes and the quorum.
+        """
         rest = [name for name in self.world.nodes if name not in quorum]
         match Random(f"{self.seed}/rest").choice(("as it is", "deaf", "mute", "on a bridge", "on a ring")):
             case "deaf":
                 self.world.network.cut(one_way(quorum, rest))
             case "mute":
                 self.world.network.cut(one_way(rest, quorum))
-            case "on a bridge":  # one node of the quorum reaches all nodes
+            case "on a bridge":  # one node of the quorum can reach all nodes
                 self._rearrange(quorum, halves([name for name in quorum if name != quorum[0]], rest))
                 return False
-            case "on a ring":  # no two of the rest see the same nodes
+            case "on a ring":  # no two of the other nodes have the same neighbours
                 self._rearrange(quorum, ring([*quorum, *rest]))
                 return False
             case _:
@@ -199,14 +212,14 @@ class Campaign:
         return True
 
     def _rearrange(self, quorum: list[NodeId], cut: list[Pair]) -> None:
-        """Heal all links but those of the quorum, which are healed, then cut these unless they are the quorum's."""
+        """Heals all links that are not inside the quorum, then cuts those of them that are listed in `cut`."""
         names = list(self.world.nodes)
         others = [(one, other) for one in names for other in names if one != other and not (one in quorum and other in quorum)]
         self.world.network.heal(others)
         self.world.network.cut([pair for pair in cut if pair in others])
 
     def _stability(self, quorum: list[NodeId]) -> None:
-        """A node that cannot receive from the quorum deposes no leader, however often it campaigns: no new term begins in the quorum."""
+        """Checks that no new term starts in the quorum: a node that cannot receive from it must not depose the leader by campaigning."""
         world = self.world
         self.workload.on = False
         self._pass(SETTLING_TIMEOUTS)
@@ -214,7 +227,7 @@ class Campaign:
         self._pass(STABLE_TIMEOUTS)
         after = [world.nodes[name].term for name in quorum]
         if before != after:
-            raise Violation(STABILITY, f"the terms of {quorum} went from {before} to {after} in {STABLE_TIMEOUTS} election timeouts")
+            raise Violation(STABILITY, f"the terms of {quorum} changed from {before} to {after} within {STABLE_TIMEOUTS} election timeouts")
 
     def _pass(self, timeouts: int) -> None:
         limit = self._timeouts(timeouts)
@@ -222,9 +235,9 @@ class Campaign:
             self.world.step()
 
     def _convergence(self) -> None:
-        """All members of the last configuration apply all that was committed when everything was healed."""
+        """Heals all faults and checks that all members of the last configuration apply everything that was committed by then."""
         world = self.world
-        world.trace.say("--", "everything is healed")
+        world.trace.say("--", "all faults are healed")
         self._heal(list(world.nodes))
         self.workload.on = False
         if not self._quorum() or not self.nemesis.keep_primary(list(world.nodes)):
@@ -232,16 +245,17 @@ class Campaign:
         goal, before = world.checker.goal(), -1
         while True:
             if world.engine.manual_failover:
-                goal = world.checker.goal()  # with the primary, which may change
+                goal = world.checker.goal()  # the goal depends on the primary, which may change
             applied = self._applied(goal)
             if all(index >= goal for index in applied):
                 return
             if sum(applied) > before:
-                # How long it takes depends on the lag and on the engine's windows; but every member must advance.
+                # The total time depends on the lag and on the engine's windows, so only steady progress is required.
                 before, limit = sum(applied), self._timeouts(CONVERGENCE_TIMEOUTS)
             if world.schedule.now > limit:
                 raise Violation(
-                    CONVERGENCE, f"{list(world.nodes.values())} stand still below {goal} for {CONVERGENCE_TIMEOUTS} election timeouts"
+                    CONVERGENCE,
+                    f"{list(world.nodes.values())} made no progress towards index {goal} for {CONVERGENCE_TIMEOUTS} election timeouts",
                 )
             for _ in range(100):
                 world.step()
@@ -256,7 +270,10 @@ class Campaign:
         return self.world.schedule.now + count * self.world.engine.election_ticks * self.settings.tick_ns
 
     def _quorum(self) -> list[NodeId]:
-        """Nodes, in a seeded order, that are a majority of every configuration that may be in force; none if too many disks are lost."""
+        """Returns randomly chosen nodes that form a majority of every configuration that may be in effect.
+
+        The list is empty if too many disks have been lost.
+        """
         names = [name for name, node in self.world.nodes.items() if not node.disk.damaged]
         Random(f"{self.seed}/quorum").shuffle(names)
         for count in range(1, len(names) + 1):
@@ -267,7 +284,7 @@ class Campaign:
     def _heal(self, names: list[NodeId]) -> None:
         world = self.world
         pairs: list[Pair] = [(one, other) for one in names for other in names if one != other]
-        # Delays stay, but bounded: of heavy tails no election timeout is safe.
+        # Delays remain but are bounded, because no election timeout is long enough for a heavy-tailed distribution.
         sound = replace(self.settings.rule, drop_ppm=0, duplicate_ppm=0, reorder_ppm=0, corrupt_ppm=0, bytes_per_s=0, jitter=Jitter.UNIFORM)
         world.network.set(pairs, sound)
         world.slow_disks.clear()

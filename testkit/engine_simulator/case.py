@@ -1,7 +1,8 @@
-"""One run of the simulator as a command can name it: a seed, and what was made smaller in its world.
+"""A simulator run as it is specified on the command line: a seed, plus the overrides that shrinking has applied.
 
-A case is all that a run depends on. Equal cases of one engine give the same events, so that a case replays what it found, and a shrinker
-may remember what it has tried."""
+A run depends only on its case. Equal cases produce the same events for a given engine, so a case reproduces a failure and the shrinker can
+cache its results.
+"""
 
 import re
 from collections.abc import Callable
@@ -17,24 +18,24 @@ from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node
 
 NUMBERS_MAX = 1_000_000
-"""More strikes than any practical run has."""
+"""The highest accepted fault number. No practical run injects this many faults."""
 NONE = "none"
-"""How an empty set of numbers is written."""
+"""The text form of an empty set of fault numbers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """The seed chooses every value that is None."""
+    """The parameters of one run. The seed determines every value that is None."""
 
     seed: int
     steps: int = EVENTS
     nodes: int | None = None
     clients: int | None = None
     only: frozenset[int] | None = None
-    """The numbers of the only strikes that happen."""
+    """The numbers of the faults to inject, or None for all of them."""
 
     def options(self) -> str:
-        """As the options of `quorate sim`."""
+        """Returns the `quorate sim` options that run this case."""
         words = [f"--seed {self.seed}"]
         if self.steps != EVENTS:
             words.append(f"--steps {self.steps}")
@@ -49,7 +50,7 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """What the cases run: an engine, its driver and disk, and the sessions above it."""
+    """The system under test: an engine, its driver and disk, and the session layer above it."""
 
     engine: Engine
     node_class: type[Node] = Node
@@ -60,7 +61,7 @@ class Subject:
         settings = swarm(case.seed, case.nodes)
         if case.clients is not None:
             settings.clients = case.clients
-        # A strike is an event: there are never more of them than steps.
+        # Each injected fault is an event, so there are never more faults than steps.
         all_of_them = frozenset(range(case.steps)) | frozenset(range(BY_HAND_FROM, BY_HAND_FROM + case.steps))
         omitted = frozenset() if case.only is None else all_of_them - case.only
         campaign = Campaign(
@@ -77,7 +78,7 @@ class Subject:
 
 
 def write_numbers(numbers: frozenset[int]) -> str:
-    """3,5-9: ranges where there are any; "none" for none."""
+    """Formats numbers as a list with ranges, such as "3,5-9". An empty set is formatted as "none"."""
     ranges: list[list[int]] = []
     for number in sorted(numbers):
         if ranges and ranges[-1][1] == number - 1:
@@ -88,18 +89,18 @@ def write_numbers(numbers: frozenset[int]) -> str:
 
 
 def read_numbers(text: str) -> frozenset[int]:
-    """Parse what `write_numbers` wrote; ValueError says what is wrong."""
+    """Parses the format of `write_numbers`. Raises ValueError if the text is invalid."""
     if text == NONE:
         return frozenset()
     found: set[int] = set()
     for part in text.split(","):
         match = re.fullmatch(r"([0-9]{1,9})(?:-([0-9]{1,9}))?", part)
         if match is None:
-            raise ValueError(f"numbers and ranges are written as 3,5-9, or {NONE}; not {part!r}")
+            raise ValueError(f"expected numbers and ranges such as 3,5-9, or {NONE}, got {part!r}")
         first, last = int(match[1]), int(match[2] or match[1])
         if last < first:
-            raise ValueError(f"a range goes from the smaller number to the larger, not {part}")
+            raise ValueError(f"a range must start with the smaller number, got {part}")
         if last > NUMBERS_MAX:
-            raise ValueError(f"no run has a strike of number {last}; the largest that is taken is {NUMBERS_MAX}")
+            raise ValueError(f"a fault number must be at most {NUMBERS_MAX}, got {last}")
         found.update(range(first, last + 1))
     return frozenset(found)

@@ -1,26 +1,33 @@
-"""What a run has reached: which fault hit which role in which phase, and which branches of recovery were taken.
+"""Coverage of a run: which fault hit which role in which phase, and which recovery branches were taken.
 
-It counts only strikes and rare events, so that it does not slow the steps down. A run proves nothing about branches that it never reached.
+A run proves nothing about branches that it never reached. Only injected faults and rare events are counted, to keep the steps fast.
 """
 
 from quorate.protocols.core import Configuration, Recovered
 
 PHASES = ("forming", "electing", "changing members", "snapshot under way", "catching up", "steady")
-"""Nothing is committed yet; the newest term has no leader; a configuration is not committed; an image is being streamed; a running member
-is far behind what is committed; none of these. The first that applies counts."""
+"""The phases of a cluster. The first one that applies is used:
+
+- forming: nothing has been committed yet.
+- electing: the newest term has no leader.
+- changing members: a configuration is uncommitted.
+- snapshot under way: a snapshot is being streamed.
+- catching up: a running member is far behind the commit index.
+- steady: none of the above.
+"""
 
 ROLES = ("leader", "candidate", "follower", "learner", "outsider", "down")
-"""An outsider runs and is in no configuration that it knows of."""
+"""The roles of a node. An outsider is running but is not a member of any configuration that it knows."""
 
 
 class Coverage:
-    """Counters of one world."""
+    """The coverage counters of one world."""
 
     def __init__(self) -> None:
         self.faults: dict[tuple[str, str, str], int] = {}
-        """(fault, role of the victim, phase): how often."""
+        """The number of injected faults, by (fault, role of the affected node, phase)."""
         self.sometimes: dict[str, int] = {}
-        """How often each branch was taken: the notes of the cores by their kinds, and the events of nodes, disks and transfers."""
+        """The number of times that each branch was taken. The keys are the kinds of the cores' notes and node, disk and transfer events."""
 
     def hit(self, fault: str, role: str, phase: str) -> None:
         self.faults[fault, role, phase] = self.faults.get((fault, role, phase), 0) + 1
@@ -29,13 +36,13 @@ class Coverage:
         self.sometimes[branch] = self.sometimes.get(branch, 0) + count
 
     def recovered(self, recovered: Recovered) -> None:
-        """A node starts from what its disk gave back."""
+        """Records what a starting node recovered from its disk."""
         if recovered.snapshot is not None:
             self.reach("recovered: snapshot and entries" if recovered.entries else "recovered: snapshot")
         else:
             self.reach("recovered: entries" if recovered.entries else "recovered: nothing")
 
     def truncated(self, configuration: Configuration | None, index: int) -> None:
-        """A node drops what lies above `index`; its latest configuration was this one."""
+        """Records that a node whose latest configuration is `configuration` truncated its log above `index`."""
         if configuration is not None and configuration.index > index:
             self.reach("configuration taken back")

@@ -1,7 +1,7 @@
-"""Safeguards removed one at a time, to show that the simulator detects it.
+"""Ablations: each one removes a single safeguard to show that the simulator detects the resulting bug.
 
-FOR TESTS ONLY: what is here is broken on purpose. It ships so that an installed `quorate sim --ablations` can really run it;
-no configuration of a node reaches it, and nothing under cluster/node imports it.
+FOR TESTS ONLY: this code is broken on purpose. It ships so that `quorate sim --ablations` works in an installed package. No node
+configuration can enable it, and nothing under cluster/node imports it.
 """
 
 from importlib import import_module
@@ -11,11 +11,11 @@ from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, SEE
 __all__ = ["LIVENESS", "SAFETY", "SEEDS_MAX", "STEPS", "TABLES", "Row", "rows_of"]
 
 TABLES = ("fastpaxos", "multipaxos", "raft", "zab", "kraft", "logship")
-"""The engines that have a module here with their ROWS."""
+"""The engines for which this package has a module that defines `ROWS`."""
 
 
 def rows_of(engine: str) -> tuple[Row, ...]:
-    """The table of that engine; empty if it has none."""
+    """Returns the ablations of an engine, or an empty tuple if it has none."""
     if engine not in TABLES:
         return ()
     rows: tuple[Row, ...] = import_module(f"{__name__}.{engine}").ROWS

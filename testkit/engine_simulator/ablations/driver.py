@@ -1,6 +1,6 @@
-"""The rules of the common interface, each removed: those that the driver, the disk, the sessions and the log in memory keep for any engine.
+"""Ablations of the engine interface rules that the driver, the disk, the sessions and the in-memory log enforce for every engine.
 
-FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
+FOR TESTS ONLY: no node configuration can enable this code.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -17,7 +17,7 @@ from quorate.testkit.engine_simulator.world.requests import Requests
 
 
 class SendsTooEarly(Node):
-    """Messages that must wait for the sync are sent at once."""
+    """Sends messages immediately even if they must wait for the sync."""
 
     def carry_out(self, effects: Effects) -> None:
         effects.sends = [*effects.sends, *effects.sends_after_sync]
@@ -26,14 +26,14 @@ class SendsTooEarly(Node):
 
 
 class LetsEmptyBatchesOvertake(Node):
-    """What an empty batch sends after the sync does not wait for the batches before it."""
+    """Sends the `sends_after_sync` of an empty batch without waiting for earlier batches to be durable."""
 
     def _must_wait(self) -> bool:
         return False
 
 
 class TearsBatches(SimulatedDisk):
-    """The sectors of one write reach the disk in any order; a crash may leave a batch without its beginning."""
+    """Persists the sectors of a write in any order, so that a crash can leave a batch without its beginning."""
 
     def crash(self) -> None:
         queue, before = list(self._queue), self.durable.last
@@ -45,7 +45,7 @@ class TearsBatches(SimulatedDisk):
 
 
 class ForgetsToClip(Log):
-    """The sync of a batch that was overwritten meanwhile marks the newer entries as durable."""
+    """Marks newer entries as durable when the sync of a batch that they have overwritten completes."""
 
     def clip(self, index: int) -> None: ...
 
@@ -60,13 +60,13 @@ class _Guesses(Requests):
 
 
 class ResolvesByPosition(Node):
-    """When any entry commits, the oldest waiting request is answered."""
+    """Responds to the oldest pending write whenever any entry commits."""
 
     requests_class = _Guesses
 
 
 class ForgetsItsIncarnation(Node):
-    """Origins are used again after a restart."""
+    """Reuses origins after a restart."""
 
     def _next_incarnation(self) -> int:
         return self.uncounted + 1
@@ -76,7 +76,7 @@ class ForgetsItsIncarnation(Node):
 
 
 class FeedsBeforeTicking(Node):
-    """The reads of a turn are passed on before the clock is read."""
+    """Passes the reads of a turn to the core before reading the clock."""
 
     def turn(self) -> None:
         assert self.core is not None
@@ -89,7 +89,7 @@ class FeedsBeforeTicking(Node):
 
 
 class CountsOneTickATurn(Node):
-    """Of the ticks that elapsed during a stall only one is passed on."""
+    """Reports only one tick to the core, however many elapsed during a stall."""
 
     def _tick(self, core: Core) -> None:
         now = self.clock.ticks(self.host.schedule.now)
@@ -105,20 +105,20 @@ class _Hurries(Requests):
 
 
 class AnswersBeforeApplying(Node):
-    """Reads are answered from whatever is applied, not from the index that was confirmed."""
+    """Serves reads from the current state without waiting for the confirmed index to be applied."""
 
     requests_class = _Hurries
 
 
 class FreezesAhead(Node):
-    """A snapshot is taken of what is applied though it is not durable here."""
+    """Takes a snapshot of applied entries that are not yet durable on this node."""
 
     def may_freeze(self, core: Core, index: int) -> bool:
         return True
 
 
 class CountsWipedDisks(Node):
-    """A node with a member's name is accepted, whatever disk it has."""
+    """Accepts any node that has a member's name, regardless of its disk."""
 
     def accepts_disk(self, peer: NodeId, storage: str, claim: tuple[int, ...] = ()) -> bool:
         return True
@@ -128,7 +128,7 @@ class CountsWipedDisks(Node):
 
 
 class AppliesEveryCopy(Sessions):
-    """No result is kept, so every copy of a command is applied."""
+    """Caches no results, so every duplicate of a command is applied."""
 
     def apply(self, entry: Entry) -> bytes:
         result = super().apply(entry)
@@ -138,7 +138,7 @@ class AppliesEveryCopy(Sessions):
 
 
 class ForgetsTheMark(Sessions):
-    """Results up to the mark are dropped, and the mark with them: a late copy is applied again."""
+    """Drops the low-water mark along with the results below it, so a late duplicate is applied again."""
 
     def _forget(self, session: Session, low_water: int) -> None:
         super()._forget(session, low_water)
@@ -146,7 +146,7 @@ class ForgetsTheMark(Sessions):
 
 
 class ExpiresByItsOwnClock(Sessions):
-    """The leader ends a silent session at once and by itself."""
+    """Lets the leader expire an idle session immediately, without a log entry."""
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
         for command in super().due(now_ms, term):
@@ -155,7 +155,7 @@ class ExpiresByItsOwnClock(Sessions):
 
 
 class SnapshotsWithoutSessions(Sessions):
-    """Snapshots contain the state without the sessions."""
+    """Omits the sessions from snapshots."""
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         kept, self._sessions = self._sessions, {}

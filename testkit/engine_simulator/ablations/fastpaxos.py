@@ -1,8 +1,8 @@
-"""The table of Fast Paxos: every safeguard that it adds to Multi-Paxos's, and the seed of the ordinary random workload that misses it.
+"""Ablations of the safeguards that Fast Paxos adds to Multi-Paxos, each with a seed at which the standard random workload detects it.
 
-Each rule is taken out by overriding one method of `FastRules`.
+Each ablation overrides one method of `FastRules`.
 
-FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
+FOR TESTS ONLY: no node configuration can enable this code.
 """
 
 from collections.abc import Mapping
@@ -33,14 +33,14 @@ class MajorityAsFastQuorum(FastRules):
 
 
 class RecoversAlone(FastRules):
-    """Its own report is enough."""
+    """Treats the coordinator's own report as a recovery quorum."""
 
     def recovery_quorum(self, count: int) -> int:
         return 1
 
 
 class PicksAnyValue(FastRules):
-    """The value with the lowest name, whatever may have been chosen."""
+    """Picks the lowest value, regardless of which value may have been chosen."""
 
     def may_be_chosen(self, counts: Mapping[Value, int], reported: int, count: int) -> Value | None:
         return min(counts, default=None)
@@ -52,7 +52,7 @@ class StageNotPersisted(FastRules):
 
 
 class EntersAnyRound(FastRules):
-    """Also one that it has closed, or voted in before its process died."""
+    """Enters a fast round even if it has closed that round, or voted in it before a crash."""
 
     def may_enter(self, stage: int, promised: int) -> bool:
         return True
@@ -74,14 +74,14 @@ class VotedBeforeSync(FastRules):
 
 
 class AnyBeforeTakingOver(FastRules):
-    """Over slots that phase 1 reported, and that have no proposal yet."""
+    """Starts a fast round over slots that were reported in phase 1 and have no proposal yet."""
 
     def may_begin(self, opened: int, end: int) -> bool:
         return True
 
 
 class BeginsAboveItsOwn(FastRules):
-    """As if what the acceptors report above the leader's last slot were nothing."""
+    """Ignores the votes that acceptors report above the leader's last slot."""
 
     def closes_at(self, reported: int, opened: int) -> int:
         return opened
@@ -107,7 +107,7 @@ class LeaseInFastRounds(FastRules):
         return True
 
 
-# Once a wrong value was chosen, many invariants break; which of them is detected first depends on the seed.
+# A wrongly chosen value violates many invariants. The seed determines which violation is detected first.
 WRONG = (
     ONE_VALUE,
     VOTES_RISE,
@@ -133,12 +133,18 @@ _row = partial(make_row, FASTPAXOS, FastPaxos)
 
 ROWS: tuple[Row, ...] = (
     # Quorums
-    _row(MajorityAsFastQuorum, 0, "Fast Paxos 2.2", "a fast quorum is three quarters", *WRONG),
-    _row(RecoversAlone, 1, "Fast Paxos 2.2", "a classic quorum's votes are needed to recover", *WRONG),
+    _row(MajorityAsFastQuorum, 0, "Fast Paxos 2.2", "a fast quorum is three quarters of the voters", *WRONG),
+    _row(RecoversAlone, 1, "Fast Paxos 2.2", "recovery requires the votes of a classic quorum", *WRONG),
     # Voting
-    _row(StageNotPersisted, 0, "Fast Paxos 2.2", "in which fast round one votes no more is durable", *WRONG),
-    _row(EntersAnyRound, 0, "Fast Paxos 2.2", "no vote in a fast round that was closed or outlived", *WRONG),
-    _row(VotesTwiceInASlot, 0, "Fast Paxos 2.2", "one vote per slot and fast round", *WRONG),
+    _row(StageNotPersisted, 0, "Fast Paxos 2.2", "an acceptor persists the last fast round in which it may no longer vote", *WRONG),
+    _row(
+        EntersAnyRound,
+        0,
+        "Fast Paxos 2.2",
+        "an acceptor does not vote in a fast round that it has closed or that began before its restart",
+        *WRONG,
+    ),
+    _row(VotesTwiceInASlot, 0, "Fast Paxos 2.2", "an acceptor votes once per slot in each fast round", *WRONG),
     _row(VotesForAnOriginTwice, 0, "package page", "one vote per origin and fast round", *WRONG),
     _row(VotedBeforeSync, 0, "Fast Paxos 2.2", "a fast vote is told when it is durable", *WRONG),
     # The coordinator

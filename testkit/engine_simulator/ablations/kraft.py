@@ -1,9 +1,9 @@
-"""The table of KRaft: its own safeguards and those that it shares with Raft, each with the seed of the ordinary random workload that
-misses it. What the driver, the disk and the sessions keep is in Raft's table.
+"""Ablations of KRaft's safeguards, each with a seed at which the standard random workload detects it.
 
-Each rule is taken out by overriding one method of `Rules`.
+The table includes the safeguards that KRaft shares with Raft. Those of the driver, the disk and the sessions are in Raft's table. Each
+ablation overrides one method of `Rules`.
 
-FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
+FOR TESTS ONLY: no node configuration can enable this code.
 """
 
 from quorate.protocols.kraft import KRaft, Rules
@@ -17,7 +17,7 @@ from quorate.testkit.engine_simulator.invariants.consensus import ONE_CHANGE, ON
 
 
 def as_in_raft(broken: type[TermRules]) -> type[Rules]:
-    """The same methods overridden, in KRaft. They must be of the rules that both share."""
+    """Returns KRaft rules with the same overrides as `broken`, which may override only rules that both engines share."""
     overridden = {name: value for name, value in vars(broken).items() if not name.startswith("_")}
     assert overridden.keys() <= set(dir(TermRules)), broken
     return type(broken.__name__, (Rules,), overridden)
@@ -54,7 +54,7 @@ class TruncatesToTheEndThere(Rules):
 
 
 class TruncatesToTheEpochThere(Rules):
-    """To where the diverging epoch begins here: less would do."""
+    """Truncates to the local start of the diverging epoch, which removes more entries than necessary."""
 
     def truncation_point(self, log: Log, diverging_epoch: int, end_offset: int) -> int:
         return log.last_at_most(diverging_epoch - 1, end_offset)
@@ -67,37 +67,78 @@ def _row(broken: type[TermRules], seed: int | None, source: str, safeguard: str,
 
 ROWS: tuple[Row, ...] = (
     # Fetching
-    _row(AcknowledgesBeforeSync, 0, "KIP-595", "a fetch acknowledges what is durable", *WRONG_LOG),
-    _row(CountsDivergingOffsets, 4, "KIP-595", "an offset that is not the leader's own counts for nothing", *WRONG_LOG),
-    _row(FetchesAnywhere, 5, "KIP-595", "records follow a place that both logs hold", *WRONG_LOG),
-    _row(TakesLateRecords, 0, "KIP-595", "records are taken in only where the log ends", *WRONG_LOG),
-    _row(ActsOnLateDivergence, 657, "KIP-595", "a late answer that the logs differ truncates nothing", *WRONG_LOG),
-    _row(TruncatesToTheEpochThere, 4, "KIP-595", "what matches is never truncated", *WRONG_LOG),
-    _row(TruncatesToTheEndThere, 33, "KIP-595", "a diverging epoch ends where it ends in both logs", *STANDSTILL, kind=LIVENESS),
-    # Elections
-    _row(shared.VoteNotPersisted, 0, "KIP-595", "the vote is durable before it is given", ONE_VOTE, *WRONG_LOG),
-    _row(shared.TermNotPersisted, 0, "KIP-595", "the epoch is durable before anything is said in it", TERM_GROWS, ONE_VOTE, *WRONG_LOG),
-    _row(shared.LeadsBeforeItsVoteIsDurable, 18, "rule Sends", "nothing leaves under an epoch that is not durable", TERM_GROWS, *WRONG_LOG),
-    _row(shared.AsksBeforeSync, 0, "thesis 3.8", "a candidate asks when its epoch, vote and log are durable", ONE_VOTE, *WRONG_LOG),
-    _row(shared.StaleTermsAccepted, 5, "KIP-595", "a message of an older epoch is not acted upon", *WRONG_LOG),
-    _row(shared.VotesTwice, 4, "KIP-595", "one vote per epoch, first come, first served", ONE_VOTE, *WRONG_LOG),
-    _row(shared.VotesForShortLogs, 2, "KIP-595", "votes go to logs at least as up to date", *WRONG_LOG),
-    _row(shared.CountsVotesOfAnyone, 80, "KIP-853", "only votes of voters are counted", *WRONG_LOG),
-    # The high watermark
-    _row(shared.CountsItselfBeforeSync, 0, "thesis 10.2.1", "the leader counts itself as far as its own log is durable", *WRONG_LOG),
-    _row(shared.CommitsOldTermsByCounting, 0, "KIP-595", "the high watermark rises only beyond the epoch's start", OWN_TERM),
-    # Reads
-    _row(shared.ReadsBeforeItsTermCommits, 16, "thesis 6.4", "a leader reads only after committing in its own epoch", *STALE),
-    _row(shared.LeaseForEver, 10, "thesis 6.4.1", "a lease ends", *STALE_LEASE),
-    _row(shared.BreaksLeasePromises, 12, "thesis 6.4.1", "no vote while a promised lease may be relied on", *STALE_LEASE),
-    # Membership and snapshots
-    _row(shared.GovernedByTheCommitted, 2, "KIP-853", "a configuration is in force from its append on", ONE_CHANGE, *WRONG_LOG),
-    _row(shared.TwoChangesAtOnce, 6, "KIP-853", "one change at a time", ONE_CHANGE, *WRONG_LOG),
+    _row(AcknowledgesBeforeSync, 0, "KIP-595", "a fetch acknowledges only durable records", *WRONG_LOG),
+    _row(CountsDivergingOffsets, 4, "KIP-595", "the leader does not count a fetch offset that diverges from its log", *WRONG_LOG),
+    _row(FetchesAnywhere, 5, "KIP-595", "records are sent only from a position at which both logs match", *WRONG_LOG),
+    _row(TakesLateRecords, 0, "KIP-595", "records are accepted only at the end of the log", *WRONG_LOG),
+    _row(ActsOnLateDivergence, 657, "KIP-595", "a stale divergence response does not truncate the log", *WRONG_LOG),
+    _row(TruncatesToTheEpochThere, 4, "KIP-595", "matching records are never truncated", *WRONG_LOG),
     _row(
-        shared.InstallsOldSnapshots, 21, "rule Recovery", "a snapshot older than the high watermark is refused", SNAPSHOT_STATE, *WRONG_LOG
+        TruncatesToTheEndThere,
+        33,
+        "KIP-595",
+        "the log is truncated to the last offset of the diverging epoch that both logs hold",
+        *STANDSTILL,
+        kind=LIVENESS,
     ),
-    # Liveness, by bounds in ticks
-    _row(shared.NoPreVoteNorStickiness, 1, "KIP-996", "who hears a leader helps nobody to depose it", *STANDSTILL, kind=LIVENESS),
-    _row(shared.NoCheckQuorum, 32, "KIP-595", "a leader that a majority stopped fetching from resigns", *STANDSTILL, kind=LIVENESS),
-    _row(shared.NoNoop, 149, "KIP-595", "a leader-change record opens the epoch", *STANDSTILL, kind=LIVENESS),
+    # Elections
+    _row(shared.VoteNotPersisted, 0, "KIP-595", "a vote is durable before it is sent", ONE_VOTE, *WRONG_LOG),
+    _row(shared.TermNotPersisted, 0, "KIP-595", "an epoch is durable before any message is sent in it", TERM_GROWS, ONE_VOTE, *WRONG_LOG),
+    _row(
+        shared.LeadsBeforeItsVoteIsDurable,
+        18,
+        "interface: Sends",
+        "a leader sends nothing until its epoch is durable",
+        TERM_GROWS,
+        *WRONG_LOG,
+    ),
+    _row(
+        shared.AsksBeforeSync,
+        0,
+        "thesis 3.8",
+        "a candidate requests votes only after its epoch, vote and log are durable",
+        ONE_VOTE,
+        *WRONG_LOG,
+    ),
+    _row(shared.StaleTermsAccepted, 5, "KIP-595", "messages from older epochs are ignored", *WRONG_LOG),
+    _row(shared.VotesTwice, 4, "KIP-595", "a node grants one vote per epoch, to the first candidate", ONE_VOTE, *WRONG_LOG),
+    _row(
+        shared.VotesForShortLogs,
+        2,
+        "KIP-595",
+        "a node votes only for a candidate whose log is at least as up to date as its own",
+        *WRONG_LOG,
+    ),
+    _row(shared.CountsVotesOfAnyone, 80, "KIP-853", "only votes from voters are counted", *WRONG_LOG),
+    # The high watermark
+    _row(shared.CountsItselfBeforeSync, 0, "thesis 10.2.1", "the leader counts only the durable part of its own log", *WRONG_LOG),
+    _row(shared.CommitsOldTermsByCounting, 0, "KIP-595", "the high watermark advances only to offsets in the current epoch", OWN_TERM),
+    # Reads
+    _row(
+        shared.ReadsBeforeItsTermCommits, 16, "thesis 6.4", "a leader serves reads only after committing a record in its own epoch", *STALE
+    ),
+    _row(shared.LeaseForEver, 10, "thesis 6.4.1", "a lease expires", *STALE_LEASE),
+    _row(shared.BreaksLeasePromises, 12, "thesis 6.4.1", "a node does not vote while a lease that it granted may be in use", *STALE_LEASE),
+    # Membership and snapshots
+    _row(shared.GovernedByTheCommitted, 2, "KIP-853", "a configuration takes effect as soon as it is appended", ONE_CHANGE, *WRONG_LOG),
+    _row(shared.TwoChangesAtOnce, 6, "KIP-853", "only one membership change is in progress at a time", ONE_CHANGE, *WRONG_LOG),
+    _row(
+        shared.InstallsOldSnapshots,
+        21,
+        "interface: Recovery",
+        "a snapshot older than the high watermark is rejected",
+        SNAPSHOT_STATE,
+        *WRONG_LOG,
+    ),
+    # Liveness, checked against time limits in ticks
+    _row(
+        shared.NoPreVoteNorStickiness,
+        1,
+        "KIP-996",
+        "a node that has recently heard from a leader does not help to depose it",
+        *STANDSTILL,
+        kind=LIVENESS,
+    ),
+    _row(shared.NoCheckQuorum, 32, "KIP-595", "a leader resigns when a majority stops fetching from it", *STANDSTILL, kind=LIVENESS),
+    _row(shared.NoNoop, 149, "KIP-595", "each epoch begins with a leader-change record", *STANDSTILL, kind=LIVENESS),
 )

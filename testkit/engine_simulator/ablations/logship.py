@@ -1,10 +1,9 @@
-"""The table of log shipping: each of its few safeguards with the seed of the ordinary random workload that misses it.
+"""Ablations of the safeguards of log shipping, each with a seed at which the standard random workload detects it.
 
-Without a row is `commit_to_believe`: a message seldom ends below the place where the logs part, and 150 ordinary seeds do not miss it.
+Each ablation overrides one method of `Rules`. `commit_to_believe` has no ablation: a message rarely ends below the point where the logs
+diverge, and 150 standard seeds did not detect its removal.
 
-Each rule is taken out by overriding one method of `Rules`.
-
-FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
+FOR TESTS ONLY: no node configuration can enable this code.
 """
 
 from collections.abc import Sequence
@@ -89,7 +88,7 @@ class ForgetsThatItHandedOver(Rules):
 
 
 class DoesNotStepDown(Rules):
-    """No primary steps down for a newer generation: it takes the generation for its own."""
+    """Makes a primary adopt a newer generation as its own instead of stepping down."""
 
     def steps_down(self, heard: int, known: int) -> bool:
         return False
@@ -122,27 +121,35 @@ ROWS: tuple[Row, ...] = (
     _row(
         GenerationNotPersisted,
         0,
-        "package page",
-        "whom a node follows outlives a restart",
+        "log-shipping.md",
+        "a node persists the generation and the primary that it follows",
         consensus.TERM_GROWS,
         consensus.ONE_VOTE,
         *WRONG,
     ),
-    _row(LeadsBeforeItsGenerationIsDurable, 5, "rule Sends", "nothing leaves under a generation that is not durable", *WRONG),
-    _row(ListensToOlderGenerations, 0, "package page", "a message of an older generation is not acted upon", consensus.ONE_VOTE, *WRONG),
-    _row(DoesNotStepDown, 0, "package page", "who hears of a newer generation follows it", consensus.ONE_VOTE, *WRONG),
+    _row(LeadsBeforeItsGenerationIsDurable, 5, "interface: Sends", "a primary sends nothing until its generation is durable", *WRONG),
+    _row(ListensToOlderGenerations, 0, "log-shipping.md", "messages from older generations are ignored", consensus.ONE_VOTE, *WRONG),
+    _row(DoesNotStepDown, 0, "log-shipping.md", "a primary steps down when it learns of a newer generation", consensus.ONE_VOTE, *WRONG),
     # Shipping
-    _row(ShipsBeforeSync, 0, "sync_binlog", "nothing leaves that the primary's disk may still lose", *WRONG),
-    _row(AcknowledgesBeforeSync, 0, "sync_relay_log", "a replica acknowledges what is durable", *WRONG),
-    _row(TakesEntriesAnywhere, 0, "package page", "entries follow a place that both logs hold", *WRONG),
-    _row(TruncatesWhatMatches, 0, "package page", "what matches is never truncated", *WRONG),
-    _row(LateSyncsVouch, 0, "rule Truncation", "a truncation clips what is being written", consensus.DURABLE_TRUE, *WRONG),
+    _row(ShipsBeforeSync, 0, "sync_binlog", "the primary ships only entries that are durable on its own disk", *WRONG),
+    _row(AcknowledgesBeforeSync, 0, "sync_relay_log", "a replica acknowledges only durable entries", *WRONG),
+    _row(TakesEntriesAnywhere, 0, "log-shipping.md", "entries are accepted only after a position at which both logs match", *WRONG),
+    _row(TruncatesWhatMatches, 0, "log-shipping.md", "matching entries are never truncated", *WRONG),
+    _row(
+        LateSyncsVouch, 0, "interface: Truncation", "a truncation also applies to writes that are in flight", consensus.DURABLE_TRUE, *WRONG
+    ),
     # Committing
-    _row(CommitsBeforeSync, 0, "sync_binlog", "the primary answers for what its disk holds", *WRONG),
-    _row(CountsOneTooFew, 3, "AFTER_SYNC", "semi-synchronous waits for as many replicas as asked for", ACKNOWLEDGED, *WRONG),
-    # Reads, changes, switch-over
-    _row(ReadsBeforeTakingOver, 0, "package page", "a primary reads once it has committed what it took over", consensus.FRESH_READ),
-    _row(TwoChangesAtOnce, 3, "package page", "one change at a time", consensus.ONE_CHANGE),
-    _row(HandsOverTooEarly, 6, "package page", "the heir holds the whole log", GOOD_ORDER, *WRONG),
-    _row(ForgetsThatItHandedOver, 148, "package page", "who has handed over stays out of commits", GOOD_ORDER, *WRONG),
+    _row(CommitsBeforeSync, 0, "sync_binlog", "the primary commits only entries that are durable on its own disk", *WRONG),
+    _row(CountsOneTooFew, 3, "AFTER_SYNC", "semi-synchronous mode waits for the configured number of replicas", ACKNOWLEDGED, *WRONG),
+    # Reads, membership changes and switchover
+    _row(
+        ReadsBeforeTakingOver,
+        0,
+        "log-shipping.md",
+        "a new primary serves reads only after committing the entries that it inherited",
+        consensus.FRESH_READ,
+    ),
+    _row(TwoChangesAtOnce, 3, "log-shipping.md", "only one membership change is in progress at a time", consensus.ONE_CHANGE),
+    _row(HandsOverTooEarly, 6, "log-shipping.md", "the target of a switchover holds the entire log", GOOD_ORDER, *WRONG),
+    _row(ForgetsThatItHandedOver, 148, "log-shipping.md", "the old primary commits nothing after a switchover", GOOD_ORDER, *WRONG),
 )

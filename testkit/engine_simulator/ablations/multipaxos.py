@@ -1,8 +1,8 @@
-"""The table of Multi-Paxos: every safeguard that can be taken out, and the seed of the ordinary random workload that misses it.
+"""Ablations of the safeguards of Multi-Paxos, each with a seed at which the standard random workload detects it.
 
-Each rule is taken out by overriding one method of `Rules`.
+Each ablation overrides one method of `Rules`.
 
-FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
+FOR TESTS ONLY: no node configuration can enable this code.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
 
 
 class BallotNotPersisted(Rules):
-    """The disk is one round behind."""
+    """Persists a ballot that is one round behind the promised one."""
 
     def ballot_to_persist(self, ballot: int) -> int:
         return max(0, ballot - (1 << 8))
@@ -81,7 +81,7 @@ class BelievesEveryCommit(Rules):
 
 
 class GovernedAtOnce(Rules):
-    """As if alpha were nothing: by the latest configuration below the slot, chosen or not."""
+    """Ignores alpha and uses the latest configuration below the slot, whether or not it has been chosen."""
 
     def governing(self, configurations: Sequence[Configuration], slot: int, alpha: int) -> Configuration:
         return next((one for one in reversed(configurations) if one.index < slot), configurations[0])
@@ -93,7 +93,7 @@ class OpensEverySlot(Rules):
 
 
 class LeadsUnprepared(Rules):
-    """Its own promise is enough."""
+    """Treats the proposer's own promise as a quorum."""
 
     def prepared(self, counted: int, needed: int) -> bool:
         return True
@@ -130,7 +130,7 @@ class NoAskingNorStickiness(Rules):
         return False
 
 
-# Once a wrong value was chosen, many invariants break; which of them is detected first depends on the seed.
+# A wrongly chosen value violates many invariants. The seed determines which violation is detected first.
 WRONG = (
     ONE_VALUE,
     VOTES_RISE,
@@ -154,34 +154,90 @@ ROWS: tuple[Row, ...] = (
     _row(
         BallotNotPersisted,
         2,
-        "Made Simple 2.5",
-        "the promised ballot is durable before it is promised",
+        "Paxos Made Simple 2.5",
+        "a ballot is durable before the promise is sent",
         consensus.VOTE_DURABLE,
         consensus.TERM_GROWS,
         *WRONG,
     ),
-    _row(AcceptedBeforeSync, 0, "Made Simple 2.5", "votes are acknowledged when they are durable", *WRONG),
-    _row(CountsItselfBeforeSync, 0, "Made Simple 2.5", "the leader's own votes count when they are durable", *WRONG),
-    _row(LeadsBeforeItsPromiseIsDurable, 30, "rule Sends", "nothing leaves under a ballot that is not durable", consensus.ONE_VOTE, *WRONG),
+    _row(AcceptedBeforeSync, 0, "Paxos Made Simple 2.5", "votes are acknowledged only after they are durable", *WRONG),
+    _row(CountsItselfBeforeSync, 0, "Paxos Made Simple 2.5", "the leader counts its own votes only after they are durable", *WRONG),
+    _row(
+        LeadsBeforeItsPromiseIsDurable,
+        30,
+        "interface: Sends",
+        "a leader sends nothing until its ballot is durable",
+        consensus.ONE_VOTE,
+        *WRONG,
+    ),
     # Phase 1
-    _row(PromisesBelowAPromise, 0, "Made Simple, P1a", "nothing is promised below a promise", consensus.TERM_GROWS, *WRONG),
-    _row(HidesItsVotes, 5, "Made Simple 2.2, phase 1b", "a promise reports every vote", *WRONG),
-    _row(ReportsWhatItDropped, 5, "Made Simple 3", "no promise to one that lacks what is dropped here", *WRONG),
-    _row(LeadsUnprepared, 2, "Made Simple 2.2", "a quorum promises before anything is proposed", *WRONG),
-    _row(ProposesTheFirstReported, 99, "Made Simple, P2c", "of the reported values that of the highest ballot", *WRONG),
-    _row(ProposesItsOwn, 0, "Made Simple, P2c", "what was reported is proposed again, before anything else", *WRONG),
+    _row(
+        PromisesBelowAPromise,
+        0,
+        "Paxos Made Simple, P1a",
+        "an acceptor never promises a ballot below an earlier promise",
+        consensus.TERM_GROWS,
+        *WRONG,
+    ),
+    _row(HidesItsVotes, 5, "Paxos Made Simple 2.2, phase 1b", "a promise reports every vote", *WRONG),
+    _row(
+        ReportsWhatItDropped,
+        5,
+        "Paxos Made Simple 3",
+        "an acceptor makes no promise to a proposer that lacks slots it has compacted",
+        *WRONG,
+    ),
+    _row(LeadsUnprepared, 2, "Paxos Made Simple 2.2", "a leader proposes only after a quorum has promised", *WRONG),
+    _row(ProposesTheFirstReported, 99, "Paxos Made Simple, P2c", "the leader proposes the reported value with the highest ballot", *WRONG),
+    _row(ProposesItsOwn, 0, "Paxos Made Simple, P2c", "reported values are proposed again before any new value", *WRONG),
     # Phase 2
-    _row(VotesBelowAPromise, 14, "Made Simple, P1a", "no vote below a promise", consensus.TERM_GROWS, *WRONG),
-    _row(CountsVotesOfAnyone, 8, "Made Simple 2.2", "only votes of acceptors count", *WRONG),
-    _row(BelievesEveryCommit, 6, "Made Simple 2.3", "a learner believes only of its votes in that ballot", consensus.COMMIT_GROWS, *WRONG),
+    _row(
+        VotesBelowAPromise,
+        14,
+        "Paxos Made Simple, P1a",
+        "an acceptor never votes in a ballot below its promise",
+        consensus.TERM_GROWS,
+        *WRONG,
+    ),
+    _row(CountsVotesOfAnyone, 8, "Paxos Made Simple 2.2", "only votes from acceptors are counted", *WRONG),
+    _row(
+        BelievesEveryCommit,
+        6,
+        "Paxos Made Simple 2.3",
+        "a learner applies a commit index only to its votes in the same ballot",
+        consensus.COMMIT_GROWS,
+        *WRONG,
+    ),
     # The window
-    _row(GovernedAtOnce, 59, "Made Simple 3", "a configuration governs alpha slots after its own", *WRONG),
-    _row(OpensEverySlot, 0, "Made Simple 3", "at most alpha slots are open", WINDOW, *WRONG),
-    _row(TwoChangesAtOnce, 132, "package page", "one change at a time", consensus.ONE_CHANGE, *WRONG),
+    _row(GovernedAtOnce, 59, "Paxos Made Simple 3", "a configuration takes effect alpha slots after its own slot", *WRONG),
+    _row(OpensEverySlot, 0, "Paxos Made Simple 3", "at most alpha slots are open", WINDOW, *WRONG),
+    _row(
+        TwoChangesAtOnce, 132, "protocols/multipaxos", "only one membership change is in progress at a time", consensus.ONE_CHANGE, *WRONG
+    ),
     # Reads
-    _row(ReadsBeforeTakingOver, 30, "package page", "a leader reads only after choosing what it took over", *STALE),
-    _row(BreaksLeasePromises, 2, "thesis 6.4.1", "no promise while another's lease may be relied on", consensus.ONE_LEASE, *STALE),
-    # Liveness, by bounds in ticks
-    _row(NoAsking, 27, "thesis 9.6", "no new ballot before a quorum would promise it", *STANDSTILL, kind=LIVENESS),
-    _row(NoAskingNorStickiness, 5, "thesis 4.2.3", "who hears a leader deposes it not", *STANDSTILL, kind=LIVENESS),
+    _row(
+        ReadsBeforeTakingOver,
+        30,
+        "protocols/multipaxos",
+        "a new leader serves reads only after the slots that it inherited are chosen",
+        *STALE,
+    ),
+    _row(
+        BreaksLeasePromises,
+        2,
+        "thesis 6.4.1",
+        "an acceptor makes no promise while another node's lease may be in use",
+        consensus.ONE_LEASE,
+        *STALE,
+    ),
+    # Liveness, checked against time limits in ticks
+    _row(NoAsking, 27, "thesis 9.6", "a node starts a new ballot only if a quorum would promise it", *STANDSTILL, kind=LIVENESS),
+    _row(
+        NoAskingNorStickiness,
+        5,
+        "thesis 4.2.3",
+        "a node that has recently heard from a leader does not help to depose it",
+        *STANDSTILL,
+        kind=LIVENESS,
+    ),
 )

@@ -1,11 +1,10 @@
-"""The table of Raft: every safeguard that can be taken out, and the seed of the ordinary random workload that misses it.
+"""Ablations of Raft's safeguards, each with a seed at which the standard random workload detects it.
 
-One rule has no row, `Rules.commit_to_believe`: nothing misses it, because a leader's appends begin where the logs part, as the hint of
-the refusal says. An append that is taken in either truncates what differs or ends where the log ends, and no commit passes that.
+Each ablation overrides one method of `Rules`. `Rules.commit_to_believe` has no ablation, because its removal cannot be detected. The hint
+in a rejection makes the leader's appends begin where the logs diverge. An accepted append therefore either truncates the conflicting
+entries or ends at the end of the log, and the commit index never passes that point.
 
-Each rule is taken out by overriding one method of `Rules`.
-
-FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
+FOR TESTS ONLY: no node configuration can enable this code.
 """
 
 from collections.abc import Mapping, Sequence
@@ -45,7 +44,7 @@ class CountsItselfBeforeSync(Rules):
 
 
 class LeadsBeforeItsVoteIsDurable(Rules):
-    """Sends: appends leave under a term that this node created and may yet forget."""
+    """Breaks the Sends rule by sending appends in a term that this node created and could still lose in a crash."""
 
     def own_vote_counts(self, *, durable: bool) -> bool:
         return True
@@ -181,7 +180,7 @@ class AsksBeforeSync(Rules):
         return False
 
 
-# Once wrong entries are committed, many invariants break; which of them is detected first depends on the seed.
+# Committing wrong entries violates many invariants. The seed determines which violation is detected first.
 WRONG_LOG = (
     consensus.VOTE_DURABLE,
     consensus.ASKED_DURABLE,
@@ -203,7 +202,7 @@ ROWS: tuple[Row, ...] = (
         VoteNotPersisted,
         0,
         "thesis, figure 3.1",
-        "the vote is durable before it is given",
+        "a vote is durable before it is sent",
         consensus.ASKED_DURABLE,
         consensus.VOTE_DURABLE,
         consensus.ONE_VOTE,
@@ -213,71 +212,119 @@ ROWS: tuple[Row, ...] = (
         TermNotPersisted,
         0,
         "thesis, figure 3.1",
-        "the term is durable before anything is said in it",
+        "a term is durable before any message is sent in it",
         consensus.ASKED_DURABLE,
         consensus.VOTE_DURABLE,
         consensus.TERM_GROWS,
         consensus.ONE_VOTE,
         CORE_ASSERTION,
     ),
-    _row(AcksBeforeSync, 0, "thesis 3.8", "entries are acknowledged when they are durable", *WRONG_LOG),
-    _row(CountsItselfBeforeSync, 0, "thesis 10.2.1", "the leader counts itself as far as its own log is durable", *WRONG_LOG),
+    _row(AcksBeforeSync, 0, "thesis 3.8", "entries are acknowledged only after they are durable", *WRONG_LOG),
+    _row(CountsItselfBeforeSync, 0, "thesis 10.2.1", "the leader counts only the durable part of its own log", *WRONG_LOG),
     _row(
         LeadsBeforeItsVoteIsDurable,
         18,
-        "rule Sends",
-        "nothing leaves under a term that is not durable",
+        "interface: Sends",
+        "a leader sends nothing until its term is durable",
         consensus.TERM_GROWS,
         consensus.ONE_VOTE,
         *WRONG_LOG,
     ),
-    _row(AsksBeforeSync, 0, "thesis 3.8", "a candidate asks when its term, vote and log are durable", consensus.ONE_VOTE, *WRONG_LOG),
-    _row(driver.SendsTooEarly, 0, "rule Sync", "what is to leave after the sync waits for it", consensus.ONE_VOTE, *WRONG_LOG),
-    _row(driver.LetsEmptyBatchesOvertake, 0, "rule Sync", "an empty batch's sends wait for the batches before it", *WRONG_LOG),
-    _row(driver.TearsBatches, 10, "rule Atomic batches", "a batch survives a crash whole or not at all", *WRONG_LOG),
-    _row(NoClip, 17, "rule Truncation (ABA)", "a sync vouches for no batch that was overwritten meanwhile", consensus.DURABLE_TRUE),
+    _row(
+        AsksBeforeSync,
+        0,
+        "thesis 3.8",
+        "a candidate requests votes only after its term, vote and log are durable",
+        consensus.ONE_VOTE,
+        *WRONG_LOG,
+    ),
+    _row(
+        driver.SendsTooEarly,
+        0,
+        "interface: Sync",
+        "messages that depend on a write are sent only after it is synced",
+        consensus.ONE_VOTE,
+        *WRONG_LOG,
+    ),
+    _row(driver.LetsEmptyBatchesOvertake, 0, "interface: Sync", "the messages of an empty batch wait for all earlier batches", *WRONG_LOG),
+    _row(driver.TearsBatches, 10, "interface: Atomic batches", "a batch survives a crash entirely or not at all", *WRONG_LOG),
+    _row(
+        NoClip,
+        17,
+        "interface: Truncation (ABA)",
+        "the sync of an overwritten batch does not mark newer entries as durable",
+        consensus.DURABLE_TRUE,
+    ),
     # Elections
-    _row(StaleTermsAccepted, 5, "thesis, figure 3.1", "a message of an older term is not acted upon", *WRONG_LOG),
-    _row(VotesTwice, 4, "thesis 3.4", "one vote per term, first come, first served", consensus.ONE_VOTE, consensus.ONE_LEADER),
-    _row(VotesForShortLogs, 2, "thesis 3.6.1", "votes go to logs at least as up to date", *WRONG_LOG),
-    _row(CountsDuplicateVotes, 28, "thesis 3.4", "a vote is counted once per voter", *WRONG_LOG),
-    _row(CountsVotesOfAnyone, 67, "thesis 3.4, 4.1", "only votes of members are counted", *WRONG_LOG),
+    _row(StaleTermsAccepted, 5, "thesis, figure 3.1", "messages from older terms are ignored", *WRONG_LOG),
+    _row(VotesTwice, 4, "thesis 3.4", "a node grants one vote per term, to the first candidate", consensus.ONE_VOTE, consensus.ONE_LEADER),
+    _row(
+        VotesForShortLogs, 2, "thesis 3.6.1", "a node votes only for a candidate whose log is at least as up to date as its own", *WRONG_LOG
+    ),
+    _row(CountsDuplicateVotes, 28, "thesis 3.4", "each voter is counted once", *WRONG_LOG),
+    _row(CountsVotesOfAnyone, 67, "thesis 3.4, 4.1", "only votes from members are counted", *WRONG_LOG),
     # Replication
-    _row(TakesAppendsAnywhere, 5, "thesis 3.5", "entries are taken in only after the entry that they follow", *WRONG_LOG),
-    _row(TruncatesMatchingSuffixes, 0, "thesis 3.5", "a suffix that matches is never truncated", *WRONG_LOG),
-    _row(CommitsOldTermsByCounting, 0, "thesis 3.6.2", "only entries of the own term commit by counting", consensus.OWN_TERM),
+    _row(TakesAppendsAnywhere, 5, "thesis 3.5", "entries are accepted only if the preceding entry matches", *WRONG_LOG),
+    _row(TruncatesMatchingSuffixes, 0, "thesis 3.5", "a matching suffix is never truncated", *WRONG_LOG),
+    _row(
+        CommitsOldTermsByCounting,
+        0,
+        "thesis 3.6.2",
+        "only entries of the current term are committed by counting replicas",
+        consensus.OWN_TERM,
+    ),
     # Reads
-    _row(ReadsBeforeItsTermCommits, 15, "thesis 6.4", "a leader reads only after committing in its own term", *STALE),
-    _row(ReadsByARoundUnderWay, 167, "thesis 6.4", "a read is confirmed by a round sent after it arrived", *STALE),
+    _row(ReadsBeforeItsTermCommits, 15, "thesis 6.4", "a leader serves reads only after committing an entry in its own term", *STALE),
+    _row(ReadsByARoundUnderWay, 167, "thesis 6.4", "a read is confirmed by a heartbeat round that was sent after the read arrived", *STALE),
     _row(driver.AnswersBeforeApplying, 1, "thesis 6.4", "a read waits until its index is applied", *STALE),
-    _row(LeaseForEver, 10, "thesis 6.4.1", "a lease ends", *STALE_LEASE),
-    _row(LeaseFromTheAnswer, 152, "rule Ticks", "a lease counts from when its heartbeat was sent", *STALE_LEASE),
-    _row(BreaksLeasePromises, 12, "thesis 6.4.1", "no vote while a promised lease may be relied on", *STALE_LEASE),
-    _row(ForgetsPromisesAtStart, 178, "rule Ticks", "a restarted voter grants nothing for one lease period", *STALE_LEASE),
-    _row(KeepsLeaseDuringHandOver, 98, "rule Ticks", "the lease is dropped before a hand-over", *STALE_LEASE),
-    _row(driver.FeedsBeforeTicking, 725, "rule Ticks", "a paused leader looks at its clock before it answers reads", *STALE_LEASE),
-    _row(driver.CountsOneTickATurn, 10, "rule Ticks", "leases use every tick that elapsed", *STALE_LEASE),
+    _row(LeaseForEver, 10, "thesis 6.4.1", "a lease expires", *STALE_LEASE),
+    _row(LeaseFromTheAnswer, 152, "interface: Ticks", "a lease starts when its heartbeat is sent", *STALE_LEASE),
+    _row(BreaksLeasePromises, 12, "thesis 6.4.1", "a node does not vote while a lease that it granted may be in use", *STALE_LEASE),
+    _row(ForgetsPromisesAtStart, 178, "interface: Ticks", "a restarted voter grants no vote for one lease period", *STALE_LEASE),
+    _row(KeepsLeaseDuringHandOver, 98, "interface: Ticks", "the lease is dropped before a leadership transfer", *STALE_LEASE),
+    _row(
+        driver.FeedsBeforeTicking,
+        725,
+        "interface: Ticks",
+        "a leader that resumes from a pause reads its clock before it serves reads",
+        *STALE_LEASE,
+    ),
+    _row(driver.CountsOneTickATurn, 10, "interface: Ticks", "every elapsed tick counts against a lease", *STALE_LEASE),
     # Membership
     _row(
         GovernedByTheCommitted,
         2,
         "thesis 4.1",
-        "a configuration is in force from its append on; nobody campaigns by one that its log has replaced",
+        "a configuration takes effect as soon as it is appended, so no node campaigns with a superseded one",
         consensus.ONE_CHANGE,
         *WRONG_LOG,
     ),
-    _row(TwoChangesAtOnce, 14, "thesis 4.1", "one change at a time", consensus.ONE_CHANGE, *WRONG_LOG),
-    _row(ChangesBeforeOwnTerm, 7, "raft-dev 2015", "no change before an entry of the leader's own term", consensus.ONE_CHANGE, *WRONG_LOG),
-    _row(driver.CountsWipedDisks, 3, "rule Durability", "a disk that was wiped does not vote under its old name", *WRONG_LOG),
+    _row(TwoChangesAtOnce, 14, "thesis 4.1", "only one membership change is in progress at a time", consensus.ONE_CHANGE, *WRONG_LOG),
+    _row(
+        ChangesBeforeOwnTerm,
+        7,
+        "raft-dev 2015",
+        "a leader changes the membership only after committing an entry in its own term",
+        consensus.ONE_CHANGE,
+        *WRONG_LOG,
+    ),
+    _row(driver.CountsWipedDisks, 3, "interface: Durability", "a node with a wiped disk does not vote under its old name", *WRONG_LOG),
     # Snapshots
-    _row(InstallsOldSnapshots, 17, "rule Recovery", "a snapshot older than the commit is refused", consensus.SNAPSHOT_STATE, *WRONG_LOG),
-    _row(driver.FreezesAhead, 0, "rule Sync", "a snapshot is frozen at a durable index only", consensus.FROZEN_DURABLE),
+    _row(
+        InstallsOldSnapshots,
+        17,
+        "interface: Recovery",
+        "a snapshot older than the commit index is rejected",
+        consensus.SNAPSHOT_STATE,
+        *WRONG_LOG,
+    ),
+    _row(driver.FreezesAhead, 0, "interface: Sync", "a snapshot is taken only at a durable index", consensus.FROZEN_DURABLE),
     # Outcomes and sessions
     _row(
         driver.ResolvesByPosition,
         0,
-        "rule Outcomes",
-        "a request is answered by the entry of its origin",
+        "interface: Outcomes",
+        "a request is matched to its entry by origin",
         consensus.ANSWER_TRUE,
         consensus.REAL_TIME,
         SAME_ANSWER,
@@ -285,20 +332,27 @@ ROWS: tuple[Row, ...] = (
     _row(
         driver.ForgetsItsIncarnation,
         0,
-        "rule Outcomes",
-        "origins are never used again",
+        "interface: Outcomes",
+        "origins are never reused",
         REFUSED_IS_DEFINITE,
         APPLIED_ONCE,
         consensus.ANSWER_TRUE,
         consensus.ONE_LEADER,
     ),
-    _row(driver.AppliesEveryCopy, 0, "thesis 6.3", "a repeated command takes effect once", EFFECT_ONCE, SAME_ANSWER),
-    _row(driver.ForgetsTheMark, 21, "thesis 6.3", "a copy below the low-water mark is refused", EFFECT_ONCE, SAME_ANSWER),
+    _row(driver.AppliesEveryCopy, 0, "thesis 6.3", "a retried command takes effect once", EFFECT_ONCE, SAME_ANSWER),
+    _row(driver.ForgetsTheMark, 21, "thesis 6.3", "a duplicate below the low-water mark is rejected", EFFECT_ONCE, SAME_ANSWER),
     _row(driver.SnapshotsWithoutSessions, 0, "thesis 6.3", "sessions are part of the snapshot", SAME_RESULT, ENDS_BY_ENTRY, EFFECT_ONCE),
-    _row(driver.ExpiresByItsOwnClock, 4, "thesis 6.3", "a session ends only by an entry of the log", SAME_RESULT, ENDS_BY_ENTRY),
-    # Liveness, by bounds in ticks
-    _row(NoPreVote, 67, "thesis 9.6", "no new term before a majority would vote for it", *STANDSTILL, kind=LIVENESS),
-    _row(NoPreVoteNorStickiness, 1, "thesis 4.2.3", "who hears a leader helps nobody to depose it", *STANDSTILL, kind=LIVENESS),
-    _row(NoCheckQuorum, 38, "thesis 6.2", "a leader that reaches no quorum steps down", *STANDSTILL, kind=LIVENESS),
+    _row(driver.ExpiresByItsOwnClock, 4, "thesis 6.3", "a session expires only through a log entry", SAME_RESULT, ENDS_BY_ENTRY),
+    # Liveness, checked against time limits in ticks
+    _row(NoPreVote, 67, "thesis 9.6", "a node starts a new term only if a majority would vote for it", *STANDSTILL, kind=LIVENESS),
+    _row(
+        NoPreVoteNorStickiness,
+        1,
+        "thesis 4.2.3",
+        "a node that has recently heard from a leader does not help to depose it",
+        *STANDSTILL,
+        kind=LIVENESS,
+    ),
+    _row(NoCheckQuorum, 38, "thesis 6.2", "a leader that cannot reach a quorum steps down", *STANDSTILL, kind=LIVENESS),
     _row(NoNoop, 263, "thesis 6.4", "a new leader appends a no-op", *STANDSTILL, kind=LIVENESS),
 )

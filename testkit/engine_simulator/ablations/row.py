@@ -1,6 +1,7 @@
-"""One removed safeguard: what is removed, the source that requires it, and the seed whose ordinary world detects it.
+"""One row of an ablation table: the removed safeguard, the source that requires it, and a seed that detects its removal.
 
-A row adds nothing to the world that a seed stands for. Faults, clients and rates are the ordinary ones."""
+A row does not alter the simulation that its seed defines. The faults, clients and rates are the standard ones.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -15,15 +16,15 @@ from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node
 
 SEEDS_MAX = 2_000
-"""A removed safeguard that this many ordinary seeds do not detect counts as not found."""
+"""The number of seeds to try before an ablation counts as undetected."""
 
 STEPS = EVENTS
-"""Events of the safety phase: as many as usual, so that any row's world can also be run with the safeguard."""
+"""The number of events in the safety phase. It equals the default, so that every row's seed can also be run with the safeguard in place."""
 
 SAFETY = "safety"
 LIVENESS = "liveness"
 
-# Groups of invariants that the tables of several engines expect to break.
+# Groups of invariants that the ablations of several engines are expected to violate.
 STALE = (FRESH_READ, FRESH_LEASE_READ)
 STALE_LEASE = (ONE_LEASE, FRESH_LEASE_READ)
 STANDSTILL = (PROGRESS, STABILITY, CONVERGENCE)
@@ -31,41 +32,44 @@ STANDSTILL = (PROGRESS, STABILITY, CONVERGENCE)
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """An engine, driver, disk or session layer without one safeguard."""
+    """An engine, driver, disk or session layer with one safeguard removed."""
 
     name: str
     safeguard: str
-    """What is taken out, in words."""
+    """A description of the removed safeguard."""
     source: str
-    """Where it is asked for: a section of the paper, or a rule of docs/internals/writing-an-engine.md."""
+    """The source that requires the safeguard: a section of a paper, a design document, or a rule of the engine interface."""
     invariants: tuple[str, ...]
-    """Any of these may be seen first: once one is broken, others break too."""
+    """The invariants whose violation may be detected first. Violating one of them usually violates others too."""
     seed: int | None
-    """None: no ordinary seed was found yet; a fixed schedule shows it (tests/deterministic/protocols/test_ablations_on_schedules.py)."""
+    """A seed that detects the ablation, or None if no such seed is known.
+
+    Without a seed, a fixed schedule demonstrates the bug (tests/deterministic/protocols/test_ablations_on_schedules.py).
+    """
     engine: Engine
     kind: str = SAFETY
-    """SAFETY, or LIVENESS: the cluster needs it for progress, and only a bound in ticks detects its absence."""
+    """SAFETY, or LIVENESS if the safeguard is needed only for progress, so that only a time limit detects its absence."""
     node_class: type[Node] = Node
     disk_class: type[SimulatedDisk] = SimulatedDisk
     sessions: Callable[[StateMachine], StateMachine] = Sessions
     rare: str = ""
-    """Why no ordinary seed detects it, if none does."""
+    """The reason why no seed detects the ablation, if that is the case."""
 
     def run(self, seed: int, steps: int = STEPS) -> Result:
-        """The ordinary world of this seed, without the safeguard."""
+        """Runs the standard simulation for `seed` without the safeguard."""
         campaign = Campaign(self.engine, seed, node_class=self.node_class, disk_class=self.disk_class, sessions=self.sessions)
         return campaign.run(steps, liveness=self.kind == LIVENESS)
 
 
 def without(engine: Engine, core: type, rules: object) -> Engine:
-    """The engine as the simulator runs it, but with these rules. `core`: its class, which is made as a CoreFactory is called."""
+    """Returns a copy of `engine` that uses `rules`. `core` is the engine's core class, whose constructor must match `CoreFactory`."""
     return replace(engine, factory=cast(CoreFactory, type("Broken", (core,), {"rules": rules})))
 
 
 def make_row(
     engine: Engine, core: type, broken: type, seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY
 ) -> Row:
-    """Returns the row in which `broken` replaces the driver, the disk, the sessions or the rules of `core`, depending on its base class."""
+    """Returns a row in which `broken` replaces the driver, the disk, the sessions or the rules of `core`, depending on its base class."""
     row = Row(broken.__name__, safeguard, source, invariants, seed, engine, kind)
     if issubclass(broken, Node):
         return replace(row, node_class=broken)

@@ -1,8 +1,8 @@
-"""The table of ZAB: safeguards that can be taken out, and the seed of the ordinary random workload that misses each.
+"""Ablations of ZAB's safeguards, each with a seed at which the standard random workload detects it.
 
-Each rule is taken out by overriding one method of `Rules`.
+Each ablation overrides one method of `Rules`.
 
-FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
+FOR TESTS ONLY: no node configuration can enable this code.
 """
 
 from collections.abc import Collection, Sequence
@@ -21,7 +21,7 @@ from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
 
 
 class AcceptedNotPersisted(Rules):
-    """An epoch is written down when it becomes current, not when it is accepted."""
+    """Persists an epoch when it becomes current instead of when it is accepted."""
 
     def accepted_to_persist(self, accepted: int, current: int) -> int:
         return current
@@ -43,7 +43,7 @@ class AcksProposalsBeforeSync(Rules):
 
 
 class TellsEpochBeforeSync(Rules):
-    """Sends: LEADERINFO leaves under an epoch that this node made and may yet forget."""
+    """Breaks the Sends rule by sending LEADERINFO in an epoch that this node created and could still lose in a crash."""
 
     def tells_epoch_after_sync(self) -> bool:
         return False
@@ -55,7 +55,7 @@ class CountsItselfBeforeSync(Rules):
 
 
 class NeglectsHistory(Rules):
-    """The node with the highest number leads, whatever its log holds: in the election, and in discovery's check."""
+    """Ignores the logs in both the election and the discovery check, so that the node with the highest number becomes leader."""
 
     def history_order(self, epoch: int, last_term: int, last_index: int) -> tuple[int, int, int]:
         return 0, 0, 0
@@ -67,7 +67,7 @@ class CountsEpochTwice(Rules):
 
 
 class CountsAnyone(Rules):
-    """Learners count towards a quorum."""
+    """Counts learners towards a quorum."""
 
     def quorum_of(self, nodes: Collection[NodeId], configuration: Configuration) -> bool:
         return 2 * len(set(nodes)) > len(configuration.voters)
@@ -94,7 +94,7 @@ class LeadsWithoutQuorum(Rules):
 
 
 class Overtaking(Channel):
-    """Frames are handed out as they come, repeated ones too."""
+    """Delivers frames in arrival order, including duplicates."""
 
     __slots__ = ()
 
@@ -132,7 +132,7 @@ class GovernedByTheCommitted(Rules):
         return next(one for one in reversed(configurations) if one.index <= commit)
 
 
-# Once wrong entries are committed, many invariants break; which of them is detected first depends on the seed.
+# Committing wrong entries violates many invariants. The seed determines which violation is detected first.
 WRONG_LOG = (
     ESTABLISHED,
     HISTORY_FIRST,
@@ -155,26 +155,33 @@ ROWS: tuple[Row, ...] = (
     # Persistence
     _row(AcceptedNotPersisted, 0, DISCOVERY, "the accepted epoch is durable before it is acknowledged", EPOCH_ORDER, *TWO_LEADERS),
     _row(CurrentNotPersisted, 0, SYNCHRONIZATION, "the current epoch is durable before NEWLEADER is acknowledged", *WRONG_LOG),
-    _row(AcksNewLeaderBeforeSync, 1, SYNCHRONIZATION, "NEWLEADER is acknowledged after the fsync of the history", *WRONG_LOG),
-    _row(AcksProposalsBeforeSync, 0, BROADCAST, "a proposal is acknowledged after its fsync", *WRONG_LOG),
-    _row(TellsEpochBeforeSync, 18, DISCOVERY, "an epoch is durable at its leader before anybody hears of it", *TWO_LEADERS),
-    _row(CountsItselfBeforeSync, 0, BROADCAST, "the leader counts itself as far as its own log is durable", *WRONG_LOG),
+    _row(AcksNewLeaderBeforeSync, 1, SYNCHRONIZATION, "NEWLEADER is acknowledged only after the history is durable", *WRONG_LOG),
+    _row(AcksProposalsBeforeSync, 0, BROADCAST, "a proposal is acknowledged only after it is durable", *WRONG_LOG),
+    _row(TellsEpochBeforeSync, 18, DISCOVERY, "a leader announces an epoch only after it is durable", *TWO_LEADERS),
+    _row(CountsItselfBeforeSync, 0, BROADCAST, "the leader counts only the durable part of its own log", *WRONG_LOG),
     # Discovery
-    _row(NeglectsHistory, 2, DISCOVERY, "nobody leads while a follower of its quorum holds more", *WRONG_LOG),
-    _row(CountsEpochTwice, 99, DISCOVERY, "an epoch is acknowledged to one leader only", *TWO_LEADERS),
+    _row(NeglectsHistory, 2, DISCOVERY, "a node does not lead if a follower in its quorum has a more recent history", *WRONG_LOG),
+    _row(CountsEpochTwice, 99, DISCOVERY, "an epoch is acknowledged to only one leader", *TWO_LEADERS),
     _row(CountsAnyone, 25, DISCOVERY, "only voters count towards a quorum", *TWO_LEADERS),
     # Synchronization
-    _row(NeverTruncates, 2, SYNCHRONIZATION, "what the leader does not hold goes first: TRUNC", *WRONG_LOG),
-    _row(CurrentAtDiscovery, 0, SYNCHRONIZATION, "the epoch becomes current after its history is here", *WRONG_LOG),
-    _row(ServesBeforeTheQuorum, 0, SYNCHRONIZATION, "nothing is served before a quorum has acknowledged NEWLEADER", *WRONG_LOG),
-    _row(LeadsWithoutQuorum, 19, "ZooKeeper: syncLimit", "a leader without a quorum leaves", *STANDSTILL, kind=LIVENESS),
+    _row(NeverTruncates, 2, SYNCHRONIZATION, "entries that the leader does not hold are truncated first (TRUNC)", *WRONG_LOG),
+    _row(CurrentAtDiscovery, 0, SYNCHRONIZATION, "an epoch becomes current only after its history has been received", *WRONG_LOG),
+    _row(ServesBeforeTheQuorum, 0, SYNCHRONIZATION, "a leader serves only after a quorum has acknowledged NEWLEADER", *WRONG_LOG),
+    _row(LeadsWithoutQuorum, 19, "ZooKeeper: syncLimit", "a leader that cannot reach a quorum steps down", *STANDSTILL, kind=LIVENESS),
     # Channels
     _row(NoFifo, 4, "DSN 2011, III", "channels are FIFO", *WRONG_LOG),
     # Leases
-    _row(LeaseForEver, 2, "as Raft, thesis 6.4.1", "a lease is relied on for its time only", *STALE_LEASE),
-    _row(LeaseFromTheAnswer, 241, "as Raft, thesis 6.4.1", "a lease counts from the ping, not from its answer", *STALE_LEASE),
-    _row(BreaksLeasePromises, 4, "as Raft, thesis 6.4.1", "no later epoch is accepted while a lease may run", *STALE_LEASE),
+    _row(LeaseForEver, 2, "thesis 6.4.1", "a lease expires", *STALE_LEASE),
+    _row(LeaseFromTheAnswer, 241, "thesis 6.4.1", "a lease starts when the ping is sent, not when the response arrives", *STALE_LEASE),
+    _row(BreaksLeasePromises, 4, "thesis 6.4.1", "no later epoch is accepted while a lease may be in use", *STALE_LEASE),
     # Membership
-    _row(TwoChangesAtOnce, 19, "thesis 4.1", "one change at a time", consensus.ONE_CHANGE, *WRONG_LOG),
-    _row(GovernedByTheCommitted, 2, "thesis 4.1", "the latest configuration is in force", consensus.ONE_CHANGE, *TWO_LEADERS),
+    _row(TwoChangesAtOnce, 19, "thesis 4.1", "only one membership change is in progress at a time", consensus.ONE_CHANGE, *WRONG_LOG),
+    _row(
+        GovernedByTheCommitted,
+        2,
+        "thesis 4.1",
+        "a configuration takes effect as soon as it is appended",
+        consensus.ONE_CHANGE,
+        *TWO_LEADERS,
+    ),
 )

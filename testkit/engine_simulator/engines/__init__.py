@@ -1,4 +1,4 @@
-"""The engines that the simulator can drive, by name. Each adapter is imported when it is asked for."""
+"""The engines that the simulator can run, by name. Each adapter is imported on first use."""
 
 from importlib import import_module
 
@@ -7,18 +7,18 @@ from quorate.testkit.engine_simulator.engines.engine import Engine
 
 
 class UnknownEngine(ValueError):
-    """There is no engine of that name; the message lists those that there are."""
+    """The engine name is unknown. The message lists the valid names."""
 
 
 def check(name: str) -> str:
-    """The name, if there is such an engine."""
+    """Returns `name` if it is a known engine, and raises UnknownEngine otherwise."""
     if name not in ENGINES:
-        raise UnknownEngine(f"there is no engine {name!r}; there are {', '.join(sorted(ENGINES))}")
+        raise UnknownEngine(f"unknown engine {name!r}; the engines are {', '.join(sorted(ENGINES))}")
     return name
 
 
 def load(name: str) -> Engine:
-    """The engine of that name."""
+    """Imports and returns the adapter of the named engine."""
     engine = getattr(import_module(f"{__package__}.{check(name)}_view"), name.upper())
     assert isinstance(engine, Engine), engine
     return engine

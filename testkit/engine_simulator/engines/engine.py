@@ -1,4 +1,4 @@
-"""What the simulator needs of an engine beyond the common interface: how to make its cores, and how to check them."""
+"""What the simulator needs from an engine beyond the common interface: how to create its cores and how to check them."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields, is_dataclass, replace
@@ -11,7 +11,7 @@ from quorate.testkit.engine_simulator.world.disk import LogContents
 
 
 def on_disk(options: object, storage: str) -> object:
-    """These options for a node that votes with that disk, where the engine asks for it."""
+    """Returns `options` with the `storage` field set to the node's disk ID, if the engine's options have such a field."""
     if is_dataclass(options) and not isinstance(options, type) and "storage" in {field.name for field in fields(options)}:
         return replace(options, storage=storage)
     return options
@@ -19,24 +19,26 @@ def on_disk(options: object, storage: str) -> object:
 
 @dataclass(frozen=True, slots=True)
 class Engine(EngineTraits):
-    """One consensus engine as the simulator runs it."""
+    """The simulator's adapter for one consensus engine."""
 
     name: str
     factory: CoreFactory
     options: Callable[[Settings], object]
-    """The engine's options for a world; `settings.variant` chooses among those that it should be tried with."""
+    """Returns the engine's options for a world. `settings.variant` selects one of the combinations to be tested."""
     configure: Callable[..., object]
-    """Makes options from named values, as scenarios give them: configure(election_ticks=10)."""
+    """Builds options from the keyword arguments that a scenario gives, as in `configure(election_ticks=10)`."""
     election_ticks: int
-    """The longest that a follower waits for a leader, the unit of the liveness bounds."""
+    """The maximum time that a follower waits for a leader. Liveness limits are multiples of this value."""
     messages: tuple[str, ...] = ()
-    """The names of its message types, for faults that choose among them."""
+    """The names of the engine's message types, for faults that target specific types."""
     alpha: Callable[[object], int] | None = None
-    """By its options: how many slots after its own a configuration begins to govern. None: at once."""
+    """Returns, for the given options, how many slots after its own slot a configuration takes effect. None means immediately."""
     known: Callable[[LogContents], int] | None = None
-    """Up to where a disk says that all is committed, for engines with an alpha: a configuration can do without the one before when a
-    quorum of it has on disk that there is nothing left for that one to decide."""
+    """Returns the index up to which a disk records all entries as committed. Only engines with an alpha set this.
+
+    A configuration no longer needs its predecessor once a quorum has durably recorded that the predecessor has nothing left to decide.
+    """
     manual_failover: bool = False
-    """Whether only an operator makes another node primary. The simulator then runs one, and committed entries may be lost."""
+    """True if only an operator can promote a new primary. The simulator then simulates an operator, and committed entries may be lost."""
     checker: type[InvariantChecker] | None = None
-    """Checks that replace those of consensus."""
+    """A checker that replaces the standard consensus checker."""

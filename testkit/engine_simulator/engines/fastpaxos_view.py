@@ -1,4 +1,4 @@
-"""Fast Paxos as the simulator sees it: Multi-Paxos's view of ballots and votes, and the options it is tried with."""
+"""The simulator's adapter for Fast Paxos: the Multi-Paxos view of ballots and votes, and the options to test."""
 
 from dataclasses import replace
 
@@ -17,7 +17,7 @@ MESSAGES = names_of(messages, classic, reads, but=(Promised, FastPromised))
 
 
 class FastPaxosView(MultiPaxosView):
-    """A fast round is part of its ballot: it has no leader of its own."""
+    """The view of Fast Paxos. A fast round belongs to its ballot and has no leader of its own."""
 
     def promised(self, promise: Message) -> tuple[int, NodeId | None]:
         assert isinstance(promise, FastPromised), promise

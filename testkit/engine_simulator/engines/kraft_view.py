@@ -1,4 +1,4 @@
-"""KRaft as the simulator sees it: the options that it is tried with. Its view is in terms_view.py."""
+"""The simulator's adapter for KRaft. This module chooses the options to test; the view is in terms_view.py."""
 
 from quorate.protocols.kraft import HardState, KRaftOptions, kraft, messages
 from quorate.protocols.shared import reads

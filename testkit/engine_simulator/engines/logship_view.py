@@ -1,4 +1,4 @@
-"""Log shipping as the simulator sees it: its view of terms and matches, the options it is tried with, and its own checker."""
+"""The simulator's adapter for log shipping: its view of terms and match indexes, the options to test, and its checker."""
 
 from quorate.protocols.core import Core, Message, NodeId
 from quorate.protocols.logship import Logship, LogshipOptions, Tenure, logship, messages
@@ -8,7 +8,7 @@ from quorate.testkit.engine_simulator.engines.view import RoleView, Variant, nam
 from quorate.testkit.engine_simulator.invariants.logship import LogshipChecker
 from quorate.testkit.engine_simulator.swarm import Settings
 
-# Short, so that a run of ten thousand events sees much of everything; it promotes no replica.
+# The timeout is short so that it expires often in a run of 10,000 events. Its expiry does not promote a replica.
 SILENCE_TICKS = 20
 
 MESSAGES = names_of(messages, but=(Tenure,))
@@ -31,7 +31,7 @@ class LogshipView(RoleView):
 
 
 def options(settings: Settings) -> LogshipOptions:
-    """Both modes, small windows and margins; which ones, the variant says."""
+    """Chooses options from the world's variant. The choices cover both replication modes, small windows and small margins."""
     pick = Variant(settings).pick
     return LogshipOptions(
         semisync=bool(pick((0, 1, 1))),

@@ -1,4 +1,4 @@
-"""Multi-Paxos as the simulator sees it: its words for ballots and votes, and the options it is tried with."""
+"""The simulator's adapter for Multi-Paxos: its view of ballots and votes, and the options to test."""
 
 from quorate.protocols.core import Core, Message, NodeId
 from quorate.protocols.multipaxos import MultiPaxos, MultiPaxosOptions, Promised, messages, multipaxos
@@ -16,7 +16,7 @@ MESSAGES = names_of(messages, reads, but=(Promised,))
 
 
 class MultiPaxosView(RoleView):
-    """A term is the ballot promised, and a promise is a vote for the ballot's owner."""
+    """The view of Multi-Paxos. The promised ballot counts as the term, and a promise counts as a vote for the ballot's owner."""
 
     leader, candidates = Leader, (Asking, Preparing)
 
@@ -34,7 +34,7 @@ class MultiPaxosView(RoleView):
 
 
 def classic_options(pick: Pick, alpha: int | None = None) -> Options:
-    """Chooses the options of Multi-Paxos, which Fast Paxos has too. `alpha` is chosen unless it is given."""
+    """Chooses the options that Multi-Paxos and Fast Paxos share, including `alpha` unless it is given."""
     return {
         "election_ticks": ELECTION_TICKS,
         "heartbeat_ticks": pick((2, 5)),

@@ -1,4 +1,4 @@
-"""Raft as the simulator sees it: the options that it is tried with. Its view is in terms_view.py."""
+"""The simulator's adapter for Raft. This module chooses the options to test; the view is in terms_view.py."""
 
 from quorate.protocols.raft import RaftOptions, messages, raft
 from quorate.protocols.raft.messages import HardState

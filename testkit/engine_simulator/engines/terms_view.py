@@ -1,5 +1,4 @@
-"""Engines with terms and votes as the simulator sees them: Raft, and KRaft, whose epochs are terms and whose high watermark is the commit
-index."""
+"""The simulator's view of Raft and KRaft. KRaft's epochs count as terms, and its high watermark counts as the commit index."""
 
 from functools import partial
 
@@ -33,7 +32,7 @@ def asks(message: Message) -> tuple[int, int, int] | None:
 
 
 def is_quick(settings: Settings, pick: Pick) -> bool:
-    """Chooses whether to halve the timeouts. On a fast network that is enough, and a run has twice as many elections."""
+    """Chooses whether to halve the timeouts. Half is enough on a fast network, and it doubles the number of elections in a run."""
     return settings.rule.delay_ns + settings.rule.jitter_ns + settings.fsync_ns < settings.tick_ns and bool(pick((0, 1)))
 
 

@@ -1,6 +1,7 @@
-"""What the invariant checker needs to know about an engine: how to read its state, and which guarantees it gives.
+"""What the invariant checker needs to know about an engine: how to read its state and which guarantees it gives.
 
-Invariants are stated once, over what every engine has (terms, leaders, commits, votes); each engine's adapter maps its own terms to these.
+The invariants are stated once, in terms of concepts that every engine has: terms, leaders, commits and votes. Each adapter maps its
+engine's concepts to these.
 """
 
 from collections.abc import Callable, Mapping
@@ -13,52 +14,57 @@ from quorate.testkit.engine_simulator.world.observed import ObservedNode
 
 
 class View(Protocol):
-    """Reads one engine's cores, promises and messages. It must be fast: some methods run after every step."""
+    """Reads an engine's cores, promises and messages. Implementations must be fast, because some methods run after every step."""
 
     def summary(self, core: Core) -> tuple[int, bool, int, int]:
-        """(term, whether it leads that term, commit index, last index)."""
+        """Returns (term, whether the core leads that term, commit index, last index)."""
 
     def promised(self, promise: Message) -> tuple[int, NodeId | None]:
-        """(term, vote) of a durable promise."""
+        """Returns the (term, vote) that a durable promise records."""
 
     def granted(self, message: Message) -> tuple[int, NodeId | None] | None:
-        """The (term, candidate) for which this message grants its sender's vote; candidate None: the addressee. None if no grant."""
+        """Returns the (term, candidate) for which `message` grants a vote, or None. A candidate of None stands for the recipient."""
 
     def durable(self, core: Core) -> int:
-        """Up to where the core counts its own log as durable."""
+        """Returns the index up to which the core considers its log durable."""
 
     def role(self, core: Core) -> str:
-        """leader, candidate, follower, learner, or outsider: in no configuration that it knows of. Asked when a fault strikes."""
+        """Returns "leader", "candidate", "follower", "learner" or "outsider" (a non-member). It is called when a fault is injected."""
 
     def matches(self, core: Core) -> Mapping[NodeId, int]:
-        """How far each peer's log agrees with the leader's, as the leader knows it."""
+        """Returns the leader's match index for each peer."""
 
 
 class EngineInvariants(Protocol):
-    """The invariants of one engine, in addition to those of all engines."""
+    """Engine-specific invariants, which are checked in addition to the common ones."""
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """The node's batch is in its log, though not durable yet, and no message that must wait for the disk was sent."""
+        """Called when the node's batch is in its log but not yet durable, before any message that waits for the sync is sent."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineTraits:
-    """The part of an Engine that decides which invariants are checked, and how."""
+    """The part of an `Engine` that determines which invariants are checked, and how."""
 
     view: View
     votes: bool = False
-    """Whether a leader is made by votes that `view.granted` shows, a majority of them."""
+    """True if a leader is elected by a majority of the votes that `view.granted` reports."""
     keeps_votes: bool = True
-    """Whether a promise names whom the vote went to; otherwise the term alone prevents a second vote."""
+    """True if a promise records which node received the vote. Otherwise the term alone prevents a second vote."""
     own_term: bool = True
-    """Whether a leader commits by counting only entries of its own term, and changes members only after one of them."""
+    """True if a leader commits only entries of its own term by counting, and changes the membership only after committing one."""
     slots: bool = False
-    """Whether a log is made of slots, decided in any order and written again under later ballots: logs have gaps and need not match, and a
-    leader may begin without what was decided before. Its own invariants replace the common ones."""
+    """True if the log consists of slots that are decided in any order and rewritten in later ballots.
+
+    Such logs can have gaps and need not match, and a new leader may lack entries that were already decided. The engine's own invariants
+    replace the common ones.
+    """
     invariants: Callable[[Mapping[NodeId, ObservedNode], CommittedLog], EngineInvariants] | None = None
-    """Invariants that only this engine has, for a world of these nodes."""
+    """Creates the engine-specific invariants for a world with the given nodes."""
     lease: Callable[[Core], bool] | None = None
-    """Whether the core relies on a lease now; None for engines without leases."""
+    """Returns whether the core currently relies on a lease. This is None for engines without leases."""
     asks: Callable[[Message], tuple[int, int, int] | None] | None = None
-    """(term, index and term of the last entry) that a request for a vote claims; None if it is none. For engines whose candidates ask
-    only with what is durable."""
+    """Returns the (term, last index, last term) of a vote request, or None for any other message.
+
+    Only engines whose candidates must request votes with durable state set this.
+    """

@@ -1,4 +1,4 @@
-"""What the adapters of all engines have in common: the base of their views, and the options that they choose alike."""
+"""Code that all engine adapters share: the base class of their views, and the choice of common options."""
 
 from collections.abc import Callable, Mapping
 from types import ModuleType
@@ -7,18 +7,18 @@ from typing import Any, ClassVar
 from quorate.protocols.core import TAGS, Message, NodeId
 from quorate.testkit.engine_simulator.swarm import Settings
 
-# Short, so that a run of ten thousand events sees many elections; the proportions are those of the defaults.
+# The timeout is short so that a run of 10,000 events has many elections. The ratios between timeouts match the defaults.
 ELECTION_TICKS = 20
 
 Pick = Callable[[tuple[int, ...]], int]
 Options = dict[str, Any]
-"""Keyword arguments for the options of an engine."""
+"""Keyword arguments for an engine's options class."""
 EngineCore = Any
-"""The core of a built-in engine. All have `state.role`, `state.log` and `state.node`, but no common type declares them."""
+"""The core of a built-in engine. Every core has `state.role`, `state.log` and `state.node`, but no common type declares them."""
 
 
 class RoleView:
-    """The part of a View that depends only on an engine's role classes. It reads the state directly, because it runs after every step."""
+    """The part of a `View` that depends only on an engine's role classes. It reads the state directly, because it runs after every step."""
 
     leader: ClassVar[type[Any]]
     candidates: ClassVar[tuple[type, ...]]
@@ -46,9 +46,10 @@ def has_lease(core: EngineCore) -> bool:
 
 
 class Variant:
-    """Chooses an engine's options for one world: equal variants choose the same options, and all variants together cover every choice.
+    """Chooses an engine's options for one world. Equal variants choose the same options, and the variants together cover every choice.
 
-    Each choice consumes some of the variant's bits, so a different order of choices changes the run of every seed."""
+    Each choice consumes some of the variant's bits, so reordering the choices changes the run of every seed.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.bits = settings.variant
@@ -59,7 +60,7 @@ class Variant:
 
 
 def limits(pick: Pick) -> Options:
-    """Chooses the options that all consensus engines have. They are small, so that short runs reach the limits."""
+    """Chooses the limits that all consensus engines have. The values are small so that short runs reach them."""
     return {
         "margin_entries": pick((0, 3, 10_000)),
         "transfer_retry_ticks": pick((2, 20)),
@@ -71,6 +72,6 @@ def limits(pick: Pick) -> Options:
 
 
 def names_of(*modules: ModuleType, but: tuple[type[Message], ...]) -> tuple[str, ...]:
-    """The messages that these modules define, by tag; `but` are those that are persisted and never sent."""
+    """Returns the names of the messages that the modules define, in tag order. `but` lists types that are persisted and never sent."""
     speaking = {module.__name__ for module in modules}
     return tuple(one.__name__ for _, one in sorted(TAGS.items()) if one.__module__ in speaking and one not in but)

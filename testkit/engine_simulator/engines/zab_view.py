@@ -1,4 +1,4 @@
-"""ZAB as the simulator sees it: its view of epochs and matches, its own invariants, and the options it is tried with."""
+"""The simulator's adapter for ZAB: its view of epochs and match indexes, its invariants, and the options to test."""
 
 from quorate.protocols.core import Core, Message, NodeId
 from quorate.protocols.shared import reads
@@ -14,7 +14,10 @@ MESSAGES = names_of(messages, reads, but=(Epochs,))
 
 
 class ZabView(RoleView):
-    """A term is an accepted epoch; a node leads one once a quorum has acknowledged it, and an acknowledgement that counts is a vote."""
+    """The view of ZAB, in which the accepted epoch counts as the term.
+
+    A valid epoch acknowledgement counts as a vote. A node leads an epoch once a quorum has acknowledged it.
+    """
 
     leader, candidates = Leader, (Looking,)
 

@@ -1,6 +1,7 @@
-"""Faults of disks: slow, stalled, failing, full, damaged, gone; and what the operator does about each.
+"""Disk faults (slow, stalled, failing, full, corrupted and wiped disks) and the operator's response to each.
 
-A disk is lost for good only while the other nodes still form a quorum, because what a majority lost cannot be recovered."""
+A disk is permanently lost only if the other nodes still form a quorum, because data that a majority has lost cannot be recovered.
+"""
 
 from quorate.testkit.engine_simulator.faults.injection import Fault, Injection
 from quorate.testkit.engine_simulator.faults.membership_faults import MembershipFaults
@@ -9,7 +10,7 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.engine_simulator.world.world import World
 
-# How long it takes until the operator attends to a node whose disk failed.
+# The maximum time before the operator responds to a failed disk.
 NOTICED_NS_MAX = 1_500 * MILLISECOND
 
 
@@ -28,7 +29,7 @@ class DiskFaults:
         }
 
     def _slow(self, injection: Injection) -> bool:
-        """Some disks are slow from now on, or as fast as before."""
+        """Slows down some disks, or restores normal speed if any are already slow."""
         names = injection.shuffled()
         names = names[: injection.rng.randint(1, len(names))]
         injection.add_hits_by_name(names)
@@ -41,7 +42,7 @@ class DiskFaults:
         return True
 
     def _stall(self, injection: Injection) -> bool:
-        """An fsync that never ends; the operator kills the node some time later."""
+        """Makes an fsync hang forever. The operator kills the node later."""
         node = self._hit(injection)
         if node is not None:
             node.disk.stall()
@@ -49,7 +50,7 @@ class DiskFaults:
         return node is not None
 
     def _fail(self, injection: Injection) -> bool:
-        """An fsync fails (EIO): the replica stops, and is restarted some time later."""
+        """Makes an fsync fail with EIO. The replica stops and is restarted later."""
         node = self._hit(injection)
         if node is not None:
             node.disk.fail()
@@ -57,7 +58,7 @@ class DiskFaults:
         return node is not None
 
     def _full(self, injection: Injection) -> bool:
-        """Nothing can be written (ENOSPC): the replica stops at its next batch, and starts again once there is room."""
+        """Makes writes fail with ENOSPC. The replica stops at its next batch and restarts once space is available."""
         node = self._hit(injection)
         if node is not None:
             node.disk.full = True
@@ -71,7 +72,7 @@ class DiskFaults:
                 self._repairs.restart_later(injection, node)
 
     def _flip_bit(self, injection: Injection) -> bool:
-        """A bit of a batch at rest: it is noticed at the next start, which is refused until the member is replaced."""
+        """Flips a bit in a stored batch. The node detects the corruption at startup and refuses to start until the member is replaced."""
         node = self._spare(injection)
         if node is None or not node.disk.flip_bit():
             return False
@@ -80,7 +81,7 @@ class DiskFaults:
         return True
 
     def _wipe(self, injection: Injection) -> bool:
-        """The node comes back under its name with an empty disk, before it is replaced."""
+        """Wipes a disk. The node restarts under its old name with an empty disk, and is replaced later."""
         node = self._spare(injection)
         if node is None:
             return False
@@ -89,13 +90,13 @@ class DiskFaults:
         return True
 
     def _lose(self, injection: Injection, node: Node) -> None:
-        """The process is gone and another disk is in the machine; the operator replaces the member some time later."""
+        """Kills the node and gives it a new, empty disk. The operator replaces the member later."""
         if not self._repairs.on:
             return
         if node.core is not None:
             self._world.crash(node)
             if node.disk.damaged:
-                self._world.start(node)  # the trace then says why it cannot start
+                self._world.start(node)  # so that the trace shows why the node cannot start
         self._world.wipe(node)
         self._repairs.restart_later(injection, node)
         self._membership.replace_later(injection, node)
@@ -107,7 +108,9 @@ class DiskFaults:
         return node
 
     def _spare(self, injection: Injection) -> Node | None:
-        """A member whose disk may be lost: the others still form a quorum."""
+        """Chooses a member whose disk can be lost without the others losing their quorum. Returns None if the chosen node does
+        not qualify.
+        """
         node = injection.choose_node()
         world = self._world
         if node is None or world.checker.committed_log.configuration.get(node.name) is None:

@@ -1,6 +1,7 @@
-"""One fault being injected: its random choices and the nodes that it hits.
+"""The random choices of one fault injection, and the nodes that it affects.
 
-Every choice depends only on the seed, the strike's number and the nodes that can be chosen, never on other strikes."""
+Every choice depends only on the seed, the fault's number and the available nodes. It never depends on other faults.
+"""
 
 from collections.abc import Callable, Sequence
 from random import Random
@@ -12,9 +13,10 @@ from quorate.testkit.engine_simulator.world.world import World
 
 
 class Injection:
-    """One strike's random choices, and the nodes that it hits.
+    """The random choices of one fault injection, and the nodes that it affects.
 
-    Each node has its own random rank, so the choice among the present nodes stays the same when others are added or removed."""
+    Each node has its own random rank, so adding or removing other nodes does not change the choice among the remaining ones.
+    """
 
     def __init__(self, world: World, number: int) -> None:
         self.number = number
@@ -23,28 +25,28 @@ class Injection:
         self._key = self.rng.getrandbits(64)
         self._mostly_leader = self.rng.random()
         self.hit: list[tuple[str, str]] = []
-        """(node, its role when it was hit), for the coverage and the report."""
+        """Each affected node with its role at the time of the fault, for the coverage and the report."""
         self.detail = ""
-        """Details of the fault that the nodes' names do not tell."""
+        """A description of the fault beyond the names of the affected nodes."""
 
     def add_hits(self, *nodes: Node) -> None:
-        """Record that these nodes are hit. Call it before the fault changes them: it notes their roles."""
+        """Records the affected nodes and their current roles. Call this before the fault changes the nodes."""
         self.hit += [(node.name, self._world.role(node)) for node in nodes]
 
     def add_hits_by_name(self, names: Sequence[NodeId]) -> None:
         self.add_hits(*(self._world.nodes[name] for name in names))
 
     def shuffled(self) -> list[NodeId]:
-        """All names in a random order that belongs to this strike."""
+        """Returns all node names in this injection's random order."""
         nodes = sorted(self._world.nodes.values(), key=lambda node: mix(self._key, node.number))
         return [node.name for node in nodes]
 
     def choose(self, names: Sequence[NodeId]) -> NodeId:
-        """One of these, by the same ranks."""
+        """Returns the name that comes first in this injection's random order."""
         return min(names, key=lambda name: mix(self._key, self._world.nodes[name].number))
 
     def choose_node(self) -> Node | None:
-        """A running node; the leader more often than others, because faults of leaders find the most."""
+        """Chooses a running node, with a bias towards the leader, because leader faults find the most bugs."""
         leader = self._world.leader()
         if leader is not None and self._mostly_leader < 0.4:
             return leader
@@ -57,4 +59,4 @@ class Injection:
 
 
 Fault = Callable[[Injection], bool]
-"""Injects one fault; False if there was nothing that it could hit."""
+"""A function that injects one fault. It returns False if there was no suitable target."""

@@ -1,4 +1,4 @@
-"""Faults of links: partitions of every shape, and links that are slow or lossy."""
+"""Network faults: partitions of various shapes, and slow or lossy links."""
 
 from dataclasses import replace
 
@@ -38,7 +38,7 @@ class LinkFaults:
         }
 
     def _cut(self, injection: Injection, pairs: list[Pair]) -> bool:
-        """Silently, or with an error on the connections, as when a router reports it."""
+        """Cuts the links, either silently or with a connection error such as a router would report."""
         if not pairs:
             return False
         injection.detail = " ".join(f"{source}>{destination}" for source, destination in pairs)
@@ -107,14 +107,14 @@ class LinkFaults:
         return self._play(injection, shapes.swizzle(list(dict.fromkeys(pairs)), injection.rng.randrange(SWIZZLE_NS_MAX) + 1, injection.rng))
 
     def _play(self, injection: Injection, steps: list[Step]) -> bool:
-        """Cut and heal links one after the other."""
+        """Schedules a sequence of cuts and heals."""
         injection.detail = f"{len(steps)} steps"
         for step in steps:
             self._world.schedule.after(step.after_ns, self._repairs.cut if step.cut else self._repairs.heal, list(step.pairs))
         return bool(steps)
 
     def _change(self, injection: Injection, rule: Rule) -> bool:
-        """Give one link another rule."""
+        """Applies `rule` to one randomly chosen link."""
         names = injection.shuffled()[:2]
         if len(names) < 2:
             return False
@@ -130,7 +130,7 @@ class LinkFaults:
         return self._change(injection, Rule(injection.rng.choice((100, 1_000)) * MILLISECOND, 300 * MILLISECOND))
 
     def _bandwidth(self, injection: Injection) -> bool:
-        """So little bandwidth that a busy link falls behind."""
+        """Limits the bandwidth of a link so much that it falls behind when it is busy."""
         return self._change(injection, replace(self._world.settings.rule, bytes_per_s=injection.rng.choice((5_000, 50_000))))
 
     def _corrupt(self, injection: Injection) -> bool:
@@ -140,13 +140,13 @@ class LinkFaults:
         return self._change(injection, rule)
 
     def _drop_first(self, injection: Injection) -> bool:
-        """The first frames of some types are lost in each term: it tests that lost messages are sent again."""
+        """Drops the first frames of some message types in each term, to test that lost messages are retransmitted."""
         types = [name for name in self._world.engine.messages if injection.rng.random() < 0.4]
         ordinary = self._world.settings.rule
         return self._change(injection, Rule(drop_ppm=PPM, only=frozenset(types), first=injection.rng.randint(1, 3), other=ordinary))
 
     def _reset(self, injection: Injection) -> bool:
-        """A connection breaks and both ends are notified, while both keep running."""
+        """Resets a connection. Both nodes are notified and keep running."""
         names = injection.shuffled()[:2]
         if len(names) < 2:
             return False

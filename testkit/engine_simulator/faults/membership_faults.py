@@ -1,4 +1,4 @@
-"""What operators request while faults happen: membership changes and hand-overs of the leadership."""
+"""Operator requests that run concurrently with faults: membership changes and leadership transfers."""
 
 from quorate.protocols.core import AddLearner, Configuration, Member, MembershipChange, NodeId, PromoteLearner, RemoveMember
 from quorate.testkit.engine_simulator.faults.injection import Fault, Injection
@@ -8,20 +8,20 @@ from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.world import World, member
 
-# More nodes make commits and the simulation slow.
+# More nodes would slow down both commits and the simulation.
 NODES_MAX = 8
-# An operator who disconnects a machine hardly waits longer for the leadership transfer.
+# An operator who is about to disconnect a machine rarely waits longer than this for the leadership transfer.
 DEPARTURE_TICKS_MAX = 3
 
 
 class MembershipFaults:
-    """These are no faults, but happen at the same random times."""
+    """Injects operator requests. They are not faults, but they are scheduled at the same random times."""
 
     def __init__(self, world: World, repairs: Repairs) -> None:
         self._world = world
         self._repairs = repairs
         self.outcomes: dict[str, int] = {}
-        """How often each request ended how, by "kind outcome"."""
+        """The number of completed requests, keyed by "kind outcome"."""
         self.faults: dict[str, Fault] = {
             "transfer": self._transfer,
             "learner": self._add_learner,
@@ -50,7 +50,7 @@ class MembershipFaults:
         return self._world.checker.committed_log.configuration if leader is None or leader.core is None else leader.core.configuration
 
     def _transfer(self, injection: Injection) -> bool:
-        """Mostly to another voter; now and then because the leader's machine is about to be taken off the network, soon after."""
+        """Transfers leadership, usually to another voter. Sometimes the leader's machine is disconnected shortly afterwards."""
         leader, configuration = self._world.leader(), self._configuration()
         others = [name for name in configuration.names if name in configuration.voters and (leader is None or name != leader.name)]
         names = configuration.names if not others or injection.rng.random() < 0.1 else others
@@ -71,7 +71,7 @@ class MembershipFaults:
             self._repairs.heal_later(injection, pairs)
 
     def _add_learner(self, injection: Injection) -> bool:
-        """A new node with an empty disk that knows no other node. Names are never reused."""
+        """Adds a learner that has an empty disk and knows no other node. Names are never reused."""
         world = self._world
         if len(world.nodes) >= NODES_MAX or world.leader() is None:
             return False
@@ -88,16 +88,19 @@ class MembershipFaults:
         return bool(learners) and self._change(injection, PromoteLearner(injection.choose(learners)))
 
     def _remove(self, injection: Injection) -> bool:
-        """Not while a voter's disk is lost: what is left might be no quorum any more."""
+        """Removes a member, unless a voter's disk is lost, in which case the remaining voters might not form a quorum."""
         configuration = self._configuration()
         if len(configuration.names) < 2 or not all(self._world.nodes[name].votes_in(configuration) for name in configuration.voters):
             return False
         return self._change(injection, RemoveMember(injection.choose(configuration.names)))
 
-    # --- a member whose disk was lost ---
+    # --- replacing a member that lost its disk ---
 
     def replace_later(self, injection: Injection, node: Node) -> None:
-        """`quorate member replace`: take the member out, and the same name with its new disk in, as a learner that is promoted."""
+        """Schedules the equivalent of `quorate member replace`.
+
+        The member is removed and then added again with its new disk, as a learner that is promoted automatically.
+        """
         self._world.schedule.after(
             injection.rng.randrange(2 * self._world.settings.repair_ns) + 1, self._replace, injection, node, node.storage
         )
@@ -110,7 +113,7 @@ class MembershipFaults:
         if known is not None and known.storage == storage:
             self._world.coverage.reach("a lost disk was replaced")
             return
-        if node.number in configuration.former:  # it was added and taken out again
+        if node.number in configuration.former:  # it was added and then removed again
             node.number = self._world.next_number()
         joining = Member(node.name, node.number, storage, voter=False, promote=True)
         change: MembershipChange = AddLearner(joining) if known is None else RemoveMember(node.name)

@@ -1,7 +1,8 @@
-"""What goes wrong, and when: numbered strikes, at the rates that the swarm settings give.
+"""The nemesis: injects numbered faults at the rates given by the swarm settings.
 
-A strike's time depends on the seed and its number only; what it does depends also on the state of the cluster. Leaving a strike out changes
-neither the times nor the random choices of the others, so a shrinker may leave out any."""
+The time of a fault depends only on the seed and the fault's number. Its effect also depends on the state of the cluster. Omitting a fault
+changes neither the times nor the random choices of the others, so the shrinker can omit any of them.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -20,22 +21,22 @@ from quorate.testkit.fault_names import ENGINE_FAULTS
 
 BY_HAND = "promote-by-hand"
 BY_HAND_FROM = 500_000
-"""Numbers of the operator's strikes begin here: above those of the other strikes in any practical run."""
+"""The first number of the operator's manual promotions. It exceeds the number of other faults in any practical run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Strike:
-    """One fault that happened."""
+    """The record of one injected fault."""
 
     number: int
     at_ns: int
     fault: str
     hit: str
-    """What it hit, in words."""
+    """A description of the affected nodes and links."""
 
 
 class Nemesis:
-    """Injects faults at random times until `stop`, except those whose numbers are `omitted`."""
+    """Injects faults at random times until `stop` is called, skipping those whose numbers are in `omitted`."""
 
     def __init__(self, world: World, omitted: frozenset[int] = frozenset()) -> None:
         self._world = world
@@ -59,7 +60,7 @@ class Nemesis:
 
     @property
     def counts(self) -> dict[str, int]:
-        """How often each fault was injected, and how changes and transfers ended."""
+        """The number of injections of each fault, and the outcomes of membership changes and leadership transfers."""
         counts = dict(self._changes.outcomes)
         for strike in self.strikes:
             counts[strike.fault] = counts.get(strike.fault, 0) + 1
@@ -72,7 +73,7 @@ class Nemesis:
                 self._look_later()
 
     def keep_primary(self, names: Sequence[NodeId]) -> bool:
-        """From now on the operator keeps one of these primary, for engines with manual failover. False if none of them can be one."""
+        """Makes the operator keep one of `names` primary, if the engine has manual failover. Returns False if none of them is eligible."""
         return self._operator is None or self._operator.keep_primary(names)
 
     def stop(self) -> None:
@@ -91,7 +92,7 @@ class Nemesis:
         self._next()
 
     def _look_later(self) -> None:
-        """The operator's strikes have their own times and numbers, so they do not change the worlds of other engines."""
+        """Schedules the operator's next check. Checks have their own times and numbers, so they do not affect the runs of other engines."""
         delay = self._looking.randrange(4 * self._world.settings.repair_ns) + 1
         self._world.schedule.after(delay, self._look, BY_HAND_FROM + self._looks)
         self._looks += 1

@@ -1,6 +1,7 @@
-"""The operator of engines with manual failover: promotes a replica when the primary cannot be reached, and sometimes by mistake.
+"""A simulated operator for engines with manual failover. It promotes a replica when the primary is unreachable, and sometimes by mistake.
 
-Only an operator's command makes another node primary; without one, a cluster that lost its primary commits nothing."""
+Only an operator can promote a new primary. Without one, a cluster that has lost its primary commits nothing.
+"""
 
 from collections.abc import Sequence
 
@@ -12,13 +13,13 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.world import World
 
 WRONGLY = 0.1
-"""How often a replica is promoted though the primary is alive and reachable."""
+"""The probability that the operator promotes a replica even though the primary is running and reachable."""
 CAREFULLY = 0.5
-"""How often the operator promotes the replica with the longest log."""
+"""The probability that the operator chooses the replica with the longest log."""
 
 
 class Operator:
-    """Sends its commands to the nodes directly: no other node forwards them."""
+    """A simulated operator. It sends each command directly to the target node, without forwarding."""
 
     def __init__(self, world: World, changes: MembershipFaults) -> None:
         self._world = world
@@ -27,7 +28,7 @@ class Operator:
         self._keeping = False
 
     def promote(self, injection: Injection) -> bool:
-        """One look at the cluster, as the operator sees it from one of the replicas."""
+        """Checks the cluster once from the replicas' point of view, and promotes a replica if that appears necessary."""
         world = self._world
         primary = world.leader()
         replicas = [node for node in world.nodes.values() if node.core is not None and not node.paused and not node.leads]
@@ -45,17 +46,19 @@ class Operator:
         return primary.paused or network.is_cut(primary.name, replica.name) or network.is_cut(replica.name, primary.name)
 
     def _best(self, replicas: Sequence[Node]) -> Node:
-        """The newest generation, then the longest log, then the highest number."""
+        """Returns the replica with the newest generation. Ties go to the longest log, then to the highest number."""
         return max(replicas, key=lambda node: (node.term, node.written.last, node.number))
 
     def _ask(self, node: Node) -> bool:
         return self._world.request(node.name, Operation("change", self._changes.settled, change=ForcePrimary(node.name)))
 
-    # --- the liveness phase ---
+    # --- liveness phase ---
 
     def keep_primary(self, names: Sequence[NodeId]) -> bool:
-        """Check regularly that one of these is primary, and promote the best of them if none is. False if none of them has a log to
-        serve."""
+        """Periodically checks that one of `names` is primary, and promotes the best of them if none is.
+
+        Returns False if none of them has a log to serve.
+        """
         self._kept = list(names)
         if not self._keeping:
             self._keeping = True
@@ -67,7 +70,10 @@ class Operator:
         return [node for node in nodes if node.core is not None and node.votes_in(node.core.configuration)]
 
     def _able(self) -> list[Node]:
-        """A replica that discarded its log for a primary that was then lost refuses promotion, whatever generation it knows."""
+        """Returns the voters that can be promoted.
+
+        A replica that discarded its log to follow a primary that was then lost refuses promotion, regardless of its generation.
+        """
         return [node for node in self._voters() if node.written.last > 0 or not node.term]
 
     def _look(self) -> None:

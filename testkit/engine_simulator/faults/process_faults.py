@@ -1,4 +1,4 @@
-"""Faults of processes and of their clocks: crashes at any step, of one node or all, once or repeatedly; pauses; wrong clocks."""
+"""Process and clock faults: crashes of one or all nodes at any step, repeated crashes, pauses, clock drift and clock jumps."""
 
 from collections.abc import Callable
 
@@ -11,9 +11,9 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.engine_simulator.world.world import World
 
-# More than the steps of a busy turn would mostly end in a later turn.
+# This is about the number of steps in a busy turn. A larger count would usually crash the node in a later turn.
 CRASH_STEPS_MAX = 24
-# Of one kind fewer are enough: only a few votes are cast before an election is over.
+# A lower limit is enough for steps of one kind. For example, an election involves only a few votes.
 SAME_STEP_MAX = 3
 CRASHES_IN_A_ROW_MAX = 5
 PAUSE_NS_MAX = 1_500 * MILLISECOND
@@ -44,7 +44,7 @@ class ProcessFaults:
         return True
 
     def _kill_soon(self, injection: Injection) -> bool:
-        """Between two steps of carrying out one Effects."""
+        """Crashes a node after a few more steps, in the middle of executing an `Effects`."""
         node = injection.choose_node()
         if node is None:
             return False
@@ -53,7 +53,7 @@ class ProcessFaults:
         return True
 
     def _kill_at_step(self, injection: Injection) -> bool:
-        """At a step of one kind, mostly with a restart before others notice; one node, or every node at its own step."""
+        """Crashes one node, or every node, at a step of one kind. Usually the node restarts before its peers notice."""
         node = injection.choose_node()
         if node is None:
             return False
@@ -68,7 +68,7 @@ class ProcessFaults:
         return True
 
     def _kill_repeatedly(self, injection: Injection) -> bool:
-        """Crashes again soon after each start, a few times in a row."""
+        """Crashes a node several times in a row, each time shortly after it starts."""
         node = injection.choose_node()
         if node is None:
             return False
@@ -87,8 +87,10 @@ class ProcessFaults:
         return True
 
     def _kill_all(self, injection: Injection) -> bool:
-        """The power fails, for all, or for all but the leader and perhaps for the switch between them; it comes back for all at the same
-        instant, at once or later, or for each machine at its own time."""
+        """Simulates a power failure of all nodes, or of all nodes except the leader, which may then also be cut off.
+
+        Power returns either to all nodes at once, immediately or later, or to each node at a different time.
+        """
         leader = self._world.leader()
         spared = leader if leader is not None and injection.rng.random() < 0.4 else None
         running = [node for node in self._running() if node is not spared]
@@ -110,7 +112,7 @@ class ProcessFaults:
         return [node for node in self._world.nodes.values() if node.core is not None]
 
     def _soon(self, injection: Injection, dead: Node) -> Callable[[], None]:
-        """Restart the dead at once, within a tick, or some time later."""
+        """Returns a function that restarts the crashed node immediately, within one tick, or after the usual repair time."""
         tick_ns = self._world.settings.tick_ns
         delay = injection.rng.choice((0, injection.rng.randrange(tick_ns), injection.rng.randrange(tick_ns), None))
 
@@ -129,7 +131,7 @@ class ProcessFaults:
         injection.add_hits(node)
         node.paused = True
         if injection.rng.random() < 0.6:
-            # A suspended machine receives nothing after it resumes either, until its links are up again.
+            # After a suspended machine resumes, it receives nothing until its links are up again.
             injection.detail = "and cut off"
             self._cut_off(injection, node)
         self._world.schedule.after(injection.rng.randrange(PAUSE_NS_MAX), self._resume, node, node.incarnation)
@@ -157,7 +159,9 @@ class ProcessFaults:
         return True
 
     def _jump(self, injection: Injection) -> bool:
-        """An operator sets the clock. These worlds have no lease reads, which rely on clocks that do not jump."""
+        """Makes a clock jump, as when an operator sets it. Worlds with this fault have no lease reads, which require clocks that do not
+        jump.
+        """
         node = injection.choose_node()
         if node is None:
             return False

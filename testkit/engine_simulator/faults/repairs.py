@@ -1,6 +1,7 @@
-"""What the operator does about faults: restart crashed nodes and heal cut links, some time later.
+"""Delayed repairs of injected faults: restarting crashed nodes and healing cut links.
 
-Once `on` is False nothing more is repaired."""
+Nothing is repaired once `on` is False.
+"""
 
 from quorate.testkit.engine_simulator.faults.injection import Injection
 from quorate.testkit.engine_simulator.faults.shapes import Pair
@@ -15,7 +16,7 @@ class Repairs:
         self.on = True
 
     def restart_later(self, injection: Injection, node: Node) -> None:
-        """Within twice the repair time; it does nothing if the node runs by then."""
+        """Schedules a restart within twice the mean repair time. The restart has no effect if the node is already running."""
         self._world.schedule.after(injection.rng.randrange(2 * self._world.settings.repair_ns) + 1, self.restart, node)
 
     def restart(self, node: Node, crash_point: CrashPoint | None = None) -> None:
@@ -23,7 +24,7 @@ class Repairs:
             self._world.run_clock(node)
 
     def replace_process(self, injection: Injection, node: Node, incarnation: int) -> None:
-        """End this incarnation if it still runs, and start the next later."""
+        """Kills the node if it is still in `incarnation`, and restarts it later."""
         if node.incarnation == incarnation:
             self._world.crash(node)
             self.restart_later(injection, node)
@@ -36,6 +37,6 @@ class Repairs:
             self._world.network.heal(pairs)
 
     def cut(self, pairs: list[Pair]) -> None:
-        """One more step of a fault that has several."""
+        """Cuts links as one step of a multi-step fault."""
         if self.on:
             self._world.network.cut(pairs)

@@ -1,6 +1,7 @@
-"""Which links a partition takes: the shapes have the same names in live faults.
+"""Partition shapes: the links that each kind of partition cuts. Faults on live clusters use the same names.
 
-A shape depends only on the names and their order; another order gives another victim."""
+A shape depends only on the node names and their order, so reordering the names selects different targets.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,34 +12,34 @@ Pair = tuple[str, str]
 
 
 def isolate(names: Sequence[str], victim: str) -> list[Pair]:
-    """Cut one node off from all others, both ways."""
+    """Returns the links that connect one node to all others, in both directions."""
     return [pair for other in names if other != victim for pair in ((victim, other), (other, victim))]
 
 
 def halves(left: Sequence[str], right: Sequence[str]) -> list[Pair]:
-    """Cut two groups off from each other, both ways."""
+    """Returns the links between two groups of nodes, in both directions."""
     return [pair for one in left for other in right for pair in ((one, other), (other, one))]
 
 
 def minority(names: Sequence[str]) -> list[Pair]:
-    """Cut the first of the names, as many as are no majority, off from the rest."""
+    """Returns the links between the largest minority at the start of `names` and the remaining nodes."""
     count = (len(names) - 1) // 2
     return halves(names[:count], names[count:])
 
 
 def one_way(sources: Sequence[str], destinations: Sequence[str]) -> list[Pair]:
-    """Frames from the sources no longer arrive; the way back stays open."""
+    """Returns the links from `sources` to `destinations`, without the reverse direction."""
     return [(source, destination) for source in sources for destination in destinations if source != destination]
 
 
 def bridge(names: Sequence[str]) -> list[Pair]:
-    """Two halves that see each other only through the one node in the middle of the list."""
+    """Returns the links to cut so that two halves can communicate only through the node in the middle of `names`."""
     middle = len(names) // 2
     return halves(names[:middle], names[middle + 1 :])
 
 
 def ring(names: Sequence[str]) -> list[Pair]:
-    """Every node sees a majority, no two nodes the same one: each reaches only its neighbours on a ring, near enough for a majority."""
+    """Returns the links to cut so that every node sees a different majority, made up of its nearest neighbours on a ring."""
     count = len(names)
     reach = (count // 2 + 1) // 2
     cut: list[Pair] = []
@@ -52,7 +53,7 @@ def ring(names: Sequence[str]) -> list[Pair]:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """At `after_ns` from the beginning these links are cut, or healed."""
+    """One step of a multi-step fault, which cuts or heals `pairs` at `after_ns` from the start of the fault."""
 
     after_ns: int
     cut: bool
@@ -60,12 +61,12 @@ class Step:
 
 
 def flapping(pairs: Sequence[Pair], half_period_ns: int, count: int) -> list[Step]:
-    """Links that go down and up again, `count` times."""
+    """Returns steps that cut and heal the links `count` times."""
     return [Step(turn * half_period_ns, turn % 2 == 0, tuple(pairs)) for turn in range(2 * count)]
 
 
 def swizzle(pairs: Sequence[Pair], step_ns: int, rng: Random) -> list[Step]:
-    """Stop links one by one, then heal them one by one in another order (FoundationDB's swizzle-clogging)."""
+    """Returns steps that cut the links one by one and then heal them in a different order (FoundationDB's swizzle-clogging)."""
     stops, heals = list(pairs), list(pairs)
     rng.shuffle(stops)
     rng.shuffle(heals)
