@@ -1,6 +1,8 @@
-"""Gossip in virtual time: its nodes on the simulated network, datagrams that may be lost and streams that may not.
+"""Runs gossip nodes in virtual time on the simulated network, with lossy datagrams and reliable streams.
 
-What a node is told while it stands still waits in a buffer of INBOX_MAX packets, as in a kernel; when it wakes, its timers come first."""
+Packets for a paused node wait in a buffer of INBOX_MAX packets, as they would in the kernel. When the node resumes, its timers fire before
+it receives them.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -14,7 +16,7 @@ from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, Schedule
 
 INBOX_MAX = 250
-"""Small datagrams in a socket's buffer as Linux sizes it."""
+"""The number of small datagrams that fit in a default Linux socket buffer."""
 LAN = Rule(delay_ns=MILLISECOND // 5, jitter_ns=MILLISECOND)
 
 MakeNode = Callable[..., GossipNode]
@@ -22,7 +24,7 @@ MakeNode = Callable[..., GossipNode]
 
 @dataclass(slots=True)
 class Host:
-    """A process that is there, perhaps standing still."""
+    """A live process, which may be paused."""
 
     node: GossipNode
     is_stalled: bool = False
@@ -31,7 +33,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """At `at_ms` this node told its program of an event."""
+    """An event that a node reported to its application at `at_ms`."""
 
     at_ms: int
     by: NodeId
@@ -39,8 +41,10 @@ class Told:
 
 
 class GossipWorld:
-    """Each node has its name as address. `join`: whom it asks first; by default the first one of all. `make`: GossipNode, or one without a
-    safeguard."""
+    """A simulated gossip cluster in which each node's name is also its address.
+
+    `join` lists the seed nodes and defaults to the first node. `make` creates a `GossipNode`, or a variant with a safeguard removed.
+    """
 
     def __init__(
         self,
@@ -78,10 +82,10 @@ class GossipWorld:
     def now_ms(self) -> int:
         return self.schedule.now // MILLISECOND
 
-    # --- what happens to nodes ---
+    # --- faults and time ---
 
     def start(self, name: NodeId) -> None:
-        """Also again, after a crash."""
+        """Starts a node, or restarts it after a crash."""
         assert name not in self._hosts, name
         self._starts += 1
         node = self._make(name, name, rng=Random(f"{self.seed}/{name}/{self._starts}"), join=self._join, options=self._options)
@@ -92,7 +96,7 @@ class GossipWorld:
         del self._hosts[name]
 
     def stall(self, name: NodeId, ms: int) -> None:
-        """Its process stands still for so long."""
+        """Pauses a node for `ms` milliseconds."""
         host = self._hosts[name]
         host.is_stalled = True
         self.schedule.after(ms * MILLISECOND, self._wake, host)
@@ -108,19 +112,19 @@ class GossipWorld:
         self._streams.heal(pairs)
 
     def rest(self, ms: int) -> None:
-        """Let so much time pass."""
+        """Advances virtual time by `ms` milliseconds."""
         self.schedule.run_until(self.schedule.now + ms * MILLISECOND)
 
-    # --- what they know ---
+    # --- inspection ---
 
     def view(self, name: NodeId) -> set[NodeId]:
-        """Who is there, itself included, as this node sees it."""
+        """Returns the members that a node considers alive, including itself."""
         return {name, *(peer.name for peer in self[name].live())}
 
     def events(self, kind: type[Event]) -> list[Told]:
         return [told for told in self.told if isinstance(told.event, kind)]
 
-    # --- how it goes on ---
+    # --- event handling ---
 
     def _tick(self, host: Host) -> None:
         if self._hosts.get(host.node.name) is not host:

@@ -145,16 +145,16 @@ ROWS: tuple[Row, ...] = (
         *WRONG,
     ),
     _row(VotesTwiceInASlot, 0, "Fast Paxos 2.2", "an acceptor votes once per slot in each fast round", *WRONG),
-    _row(VotesForAnOriginTwice, 0, "package page", "one vote per origin and fast round", *WRONG),
-    _row(VotedBeforeSync, 0, "Fast Paxos 2.2", "a fast vote is told when it is durable", *WRONG),
+    _row(VotesForAnOriginTwice, 0, "protocols/fastpaxos", "an acceptor votes once per origin in each fast round", *WRONG),
+    _row(VotedBeforeSync, 0, "Fast Paxos 2.2", "a fast vote is reported only after it is durable", *WRONG),
     # The coordinator
-    _row(AnyBeforeTakingOver, 0, "Fast Paxos 2.2", "Any only where every value is safe", *WRONG),
-    _row(BeginsAboveItsOwn, 2, "Fast Paxos 2.2", "a fast round is decided before the next begins", *WRONG),
-    _row(PicksAnyValue, 2, "Fast Paxos 2.2, O4", "the value that a fast quorum may have chosen", *WRONG),
-    # One slot
-    _row(GivesAnOriginTwoSlots, 8, "package page", "an origin wins one slot", *WRONG),
-    _row(ProposesAgainTooSoon, 0, "package page", "a value is sent again when it is known to have lost", *WRONG),
+    _row(AnyBeforeTakingOver, 0, "Fast Paxos 2.2", "Any is sent only for slots in which every value is safe", *WRONG),
+    _row(BeginsAboveItsOwn, 2, "Fast Paxos 2.2", "a fast round is decided before the next one begins", *WRONG),
+    _row(PicksAnyValue, 2, "Fast Paxos 2.2, O4", "recovery picks the value that a fast quorum may have chosen", *WRONG),
+    # One slot per origin
+    _row(GivesAnOriginTwoSlots, 8, "protocols/fastpaxos", "an origin is chosen in at most one slot", *WRONG),
+    _row(ProposesAgainTooSoon, 0, "protocols/fastpaxos", "a value is proposed again only when it is known to have lost", *WRONG),
     # Reads
-    _row(ReadsWhatTheLeaderKnows, 8, "package page", "a read waits for what others may have chosen", *STALE),
-    _row(LeaseInFastRounds, 8, "package page", "no lease in fast rounds", *STALE),
+    _row(ReadsWhatTheLeaderKnows, 8, "protocols/fastpaxos", "a read waits for slots that other nodes may have chosen", *STALE),
+    _row(LeaseInFastRounds, 8, "protocols/fastpaxos", "leases are not used during fast rounds", *STALE),
 )

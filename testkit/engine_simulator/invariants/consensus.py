@@ -1,7 +1,8 @@
-"""The invariants of consensus, checked while a world runs.
+"""The consensus invariants, which are checked while a world runs.
 
-Every check is incremental over the node that changed and costs O(1), with a full check every some events; so they are on all the time. Each
-engine's View gives its terms, votes and matches."""
+Each check is incremental, looks only at the node that changed and costs O(1), so the checks are always enabled. A full check runs
+periodically. The engine's `View` supplies the terms, votes and match indexes.
+"""
 
 from collections.abc import Mapping
 
@@ -38,12 +39,12 @@ FRESH_LEASE_READ = "a lease read sees every write acknowledged before it began"
 ANSWER_TRUE = "an acknowledged write is the one that was committed"
 REAL_TIME = "a write comes after everything acknowledged before it began"
 
-# Followers' matches are compared on every so many steps of a leader: the check walks all peers.
+# The number of leader steps between checks of the match indexes. The check is not run on every step because it visits all peers.
 MATCH_CHECK_STEPS = 16
 
 
 class InvariantChecker:
-    """Checks everything that the nodes of one world do, and raises Violation."""
+    """Checks every action of the nodes in one world, and raises `Violation` if an invariant is broken."""
 
     def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         self._engine = engine
@@ -53,21 +54,21 @@ class InvariantChecker:
         self._invariants = None if engine.invariants is None else engine.invariants(nodes, self.committed_log)
         self.exactly_once = ExactlyOnce()
         self.acknowledged = 0
-        """The highest index that any client has seen the effect of."""
+        """The highest index whose effect any client has observed."""
         self._leaders: dict[int, tuple[NodeId, int]] = {}
         self._newest = 0
-        """The highest term that had a leader."""
+        """The highest term that has had a leader."""
         self._votes: dict[tuple[str, int], NodeId] = {}
         self._identities: dict[tuple[int, int], tuple[int, int, bytes, int]] = {}
         self._matches: dict[NodeId, tuple[int, dict[int, int]]] = {}
         self._steps = 0
         self.fingerprint = 0
-        """A digest of every step of every node: two runs of one seed that differ in anything differ in this."""
+        """A digest of every step of every node. It differs between two runs of one seed if they diverge in any way."""
 
-    # --- what a node does, in the order in which it does it ---
+    # --- hooks, in the order in which a node calls them ---
 
     def started(self, node: ObservedNode, core: Core) -> None:
-        """The node begins an incarnation from what its disk gave back."""
+        """Called when the node starts a new incarnation from the state on its disk."""
         term, _, commit, _ = self._view.summary(core)
         if node.disk.durable.promise is not None:
             durable, vote = node.promised = self._view.promised(node.disk.durable.promise)
@@ -78,21 +79,21 @@ class InvariantChecker:
         self._matches.pop(node.name, None)
 
     def took(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """The node took effects and has carried out none of them yet."""
+        """Called when the node has taken effects from its core, before it executes any of them."""
         term, leads, commit, last = self._view.summary(core)
         state = (
             (((term << 20) ^ commit) << 24) ^ (len(effects.sends) << 16) ^ (len(effects.sends_after_sync) << 8) ^ (last << 4) ^ node.number
         )
         self.fingerprint = mix(self.fingerprint ^ state, effects.serial)
         if term < node.term:
-            raise Violation(TERM_GROWS, f"{node} falls from term {node.term} to {term}")
+            raise Violation(TERM_GROWS, f"{node} goes back from term {node.term} to term {term}")
         if commit < node.commit or commit > last:
-            raise Violation(COMMIT_GROWS, f"{node} goes from commit {node.commit} to {commit} with a log that ends at {last}")
+            raise Violation(COMMIT_GROWS, f"{node} moves its commit index from {node.commit} to {commit}, and its log ends at {last}")
         if effects.truncate is not None:
             self._truncates(node, effects, leads and term == node.leads)
         if effects.snapshot is not None and effects.snapshot.index > self.committed_log.end:
             raise Violation(
-                SNAPSHOT_STATE, f"{node} has a snapshot at {effects.snapshot.index}, past the commit point {self.committed_log.end}"
+                SNAPSHOT_STATE, f"{node} has a snapshot at index {effects.snapshot.index}, beyond the commit index {self.committed_log.end}"
             )
         for refused in effects.refused:
             self.committed_log.refused(refused.token, str(node))
@@ -103,7 +104,7 @@ class InvariantChecker:
             self._committed(node, core, effects.committed, leads)
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """The node's batch is in its log, though not durable yet."""
+        """Called when the node's batch is in its log but not yet durable."""
         if self._invariants is not None:
             self._invariants.wrote(node, core, effects)
         term, leads, commit, _ = self._view.summary(core)
@@ -121,109 +122,122 @@ class InvariantChecker:
         if node.leads != term:
             self._begins_to_lead(node, core, term)
         lease = self._engine.lease
-        # A core that was paused does not know the time until its next turn, and answers no read before that.
+        # A core that was paused does not know the time until its next turn, and it serves no read before then.
         if term < self._newest and lease is not None and node.on_time and lease(core):
-            raise Violation(ONE_LEASE, f"{node} relies on its lease; {self._leaders[self._newest]} leads term {self._newest}")
+            raise Violation(ONE_LEASE, f"{node} relies on its lease while {self._leaders[self._newest]} leads term {self._newest}")
         self._steps += 1
         if not self._steps % MATCH_CHECK_STEPS:
             self._compare_matches(node, core, term)
 
     def synced(self, node: ObservedNode, core: Core) -> None:
-        """The core was told that batches are durable, and has taken in nothing else since its last turn."""
+        """Called when the core has been notified of a sync and has received no other input since its last turn."""
         index = self._view.durable(core)
         entry = node.written.entries.get(index)
         if entry is not None and not node.disk.durable.holds(index, first_term(entry)):
             raise Violation(
                 DURABLE_TRUE,
-                f"{node} counts {index} of term {entry.term} as durable; its disk holds {node.disk.durable.entries.get(index)}",
+                f"{node} considers index {index} of term {entry.term} durable, but its disk holds {node.disk.durable.entries.get(index)}",
             )
 
     def sends(self, node: ObservedNode, to: NodeId, message: Message) -> None:
-        """The node sends a message."""
+        """Called when the node sends a message."""
         grant = self._view.granted(message)
         if grant is not None:
             term, candidate = grant
             candidate = to if candidate is None else candidate
             self._voted(node.storage, term, candidate)
             if not self._has_promised(node, term, candidate):
-                raise Violation(VOTE_DURABLE, f"{node} votes for {candidate} in term {term}; its disk holds {node.disk.durable.promise}")
+                raise Violation(
+                    VOTE_DURABLE, f"{node} votes for {candidate} in term {term}, but its disk holds {node.disk.durable.promise}"
+                )
         if self._engine.asks is not None and (asked := self._engine.asks(message)) is not None:
             term, index, last_term = asked
-            # The request may name entries that the node has truncated since.
+            # The request may refer to entries that the node has since truncated.
             lost = node.written.holds(index, last_term) and not node.disk.durable.holds(index, last_term)
             if lost or not self._has_promised(node, term, node.name):
-                raise Violation(ASKED_DURABLE, f"{node} asks for votes in term {term} with a log up to {index}; its disk knows less")
+                raise Violation(
+                    ASKED_DURABLE, f"{node} requests votes in term {term} with a log up to index {index} before that state is durable"
+                )
 
     def _has_promised(self, node: ObservedNode, term: int, vote: NodeId) -> bool:
-        """Whether the disk knows of this vote, or of a later term."""
+        """Returns whether the node's disk records this vote or a later term."""
         promise = node.disk.durable.promise
         kept = vote if self._engine.keeps_votes else None
         return promise is not None and (self._view.promised(promise) == (term, kept) or self._view.promised(promise)[0] > term)
 
     def applied(self, node: ObservedNode, entry: Entry, result: bytes) -> None:
-        """The node's state machine moved forward by one entry."""
+        """Called when the node's state machine has applied one entry."""
         machine = node.machine
         if machine.digest != self.committed_log.digests[machine.applied]:
-            raise Violation(COMMITTED_PREFIXES, f"{node} has applied another history up to {machine.applied}")
+            raise Violation(COMMITTED_PREFIXES, f"{node} has applied a different history up to index {machine.applied}")
         if entry.kind == Kind.COMMAND and machine.tracker is not None:
             self.exactly_once.applied(node, entry, result, machine.tracker.index == entry.index)
 
     def freezes(self, node: ObservedNode, image: Image) -> None:
-        """The node takes a snapshot of its own state."""
+        """Called when the node takes a snapshot of its own state."""
         index, term = image.snapshot.index, image.snapshot.term
         if not node.disk.durable.holds(index, term):
-            raise Violation(FROZEN_DURABLE, f"{node} freezes at {index} of term {term}, but its disk ends at {node.disk.durable.last}")
+            raise Violation(
+                FROZEN_DURABLE,
+                f"{node} takes a snapshot at index {index} of term {term}, but its durable log ends at {node.disk.durable.last}",
+            )
         self.snapshot(node, image)
 
     def snapshot(self, node: ObservedNode, image: Image) -> None:
-        """A snapshot image was made or is about to be restored."""
+        """Called when a snapshot image has been created or is about to be restored."""
         index = image.snapshot.index
         if (
             index > self.committed_log.end
             or image.digest != self.committed_log.digests[index]
             or image.snapshot.term != self.committed_log.terms[index]
         ):
-            raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which no replay of the committed log gives")
+            raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which does not match a replay of the committed log")
 
     def answers(self, node: ObservedNode, operation: Operation) -> None:
-        """A read is answered from the node's state as it is now."""
+        """Called when the node serves a read from its current state."""
         applied = node.machine.applied
         if applied < operation.floor:
             invariant = FRESH_LEASE_READ if operation.kind == "lease" else FRESH_READ
-            raise Violation(invariant, f"{node} answers from {applied} a read that began when {operation.floor} was acknowledged")
+            raise Violation(
+                invariant, f"{node} serves a read at index {applied}, but index {operation.floor} was acknowledged before the read began"
+            )
         self.acknowledged = max(self.acknowledged, applied)
 
     def floor(self, node: ObservedNode) -> int:
-        """What had been acknowledged to anyone when this node is asked."""
+        """Returns the highest index acknowledged to any client, which a request that now arrives at `node` must observe."""
         return self.acknowledged
 
     def goal(self) -> int:
-        """Up to where all members must agree by now."""
+        """Returns the index up to which all members must converge."""
         return self.committed_log.end
 
     def members(self) -> list[Member]:
-        """The members that must agree."""
+        """Returns the members that must converge."""
         return list(self.committed_log.configuration.members)
 
     def agreed(self, node: ObservedNode) -> int:
-        """How far the node has applied the history that all must agree on."""
+        """Returns the index up to which the node has applied the history on which all members must converge."""
         return node.machine.applied
 
     def acknowledges(self, node: ObservedNode, operation: Operation, index: int) -> None:
-        """A write is acknowledged to its client."""
+        """Called when the node acknowledges a write to its client."""
         if self.committed_log.origin(index) != operation.token:
             raise Violation(
-                ANSWER_TRUE, f"{node} acknowledges {operation.data!r} at {index}, where {self.committed_log.origin(index):x} is committed"
+                ANSWER_TRUE,
+                f"{node} acknowledges {operation.data!r} at index {index}, but origin {self.committed_log.origin(index):x} is "
+                "committed there",
             )
         if index <= operation.floor:
-            raise Violation(REAL_TIME, f"{node} commits at {index} a write that began when {operation.floor} was acknowledged")
+            raise Violation(
+                REAL_TIME, f"{node} commits a write at index {index}, but index {operation.floor} was acknowledged before the write began"
+            )
         self.acknowledged = max(self.acknowledged, index)
 
     def full_check(self) -> None:
-        """What incremental checks miss: the durable logs together still hold everything committed."""
-        # What was committed under a change that never committed lies on a quorum of that change: every quorum of the configuration before
-        # it meets that one, and so holds it somewhere. A node that lost its disk has no vote, so it cannot elect a leader that lacks the
-        # entry.
+        """Checks what the incremental checks cannot: that the durable logs together still hold every committed entry."""
+        # An entry that was committed under a configuration that itself never committed is stored on a quorum of that configuration. Every
+        # quorum of the previous configuration intersects that quorum, so one of its nodes holds the entry. A node that lost its disk has no
+        # vote, so it cannot elect a leader that lacks the entry.
         end, configuration = self.committed_log.end, self.committed_log.configuration
         able = [node for node in self._nodes.values() if node.votes_in(configuration)]
         lacking = sum(not node.disk.durable.holds(end, self.committed_log.terms[end]) for node in able)
@@ -232,14 +246,14 @@ class InvariantChecker:
         for node in self._nodes.values() if not self._engine.slots else ():
             log = node.disk.durable
             if len(log.entries) != log.last - log.base:
-                raise Violation(LOG_MATCHING, f"{node} has a durable log with a gap: {log.base} then {sorted(log.entries)}")
+                raise Violation(LOG_MATCHING, f"{node} has a gap in its durable log: base {log.base}, entries {sorted(log.entries)}")
 
-    # --- the rules, one by one ---
+    # --- individual checks ---
 
     def _committed(self, node: ObservedNode, core: Core, committed: list[Entry], leads: bool) -> None:
         committed_log, first = self.committed_log, False
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):
-            raise Violation(COMMITTED_PREFIXES, f"{node} commits {[entry.index for entry in committed]} after {node.taken}")
+            raise Violation(COMMITTED_PREFIXES, f"{node} commits indexes {[entry.index for entry in committed]} after index {node.taken}")
         for entry in committed:
             new = committed_log.commit(entry, str(node), node.term)
             if new and self._engine.slots and not self._quorum_holds(entry.index, [committed_log.governing(entry.index)]):
@@ -250,14 +264,14 @@ class InvariantChecker:
             return
         last = committed[-1]
         if self._engine.own_term and leads and last.term != node.term:
-            raise Violation(OWN_TERM, f"{node} commits {last.index} of term {last.term}")
-        # Within this turn a leader may have counted, then appended the next configuration.
+            raise Violation(OWN_TERM, f"{node} commits index {last.index} of term {last.term}")
+        # A leader may have counted acknowledgements and then appended the next configuration within the same turn.
         configurations = [core.configuration, node.written_configuration()] if leads else self._configurations(core.configuration)
         if not self._quorum_holds(last.index, configurations):
             raise Violation(QUORUM_DURABLE, f"{node} commits {self._holders(last.index)}")
         for other in self._nodes.values():
             if other.leads > node.term and other.core is not None and not other.written.holds(last.index, last.term):
-                raise Violation(LEADER_COMPLETE, f"{other} leads term {other.leads} without {last.index} of term {last.term}")
+                raise Violation(LEADER_COMPLETE, f"{other} leads term {other.leads} but lacks index {last.index} of term {last.term}")
 
     def _quorum_holds(self, index: int, configurations: list[Configuration]) -> bool:
         term = self.committed_log.terms[index]
@@ -269,7 +283,9 @@ class InvariantChecker:
         return False
 
     def _configurations(self, own: Configuration) -> list[Configuration]:
-        """All that may be in force: the last committed one, and those after it in the log of any node, running or not."""
+        """Returns the configurations that may be in effect: the last committed one, and later ones in the log of any node, even a stopped
+        one.
+        """
         found = [self.committed_log.configuration]
         for configuration in (
             own,
@@ -282,7 +298,9 @@ class InvariantChecker:
     def _holders(self, index: int) -> str:
         term = self.committed_log.terms[index]
         held = [name for name, node in self._nodes.items() if node.disk.durable.holds(index, term)]
-        return f"{index} of term {term}, durable on {held} only, voters {sorted(self.committed_log.configuration.voters)}"
+        return (
+            f"index {index} of term {term}, which is durable only on {held} of the voters {sorted(self.committed_log.configuration.voters)}"
+        )
 
     def _truncates(self, node: ObservedNode, effects: Effects, leading: bool) -> None:
         assert effects.truncate is not None
@@ -291,31 +309,31 @@ class InvariantChecker:
         if here is None:
             return
         if leading:
-            raise Violation(LEADER_APPENDS, f"{node} truncates its log after {effects.truncate}")
+            raise Violation(LEADER_APPENDS, f"{node} truncates its log after index {effects.truncate}")
         self._drops(node, index, here.term)
         if effects.entries and effects.entries[0].index == index and effects.entries[0].term == here.term:
-            raise Violation(MATCHING_KEPT, f"{node} drops {index} of term {here.term} only to write it again")
+            raise Violation(MATCHING_KEPT, f"{node} truncates index {index} of term {here.term} and then writes the same entry again")
 
     def _drops(self, node: ObservedNode, index: int, term: int) -> None:
-        """The node's log loses this entry and what follows it."""
+        """Checks the truncation of the node's log from `index` onwards."""
         if index <= self.committed_log.end and term == self.committed_log.terms[index]:
-            raise Violation(MATCHING_KEPT, f"{node} drops {index} of term {term}, which is committed")
+            raise Violation(MATCHING_KEPT, f"{node} truncates index {index} of term {term}, which is committed")
 
     def _promises(self, node: ObservedNode, promise: Message) -> None:
         term, vote = self._view.promised(promise)
         before, voted = node.promised
         if term < before:
-            raise Violation(TERM_GROWS, f"{node} writes term {term} after {before}")
+            raise Violation(TERM_GROWS, f"{node} writes term {term} after term {before}")
         if term == before and voted is not None and vote != voted:
-            raise Violation(ONE_VOTE, f"{node} writes a vote for {vote} in term {term} after one for {voted}")
+            raise Violation(ONE_VOTE, f"{node} writes a vote for {vote} in term {term} after voting for {voted}")
         node.promised = (term, vote)
 
     def _voted(self, voter: str, term: int, candidate: NodeId | None) -> None:
         if candidate is not None and self._votes.setdefault((voter, term), candidate) != candidate:
-            raise Violation(ONE_VOTE, f"{voter} votes in term {term} for {self._votes[voter, term]} and for {candidate}")
+            raise Violation(ONE_VOTE, f"{voter} votes for both {self._votes[voter, term]} and {candidate} in term {term}")
 
     def _identify(self, node: ObservedNode, entries: list[Entry]) -> None:
-        """Log matching by induction: (index, term) decides the entry and the term of the one before it."""
+        """Checks log matching by induction: (index, term) must determine both the entry and the term of the previous entry."""
         identities, log = self._identities, node.written
         before = entries[0].index - 1
         previous = log.entries.get(before)
@@ -323,13 +341,13 @@ class InvariantChecker:
         for entry in entries:
             known = identities.setdefault((entry.index, entry.term), (entry.origin, entry.kind, entry.data, term))
             if known != (entry.origin, entry.kind, entry.data, term):
-                raise Violation(LOG_MATCHING, f"{node} writes {entry} after term {term}; elsewhere it is {known}")
+                raise Violation(LOG_MATCHING, f"{node} writes {entry} after an entry of term {term}, but another log has {known}")
             term = entry.term
 
     def _begins_to_lead(self, node: ObservedNode, core: Core, term: int) -> None:
         who = (node.name, node.incarnation)
         if self._leaders.setdefault(term, who) != who:
-            raise Violation(ONE_LEADER, f"{node} leads term {term}, which {self._leaders[term]} has led")
+            raise Violation(ONE_LEADER, f"{node} leads term {term}, which {self._leaders[term]} has already led")
         self._voted(node.storage, term, node.name)
         node.leads, self._newest = term, max(self._newest, term)
         if self._engine.votes:
@@ -337,31 +355,39 @@ class InvariantChecker:
             disks = {one.name: one.storage for one in core.configuration.members if one.voter}
             granted = sorted(voter for voter, disk in disks.items() if self._votes.get((disk, term)) == node.name)
             if 2 * len(granted) <= len(voters):
-                raise Violation(ELECTED, f"{node} leads term {term} by the votes of {granted} among the voters {sorted(voters)}")
+                raise Violation(ELECTED, f"{node} leads term {term} with votes from only {granted} of the voters {sorted(voters)}")
         end = self.committed_log.end if not self._engine.slots else 0
         while end and self.committed_log.decided_in[end] >= term:
             end -= 1
         if not node.written.holds(end, self.committed_log.terms[end]):
-            raise Violation(LEADER_COMPLETE, f"{node} leads term {term} without {self._holders(end)}")
+            raise Violation(LEADER_COMPLETE, f"{node} leads term {term} but lacks {self._holders(end)}")
 
     def _changes(self, node: ObservedNode, entry: Entry, commit: int) -> None:
-        """Ongaro's thesis 4.1, and the correction of 2015: the change before this is committed, and so is an entry of this term."""
+        """Checks that the previous membership change and an entry of this term are committed (Ongaro's thesis 4.1 and its 2015
+        correction).
+        """
         former = node.written_configuration(below=entry.index)
         if former.index > commit:
-            raise Violation(ONE_CHANGE, f"{node} begins a change at {entry.index} while that of {former.index} is open, commit {commit}")
+            raise Violation(
+                ONE_CHANGE,
+                f"{node} starts a change at index {entry.index} while the change at index {former.index} is uncommitted (commit "
+                f"index {commit})",
+            )
         if self._engine.own_term and commit <= self.committed_log.end and self.committed_log.terms[commit] != entry.term:
-            raise Violation(ONE_CHANGE, f"{node} begins a change at {entry.index} before it has committed in term {entry.term}")
+            raise Violation(
+                ONE_CHANGE, f"{node} starts a change at index {entry.index} before it has committed an entry in term {entry.term}"
+            )
         now = Configuration.decode(entry.data, entry.index)
         if len(now.voters ^ former.voters) > 1:
-            raise Violation(ONE_CHANGE, f"{node} goes from voters {sorted(former.voters)} to {sorted(now.voters)} in one step")
+            raise Violation(ONE_CHANGE, f"{node} changes the voters from {sorted(former.voters)} to {sorted(now.voters)} in one step")
 
     def _compare_matches(self, node: ObservedNode, core: Core, term: int) -> None:
         members = core.configuration
-        # By number, not by name: what is known of a member says nothing of who comes back under its name, on another disk or its own.
+        # The key is the member's number because a node that rejoins under the same name, with any disk, starts with a new match index.
         now = {member.number: match for name, match in self._view.matches(core).items() if (member := members.get(name)) is not None}
         known_term, known = self._matches.get(node.name, (0, {}))
         if known_term == term:
             for peer, match in now.items():
                 if match < known.get(peer, 0):
-                    raise Violation(MATCH_GROWS, f"{node} goes back from {known[peer]} to {match} for {peer}")
+                    raise Violation(MATCH_GROWS, f"{node} lowers the match index of member {peer} from {known[peer]} to {match}")
         self._matches[node.name] = (term, now)

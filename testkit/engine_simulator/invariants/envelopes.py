@@ -1,6 +1,7 @@
-"""What the envelopes of client sessions say, decoded from their documented layout, independently of protocols/shared/sessions.
+"""Decodes the envelopes of client sessions from their documented layout.
 
-The checker of the sessions shares no code with them."""
+The decoder is independent of protocols/shared/sessions, so that the checker shares no code with the implementation that it checks.
+"""
 
 from dataclasses import dataclass
 from struct import Struct
@@ -14,7 +15,7 @@ _EXPIRE = Struct("<BQQ")
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """`kind` is one of protocols/shared/sessions' constants; fields that the kind does not have are 0."""
+    """A decoded envelope. `kind` is a constant from protocols/shared/sessions. Fields that do not apply to the kind are 0."""
 
     kind: int
     session: int = 0
@@ -25,7 +26,7 @@ class Envelope:
 
 
 def read(data: bytes) -> Envelope | None:
-    """The envelope, or None if it is none."""
+    """Decodes an envelope. Returns None if `data` is not a valid envelope."""
     kind = data[0] if data else -1
     if kind == sessions.IN_SESSION and len(data) >= _COMMAND.size:
         _, session, sequence, low_water = _COMMAND.unpack_from(data)
@@ -41,7 +42,7 @@ def read(data: bytes) -> Envelope | None:
 
 
 def describe(data: bytes) -> str:
-    """s7/3 w x 5: session, sequence and command; anything else that is printable as it stands."""
+    """Formats a command for the trace, such as "s7/3 w x 5" (session, sequence, command). Other short data is shown as it is."""
     envelope = read(data)
     if envelope is None:
         return data.decode(errors="backslashreplace") if len(data) <= 24 else f"{len(data)} bytes"

@@ -1,7 +1,8 @@
-"""Checks client sessions against the committed log: what took effect, what was answered, which sessions ended.
+"""Checks the exactly-once semantics of client sessions against the committed log (Ongaro's thesis, section 6.3).
 
-Each (session, sequence) takes effect once, every answer to it is the same on every node and for every copy, and a session ends only by an
-entry. Ongaro's thesis, section 6.3."""
+Each (session, sequence) takes effect once. Its response is the same on every node and for every duplicate. A session ends only through a
+log entry.
+"""
 
 from quorate.protocols.core import Entry
 from quorate.protocols.shared.sessions import CLOSE, EXPIRE, IN_SESSION, TOUCH, Status
@@ -15,19 +16,19 @@ ENDS_BY_ENTRY = "a session ends only by an entry of the log"
 
 
 class ExactlyOnce:
-    """Results by index, and the state of the sessions that follows from them."""
+    """Tracks the result of each entry and the session state that follows from the results."""
 
     def __init__(self) -> None:
         self._results: dict[int, bytes] = {}
         self._effects: dict[tuple[int, int], int] = {}
         self._answers: dict[tuple[int, int], bytes] = {}
         self._last: dict[int, int] = {}
-        """Each open session's last entry."""
+        """The index of the last entry of each open session."""
         self.counts: dict[str, int] = {}
-        """How often each special case of the sessions occurred."""
+        """The number of occurrences of each session edge case."""
 
     def applied(self, who: object, entry: Entry, result: bytes, took_effect: bool) -> None:
-        """A node applied this entry. Entries come in the order of the log, each perhaps from many nodes."""
+        """Called when a node has applied `entry`. Entries arrive in log order, and each may be reported by many nodes."""
         index = entry.index
         known = self._results.get(index)
         if known is None:
@@ -36,20 +37,22 @@ class ExactlyOnce:
             if envelope is not None:
                 self._judge(who, index, envelope, result, took_effect)
         elif known != result:
-            raise Violation(SAME_RESULT, f"{who} has {result!r} for {index}, another node has {known!r}")
+            raise Violation(SAME_RESULT, f"{who} has result {result!r} for index {index}, but another node has {known!r}")
 
     def _judge(self, who: object, index: int, envelope: Envelope, result: bytes, took_effect: bool) -> None:
         session, status = envelope.session, result[0]
         if status == Status.OPENED:
             self._last[int.from_bytes(result[1:9], "little")] = index
         if status == Status.EXPIRED and session in self._last:
-            raise Violation(ENDS_BY_ENTRY, f"{who} calls session {session} ended at {index}; no entry has ended it")
+            raise Violation(ENDS_BY_ENTRY, f"{who} reports session {session} as expired at index {index}, but no entry has ended it")
         match envelope.kind:
             case _ if session not in self._last:
                 if envelope.kind == IN_SESSION:
                     self._count("a command after its session's end")
                 if took_effect and envelope.kind == IN_SESSION:
-                    raise Violation(ENDS_BY_ENTRY, f"{who} applies a command of session {session} at {index}, after its end")
+                    raise Violation(
+                        ENDS_BY_ENTRY, f"{who} applies a command of session {session} at index {index}, after the session ended"
+                    )
             case k if k == IN_SESSION:
                 self._last[session] = index
                 self._command(who, index, envelope, result, took_effect)
@@ -62,7 +65,9 @@ class ExactlyOnce:
     def _command(self, who: object, index: int, envelope: Envelope, result: bytes, took_effect: bool) -> None:
         name = (envelope.session, envelope.sequence)
         if took_effect and self._effects.setdefault(name, index) != index:
-            raise Violation(EFFECT_ONCE, f"{who} lets {name} take effect at {index}, as it did at {self._effects[name]}")
+            raise Violation(
+                EFFECT_ONCE, f"{who} applies {name} at index {index}, but it already took effect at index {self._effects[name]}"
+            )
         if result[0] == Status.STALE:
             self._count("a copy below its session's mark")
         elif result[0] == Status.DONE:
@@ -70,7 +75,9 @@ class ExactlyOnce:
                 self._count("a copy answered again")
             known = self._answers.setdefault(name, result)
             if known != result:
-                raise Violation(SAME_ANSWER, f"{who} answers {result!r} to {name} at {index}; it was {known!r} before")
+                raise Violation(
+                    SAME_ANSWER, f"{who} returns {result!r} for {name} at index {index}, but the earlier response was {known!r}"
+                )
 
     def _count(self, what: str) -> None:
         self.counts[what] = self.counts.get(what, 0) + 1

@@ -1,8 +1,8 @@
-"""Fast Paxos's own invariants, beside those that every engine has: Lamport's Voting with two kinds of rounds (Fast Paxos, 2.2), slot by
-slot.
+"""The invariants specific to Fast Paxos: Lamport's Voting with two kinds of rounds (Fast Paxos, 2.2), checked for each slot.
 
-Votes are read from what nodes write, and their safety is checked against the simulated disks, never against a node's own state. A round is
-(ballot, stage), as in protocols/fastpaxos/votes.py."""
+Votes are taken from the nodes' writes. Their safety is checked against the simulated disks, never against a node's own state. A round is a
+(ballot, stage) pair, as in protocols/fastpaxos/votes.py.
+"""
 
 from collections.abc import Mapping
 
@@ -24,22 +24,22 @@ WINDOW = "at most alpha slots are open, and no fast vote is given beyond the fas
 
 
 class FastPaxosInvariants:
-    """Of one world."""
+    """Checks the Fast Paxos invariants in one world."""
 
     def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
         self._committed_log = committed_log
         self._proposed: dict[tuple[int, int], tuple[Value, bytes]] = {}
-        """By slot and ballot: what the classic round is for."""
+        """The value proposed in the classic round, by slot and ballot."""
         self._begun: dict[Round, int] = {}
-        """Fast rounds, and their first slots."""
+        """The first slot of each fast round that has started."""
         self._cast: dict[tuple[str, int, Round], tuple[int, int]] = {}
-        """By disk, origin and fast round: where it voted, and in which incarnation."""
+        """The slot and the incarnation of each fast vote, by disk, origin and round."""
         self._began: dict[str, tuple[int, Round]] = {}
-        """By disk: its latest incarnation that has written, and the round promised when that incarnation began."""
+        """For each disk, the latest incarnation that has written to it and the round that was promised when that incarnation started."""
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """The node's batch is in its log, though not durable yet, and no message that must wait for the disk was sent."""
+        """Called when the node's batch is in its log but not yet durable, before any message that waits for the sync is sent."""
         assert isinstance(core, FastPaxos)
         self._began[node.storage] = node.incarnation, self._promised_at_start(node)
         role, state = core.state.role, core.fast_state
@@ -48,12 +48,14 @@ class FastPaxosInvariants:
             if message is not None:
                 self._begun[message.ballot, message.stage] = message.first
             if role.opened > state.commit + state.options.alpha:
-                raise Violation(WINDOW, f"{node} has opened {role.opened}; all is chosen up to {state.commit}")
+                raise Violation(WINDOW, f"{node} has opened slot {role.opened}, but slots are chosen only up to {state.commit}")
         promise = effects.promise if isinstance(effects.promise, FastPromised) else node.disk.durable.promise
         promised = max(promise.ballot if isinstance(promise, FastPromised) else 0, node.promised[0], state.ballot)
         for entry in effects.entries:
             if entry.term > promised:
-                raise Violation(VOTES_RISE, f"{node} votes in slot {entry.index} in ballot {entry.term}, having promised {promised}")
+                raise Violation(
+                    VOTES_RISE, f"{node} votes in slot {entry.index} in ballot {entry.term}, but has only promised ballot {promised}"
+                )
             self._votes(node, core, entry)
         for entry in effects.committed:
             self._chosen(node, entry)
@@ -61,93 +63,103 @@ class FastPaxosInvariants:
     def _votes(self, node: ObservedNode, core: FastPaxos, entry: Entry) -> None:
         slot, (round_, value) = entry.index, vote_of(entry)
         if round_[1] == CLASSIC:
-            # A vote that a learner gives to what it knows to be chosen is one of the classic round too.
+            # A vote that a learner records for a value it knows to be chosen also belongs to the classic round.
             known = self._proposed.setdefault((slot, entry.term), (value, entry.data))
             if known != (value, entry.data):
-                raise Violation(ONE_VALUE, f"{node} votes for {value} in slot {slot} and ballot {entry.term}; it was proposed as {known}")
+                raise Violation(ONE_VALUE, f"{node} votes for {value} in slot {slot} in ballot {entry.term}, but {known} was proposed")
         else:
             self._fast(node, core, entry, round_)
         before = node.disk.durable.entries.get(slot)
         if before is not None:
             vote = vote_of(before)
             if round_ < vote.round or (round_ == vote.round and value != vote.value):
-                raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in {round_} for {value} after {vote}")
+                raise Violation(VOTES_RISE, f"{node} votes for {value} in slot {slot} in round {round_} after {vote}")
         durable = node.disk.durable.promise
         if isinstance(durable, FastPromised) and round_ < (durable.ballot, durable.stage):
-            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in {round_} after promising {durable}")
+            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in round {round_} after promising {durable}")
         committed_log = self._committed_log
         if slot <= committed_log.end and entry.term >= committed_log.decided_in[slot] and round_[1] == CLASSIC:
             chosen = (committed_log.terms[slot], committed_log.origin(slot))
             if value != chosen:
-                raise Violation(CHOSEN_STAYS, f"{node} votes for {value} in slot {slot} and {round_}; {chosen} is chosen")
+                raise Violation(CHOSEN_STAYS, f"{node} votes for {value} in slot {slot} in round {round_}, but {chosen} is already chosen")
         self._is_safe(node, slot, round_, value)
 
     def _fast(self, node: ObservedNode, core: FastPaxos, entry: Entry, round_: Round) -> None:
         slot, begun = entry.index, (round_[0], round_[1] & ~1)
         stage = core.voting.stage
         if begun not in self._begun and stage is not None and not self._is_led(begun[0]):
-            # The message Any was sent, and its sender crashed before its turn ended: only the acceptor's state shows it.
+            # The sender of Any crashed before its turn ended, so only the acceptor's state shows that the round started.
             self._begun[begun] = stage.first
         if begun not in self._begun or slot < self._begun[begun]:
-            raise Violation(ANY_FIRST, f"{node} votes in slot {slot} in {round_}; begun are {self._begun.get(begun, 'no slots of it')}")
+            raise Violation(
+                ANY_FIRST, f"{node} votes in slot {slot} in round {round_}, whose first slot is {self._begun.get(begun, 'not open yet')}"
+            )
         key = (node.storage, entry.origin, round_)
         where, life = self._cast.setdefault(key, (slot, node.incarnation))
-        # A vote that was not durable at the crash was never sent, so the acceptor may vote again.
+        # A vote that was not durable at the time of the crash was never sent, so the acceptor may vote again.
         kept = node.disk.durable.entries.get(where)
         if where != slot and (life == node.incarnation or (kept is not None and vote_of(kept) == vote_of(entry))):
-            raise Violation(ONE_VOTE_PER_ORIGIN, f"{node} votes for {entry.origin:x} in slot {slot} in {round_}, and did in {where}")
+            raise Violation(
+                ONE_VOTE_PER_ORIGIN, f"{node} votes for origin {entry.origin:x} in both slot {where} and slot {slot} in round {round_}"
+            )
         self._cast[key] = (slot, node.incarnation)
         window = core.fast_state.figures.fast_window
         if slot > core.state.commit + window:
-            raise Violation(WINDOW, f"{node} votes in slot {slot} of a fast round; it knows {core.state.commit} to be chosen")
+            raise Violation(WINDOW, f"{node} casts a fast vote in slot {slot}, but its commit index is only {core.state.commit}")
 
     def _is_led(self, ballot: int) -> bool:
         cores = [one.core for one in self._nodes.values() if isinstance(one.core, FastPaxos)]
         return any(core.state.ballot == ballot and isinstance(core.state.role, Leader) for core in cores)
 
     def _is_safe(self, node: ObservedNode, slot: int, round_: Round, value: Value) -> None:
-        """Nothing else can have been chosen in a lower round, or still be."""
+        """Checks that no other value has been chosen, or can still be chosen, in a lower round."""
         configuration = self._committed_log.governing(slot)
-        # A different disk under an acceptor's name has no vote.
+        # A node that has an acceptor's name but a different disk has no vote.
         voters = [one for one in self._nodes.values() if one.votes_in(configuration)]
         votes = [(one, one.disk.durable.entries.get(slot)) for one in voters]
         rivals = {vote_of(vote) for _, vote in votes if vote is not None}
         for rival in sorted(rival for rival in rivals if rival.round < round_ and rival.value != value):
             able = [one.name for one, vote in votes if self._may_have_voted(one, slot, vote, rival)]
             if len(able) >= needed(rival.round, configuration):
-                raise Violation(VOTES_SAFE, f"{node} votes for {value} in slot {slot} in {round_}; {able} may still choose {rival}")
+                raise Violation(
+                    VOTES_SAFE, f"{node} votes for {value} in slot {slot} in round {round_}, but {able} may still choose {rival}"
+                )
 
     def _may_have_voted(self, node: ObservedNode, slot: int, vote: Entry | None, rival: Vote) -> bool:
-        """Whether this acceptor voted for that value in that round, or still may: it promised nothing above, and has not voted."""
+        """Returns whether the acceptor cast the vote `rival`, or still can because it has neither voted nor promised a higher round."""
         round_, (_, origin) = rival
         if slot <= node.disk.durable.base:
             committed_log = self._committed_log
             return rival.value == (
                 committed_log.terms[slot],
                 committed_log.origin(slot),
-            )  # compacted: it held the chosen value, and casts no more votes there
+            )  # the slot is compacted: it held the chosen value and gets no more votes
         if vote is not None and vote_of(vote).round >= round_:
             return vote_of(vote) == rival
         if round_[1] == CLASSIC:
             return promised(node) <= round_
-        # An acceptor that closed a fast round (an even one) does not vote in the recovery round after it either; nor does one that entered
-        # it in an earlier incarnation.
+        # An acceptor that closed a fast (even) round does not vote in the following recovery round either. The same holds for an acceptor
+        # that entered the round in an earlier incarnation.
         begun = (round_[0], round_[1] & ~1)
         if promised(node) > begun or self._promised_at_start(node) >= begun:
             return False
-        # It votes for an origin once in a round. A vote also counts as durable if a later one has replaced it.
+        # An acceptor votes for an origin once per round. A vote also counts as durable if a later vote has replaced it.
         where, life = self._cast.get((node.storage, origin, round_), (slot, 0))
         kept = node.disk.durable.entries.get(where)
         return where == slot or life != node.incarnation or kept is None or vote_of(kept).round < round_
 
     def _promised_at_start(self, node: ObservedNode) -> Round:
-        """What the acceptor had promised when its incarnation began; for one that is down, what its next incarnation will begin with."""
+        """Returns the round that the acceptor had promised when its incarnation started, or will have promised at its next start if it is
+        down.
+        """
         life, promise = self._began.get(node.storage, (0, (0, 0)))
         return promise if life == node.incarnation and node.core is not None else promised(node)
 
     def _chosen(self, node: ObservedNode, entry: Entry) -> None:
-        """A node reports this entry as chosen: a quorum of one round must have it on disk. Disks show only the last vote; if that is for
-        the same value in a classic round, a classic quorum is enough."""
+        """Checks that a quorum of one round has a chosen entry on disk.
+
+        A disk holds only the last vote. If that vote is for the same value in a classic round, a classic quorum is enough.
+        """
         slot, value = entry.index, (entry.term, entry.origin)
         configuration = self._committed_log.governing(slot)
         fast: dict[Round, int] = {}
@@ -165,13 +177,15 @@ class FastPaxosInvariants:
                 else:
                     fast[vote_of(vote).round] = fast.get(vote_of(vote).round, 0) + 1
         if classic or not fast:
-            return  # majorities are every engine's invariant
+            return  # the common invariants already check majorities
         if held < fast_quorum_size(len(configuration.voters)):
-            raise Violation(FAST_QUORUM, f"{node} commits {slot} by the fast votes {fast} among {sorted(configuration.voters)}")
+            raise Violation(
+                FAST_QUORUM, f"{node} commits slot {slot} with only the fast votes {fast} of the voters {sorted(configuration.voters)}"
+            )
 
 
 def promised(node: ObservedNode) -> Round:
-    """Durably: no vote below this round."""
+    """Returns the round below which the node has durably promised not to vote."""
     promise = node.disk.durable.promise
     return (promise.ballot, promise.stage) if isinstance(promise, FastPromised) else (0, 0)
 

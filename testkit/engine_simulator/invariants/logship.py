@@ -1,9 +1,12 @@
-"""The invariants of log shipping. They replace those of consensus, which are much stronger.
+"""The invariants of log shipping. They replace the consensus invariants, which are much stronger.
 
-(index, generation) names an entry and, by log matching, the whole history before it; so each generation has one history, its primary's, and
-each node is compared with that of its own generation. That the histories of two generations contradict each other, and acknowledged writes
-are gone, is counted here and is no violation. `InvariantChecker`, which checks all other engines, does report it
-(tests/deterministic/testkit/checkers/test_logship_losses.py)."""
+The pair (index, generation) identifies an entry and, by log matching, the entire history before it. Each generation therefore has one
+history, that of its primary, and each node is compared with the history of its own generation.
+
+The histories of two generations may conflict, and acknowledged writes may be lost. This checker counts such losses but does not treat them
+as violations. `InvariantChecker`, which checks all other engines, does report them
+(tests/deterministic/testkit/checkers/test_logship_losses.py).
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -39,51 +42,51 @@ ACKNOWLEDGED = "semi-synchronous: what is committed was acknowledged by as many 
 GOOD_ORDER = "a switch-over in good order loses nothing"
 
 Place = tuple[int, int]
-"""(index, generation)"""
+"""A position in the log: (index, generation)."""
 
 
 def _base(log: LogContents) -> Place:
-    """Where a log's snapshot ends and its entries begin."""
+    """Returns the position at which the log's snapshot ends and its entries begin."""
     return (0, 0) if log.snapshot is None else (log.snapshot.index, log.snapshot.term)
 
 
 @dataclass(slots=True)
 class Written:
-    """What stands at one place, and the history up to it."""
+    """The entry at one log position, with a digest of the history up to it."""
 
     entry: Entry
     before: int
-    """The generation of the entry before."""
+    """The generation of the previous entry."""
     digest: int
 
 
 @dataclass(slots=True)
 class History:
-    """One generation's, as its primary has written it."""
+    """The history of one generation, as written by its primary."""
 
     primary: str
-    """The disk."""
+    """The ID of the primary's disk."""
     terms: dict[int, int]
-    """By index, from the end of the snapshot that the primary began with."""
+    """The generation of each entry by index, starting at the end of the primary's initial snapshot."""
     committed: int = 0
-    """The highest index that anyone has committed in this generation."""
+    """The highest index that any node has committed in this generation."""
     floor: int = 0
-    """Clients have seen the effect of this index."""
+    """The highest index whose effect a client has observed."""
     succeeded: bool = False
-    """Its primary has handed over: nothing more commits in it."""
+    """True once the primary has completed a switchover. Nothing more may commit in this generation."""
     acked: dict[str, int] = field(default_factory=dict)
-    """How far each disk has acknowledged."""
+    """The highest index that each disk has acknowledged."""
 
 
 class RewrittenLog(CommittedLog):
-    """The history of the newest primary that has committed anything: the older one's tail is cut off where they differ."""
+    """The history of the newest primary that has committed anything. The tail of an older history is truncated where the two diverge."""
 
     def __init__(self, bootstrap: Configuration) -> None:
         super().__init__(bootstrap)
         self._bootstrap = bootstrap
 
     def cut(self, index: int) -> None:
-        """Forget everything above `index`."""
+        """Discards all entries above `index`."""
         for origin, _, _ in self._entries[index + 1 :]:
             self._origins.pop(origin, None)
         for of_each in (self.terms, self.decided_in, self.digests, self._entries):
@@ -96,7 +99,7 @@ class RewrittenLog(CommittedLog):
 
 
 class LogshipChecker(InvariantChecker):
-    """Checks everything that the nodes of one world do, and raises Violation."""
+    """Checks every action of the log shipping nodes in one world, and raises `Violation` if an invariant is broken."""
 
     def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         super().__init__(engine, bootstrap, nodes)
@@ -104,17 +107,17 @@ class LogshipChecker(InvariantChecker):
         self._places: dict[Place, Written] = {}
         self._histories: dict[int, History] = {}
         self._handed_over: dict[int, int] = {}
-        """By generation that began in good order: the one before it."""
+        """The previous generation of each generation that began with a planned switchover."""
         self._answered: dict[Place, int] = {}
-        """Acknowledged writes: their tokens."""
+        """The tokens of the acknowledged writes, by position."""
         self.lost: set[Place] = set()
-        """Those that the history of the newest primary did not hold."""
+        """The positions of acknowledged writes that are missing from the newest primary's history."""
 
-    # --- what a node does ---
+    # --- hooks ---
 
     def started(self, node: ObservedNode, core: Core) -> None:
         super().started(node, core)
-        # A primary never sends entries that are not durable, and its next incarnation writes others in their place.
+        # A primary never ships entries that are not durable, so its next incarnation may write different entries in their place.
         generation, last = node.term, node.disk.durable.last
         history = self._histories.get(generation)
         if history is not None and history.primary == node.storage:
@@ -128,7 +131,7 @@ class LogshipChecker(InvariantChecker):
         return 0 if history is None else history.floor
 
     def _saw(self, node: ObservedNode, index: int) -> None:
-        """Clients have seen the effect of `index` at this node."""
+        """Records that a client has observed the effect of `index` on this node."""
         history = self._histories.get(node.leads)
         if history is not None:
             history.floor = max(history.floor, index)
@@ -153,14 +156,14 @@ class LogshipChecker(InvariantChecker):
         term, leads, commit, last = self._view.summary(core)
         self.fingerprint = mix(self.fingerprint ^ (((term << 20) ^ commit) << 24) ^ (last << 4) ^ node.number, effects.serial)
         if term < node.term:
-            raise Violation(TERM_GROWS, f"{node} falls from generation {node.term} to {term}")
+            raise Violation(TERM_GROWS, f"{node} goes back from generation {node.term} to generation {term}")
         if effects.rollback:
             assert effects.snapshot is not None
             node.commit = node.taken = effects.snapshot.index
         elif effects.snapshot is not None:
             node.taken = max(node.taken, effects.snapshot.index)
         if commit < node.commit or commit > last:
-            raise Violation(COMMIT_GROWS, f"{node} goes from commit {node.commit} to {commit} with a log that ends at {last}")
+            raise Violation(COMMIT_GROWS, f"{node} moves its commit index from {node.commit} to {commit}, and its log ends at {last}")
         if effects.truncate is not None:
             self._truncates(node, effects, leads and term == node.leads)
         for refused in effects.refused:
@@ -181,46 +184,57 @@ class LogshipChecker(InvariantChecker):
                     last = unpack(message.entries)[-1]
                     index, term = last.index, last.term
                 if node.term == generation and not node.disk.durable.holds(index, term):
-                    raise Violation(PREFIX, f"{node} ships {index} of {term}, which its own disk may still lose")
+                    raise Violation(PREFIX, f"{node} ships index {index} of generation {term} before it is durable")
             case Shipped(generation, match):
                 history = self._histories.get(generation)
                 if history is None:
                     return
                 at = history.terms.get(match)
                 if at is not None and node.term == generation and not node.disk.durable.holds(match, at):
-                    raise Violation(PREFIX, f"{node} acknowledges {match} of {at} to {to}, which its disk does not hold")
+                    raise Violation(PREFIX, f"{node} acknowledges index {match} of generation {at} to {to} before it is durable")
                 history.acked[node.storage] = max(history.acked.get(node.storage, 0), match)
 
     def applied(self, node: ObservedNode, entry: Entry, result: bytes) -> None:
         written = self._places.get((entry.index, entry.term))
         if written is None or node.machine.digest != written.digest:
-            raise Violation(COMMITTED_PREFIXES, f"{node} has applied what no primary has written up to {entry.index} of {entry.term}")
+            raise Violation(
+                COMMITTED_PREFIXES,
+                f"{node} has applied a history up to index {entry.index} of generation {entry.term} that no primary has written",
+            )
 
     def freezes(self, node: ObservedNode, image: Image) -> None:
         index, term = image.snapshot.index, image.snapshot.term
         if not node.disk.durable.holds(index, term):
-            raise Violation(FROZEN_DURABLE, f"{node} freezes at {index} of {term}, but its disk ends at {node.disk.durable.last}")
+            raise Violation(
+                FROZEN_DURABLE,
+                f"{node} takes a snapshot at index {index} of generation {term}, but its durable log ends at {node.disk.durable.last}",
+            )
         self.snapshot(node, image)
 
     def snapshot(self, node: ObservedNode, image: Image) -> None:
         written = self._places.get((image.snapshot.index, image.snapshot.term))
         if written is None or image.digest != written.digest:
-            raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which is no replay of any log")
+            raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which does not match a replay of any log")
 
     def answers(self, node: ObservedNode, operation: Operation) -> None:
         applied = node.machine.applied
         if applied < operation.floor:
             raise Violation(
-                FRESH_READ, f"{node} answers from {applied} a read that began when its generation had acknowledged {operation.floor}"
+                FRESH_READ,
+                f"{node} serves a read at index {applied}, but its generation acknowledged index {operation.floor} before the read began",
             )
         self._saw(node, applied)
 
     def acknowledges(self, node: ObservedNode, operation: Operation, index: int) -> None:
         place = (index, node.machine.term)
         if self._places[place].entry.origin != operation.token:
-            raise Violation(ANSWER_TRUE, f"{node} acknowledges {operation.data!r} at {index}, where another's entry is committed")
+            raise Violation(
+                ANSWER_TRUE, f"{node} acknowledges {operation.data!r} at index {index}, but a different entry is committed there"
+            )
         if index <= operation.floor:
-            raise Violation(REAL_TIME, f"{node} commits at {index} a write that began when {operation.floor} was acknowledged")
+            raise Violation(
+                REAL_TIME, f"{node} commits a write at index {index}, but index {operation.floor} was acknowledged before the write began"
+            )
         self._answered[place] = operation.token
         self._saw(node, index)
 
@@ -228,12 +242,12 @@ class LogshipChecker(InvariantChecker):
         for node in self._nodes.values():
             log = node.disk.durable
             if len(log.entries) != log.last - log.base:
-                raise Violation(LOG_MATCHING, f"{node} has a durable log with a gap: {log.base} then {sorted(log.entries)}")
+                raise Violation(LOG_MATCHING, f"{node} has a gap in its durable log: base {log.base}, entries {sorted(log.entries)}")
 
-    # --- the rules ---
+    # --- individual checks ---
 
     def _identify(self, node: ObservedNode, entries: list[Entry]) -> None:
-        """As of all engines, and the digest of the history up to each place."""
+        """Checks log matching, and records the digest of the history up to each position."""
         super()._identify(node, entries)
         before, log = entries[0].index - 1, node.written
         previous = log.entries.get(before)
@@ -252,7 +266,7 @@ class LogshipChecker(InvariantChecker):
         node.leads, self._newest = term, max(self._newest, term)
 
     def _drops(self, node: ObservedNode, index: int, term: int) -> None:
-        """Allowed: what is committed may be lost."""
+        """Accepts any truncation, because log shipping may lose committed entries."""
 
     def _begins(self, node: ObservedNode, core: Core, term: int) -> None:
         assert isinstance(core, Logship)
@@ -265,30 +279,40 @@ class LogshipChecker(InvariantChecker):
             if former in self._histories:
                 self._begins_in_good_order(node, former)
         elif history.primary != node.storage:
-            raise Violation(ONE_PRIMARY, f"{node} is primary of generation {term}, which {history.primary} was")
+            raise Violation(ONE_PRIMARY, f"{node} is the primary of generation {term}, which already had the primary {history.primary}")
 
     def _begins_in_good_order(self, node: ObservedNode, former: int) -> None:
-        """The former primary held all that its generation has committed, and commits nothing more."""
+        """Checks that the new primary holds everything that the previous generation committed, and marks that generation as closed."""
         history = self._histories[former]
         history.succeeded = True
         at = history.terms.get(history.committed)
         if at is not None and not node.written.holds(history.committed, at):
-            raise Violation(GOOD_ORDER, f"{node} takes over from generation {former} without {history.committed} of {at}")
+            raise Violation(
+                GOOD_ORDER, f"{node} takes over from generation {former} but lacks index {history.committed} of generation {at}"
+            )
 
     def _commits(self, node: ObservedNode, core: Core, committed: list[Entry], leads: bool, before: int) -> None:
-        """`before` is the generation in which the turn began: it may have received these entries, and then learned of newer generations."""
+        """Checks newly committed entries.
+
+        `before` is the node's generation at the start of the turn. The node may have received the entries and then learned of newer
+        generations.
+        """
         assert isinstance(core, Logship)
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):
-            raise Violation(COMMITTED_PREFIXES, f"{node} commits {[entry.index for entry in committed]} after {node.taken}")
+            raise Violation(COMMITTED_PREFIXES, f"{node} commits indexes {[entry.index for entry in committed]} after index {node.taken}")
         node.taken = committed[-1].index
         last = committed[-1]
         heard = sorted((one for one in self._histories if before <= one <= node.term), reverse=True)
         generation = next((one for one in heard if self._is_of(one, (last.index, last.term))), None)
         if generation is None:
-            raise Violation(PREFIX, f"{node} commits {last.index} of {last.term}; no primary from {before} to {node.term} has")
+            raise Violation(
+                PREFIX,
+                f"{node} commits index {last.index} of generation {last.term}, which no primary of generations {before} to "
+                f"{node.term} holds",
+            )
         history = self._histories[generation]
         if history.succeeded and last.index > history.committed:
-            raise Violation(GOOD_ORDER, f"{node} commits {last.index} in generation {generation}, which another has taken over")
+            raise Violation(GOOD_ORDER, f"{node} commits index {last.index} in generation {generation} after its switchover")
         history.committed = max(history.committed, last.index)
         self._is_on_primary(node, generation, last)
         if leads:
@@ -297,7 +321,7 @@ class LogshipChecker(InvariantChecker):
             self._rewrite((last.index, last.term), node)
 
     def _compare_matches(self, node: ObservedNode, core: Core, term: int) -> None:
-        """Forget the matches of nodes that started with an empty log again, or were removed and added again."""
+        """Checks the match indexes, except for nodes that restarted with an empty log or were removed and added again."""
         _, known = self._matches.get(node.name, (0, {}))
         for name, match in self._view.matches(core).items():
             member = core.configuration.get(name)
@@ -306,11 +330,11 @@ class LogshipChecker(InvariantChecker):
         super()._compare_matches(node, core, term)
 
     def _is_of(self, generation: int, place: Place) -> bool:
-        """Whether that generation's history has this place, as far as is known."""
+        """Returns whether the position is in the history of `generation`, as far as that history is known."""
         history = self._histories.get(generation)
         if history is None:
             return False
-        # The first place is where the snapshot that the primary began with ends: all below is behind that.
+        # The first position is the end of the primary's initial snapshot, which covers all lower indexes.
         return history.terms.get(place[0]) == place[1] or place[0] < min(history.terms)
 
     def _is_on_primary(self, node: ObservedNode, generation: int, last: Entry) -> None:
@@ -318,7 +342,9 @@ class LogshipChecker(InvariantChecker):
         for other in self._nodes.values():
             holds = other.disk.durable.holds(last.index, last.term)
             if other.storage == primary and other.term == generation and not holds:
-                raise Violation(PRIMARY_HOLDS, f"{node} commits {last.index} of {last.term}, which {other} has not on its disk")
+                raise Violation(
+                    PRIMARY_HOLDS, f"{node} commits index {last.index} of generation {last.term}, which is not durable on {other}"
+                )
 
     def _is_acknowledged(self, node: ObservedNode, core: Logship, history: History, last: Entry) -> None:
         role = core.state.role
@@ -328,10 +354,12 @@ class LogshipChecker(InvariantChecker):
         disks = [member.storage for member in core.configuration.members if member.voter and member.name != node.name]
         holding = [disk for disk in disks if history.acked.get(disk, 0) >= last.index]
         if len(holding) < acks:
-            raise Violation(ACKNOWLEDGED, f"{node} commits {last.index}; only {holding} have acknowledged it, {acks} are asked for")
+            raise Violation(
+                ACKNOWLEDGED, f"{node} commits index {last.index} with acknowledgements from only {holding}, but acks is {acks}"
+            )
 
     def _rewrite(self, place: Place, node: ObservedNode) -> None:
-        """Make the committed log the history that leads to this place; entries that it drops for that are lost."""
+        """Replaces the committed log with the history that leads to this position. Any entries that this removes count as lost."""
         committed_log, path = self.committed_log, list[Written]()
         while place[0] and not (place[0] <= committed_log.end and committed_log.terms[place[0]] == place[1]):
             written = self._places[place]

@@ -1,7 +1,8 @@
-"""Multi-Paxos's own invariants, beside those that every engine has: Lamport's Voting (the TLA+ module of that name, and "Paxos Made
-Simple", 2.2), slot by slot.
+"""The invariants specific to Multi-Paxos: Lamport's Voting, checked for each slot.
 
-Votes are read from what nodes write, and their safety is checked against the simulated disks, never against a node's own state."""
+The sources are the TLA+ module Voting and "Paxos Made Simple", 2.2. Votes are taken from the nodes' writes. Their safety is checked against
+the simulated disks, never against a node's own state.
+"""
 
 from collections.abc import Mapping
 
@@ -20,25 +21,25 @@ WINDOW = "at most alpha slots are open"
 
 
 class MultiPaxosInvariants:
-    """Of one world."""
+    """Checks the Multi-Paxos invariants in one world."""
 
     def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
         self._committed_log = committed_log
         self._proposed: dict[tuple[int, int], tuple[int, int, int, bytes]] = {}
-        """By slot and ballot: the value, and the ballot of its birth."""
+        """The proposed value and the ballot in which it was first proposed, by slot and ballot."""
         self._slots: dict[int, int] = {}
-        """By origin: where it was voted for."""
+        """The slot in which each origin received a vote."""
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """The node's batch is in its log, though not durable yet, and no message that must wait for the disk was sent."""
+        """Called when the node's batch is in its log but not yet durable, before any message that waits for the sync is sent."""
         assert isinstance(core, MultiPaxos)
         promise = effects.promise.ballot if isinstance(effects.promise, Promised) else node.promised[0]
         for entry in effects.entries:
             self._votes(node, core, entry, max(promise, core.state.ballot))
         role = core.state.role
         if isinstance(role, Leader) and role.opened > core.state.commit + core.state.options.alpha:
-            raise Violation(WINDOW, f"{node} has opened {role.opened}; all is chosen up to {core.state.commit}")
+            raise Violation(WINDOW, f"{node} has opened slot {role.opened}, but slots are chosen only up to {core.state.commit}")
 
     def _votes(self, node: ObservedNode, core: MultiPaxos, entry: Entry, promise: int) -> None:
         slot, ballot = entry.index, entry.term
@@ -48,28 +49,32 @@ class MultiPaxosInvariants:
             self._proposed[slot, ballot] = value
             self._proposes(node, entry)
         elif known != value:
-            raise Violation(ONE_VALUE, f"{node} votes for {value} in slot {slot} and ballot {ballot}; it was proposed as {known}")
+            raise Violation(ONE_VALUE, f"{node} votes for {value} in slot {slot} in ballot {ballot}, but {known} was proposed")
         if ballot > promise:
-            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot}, which it has not promised: {promise}")
+            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot}, but has only promised ballot {promise}")
         before = node.disk.durable.entries.get(slot)
         if before is not None and (ballot < before.term or (ballot == before.term and first_term(before) != first_term(entry))):
-            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot} after a vote in {before.term}")
+            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot} after voting in ballot {before.term}")
         durable = node.disk.durable.promise
         if isinstance(durable, Promised) and ballot < durable.ballot:
-            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot} after promising {durable.ballot}")
+            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot} after promising ballot {durable.ballot}")
         committed_log = self._committed_log
         if slot <= committed_log.end and ballot >= committed_log.decided_in[slot] and first_term(entry) != committed_log.terms[slot]:
             raise Violation(
-                CHOSEN_STAYS, f"{node} votes for {value} in slot {slot} and ballot {ballot}; {committed_log.terms[slot]} is chosen"
+                CHOSEN_STAYS,
+                f"{node} votes for {value} in slot {slot} in ballot {ballot}, but the value of ballot "
+                f"{committed_log.terms[slot]} is already chosen",
             )
 
     def _proposes(self, node: ObservedNode, entry: Entry) -> None:
-        """The first vote of a ballot in a slot."""
+        """Checks the first vote that is cast for a slot in a ballot."""
         slot, ballot = entry.index, entry.term
         if entry.origin != NO_ORIGIN and self._slots.setdefault(entry.origin, slot) != slot:
-            raise Violation(ONE_SLOT, f"{node} votes for origin {entry.origin:x} in slot {slot}; it stands in {self._slots[entry.origin]}")
+            raise Violation(
+                ONE_SLOT, f"{node} votes for origin {entry.origin:x} in slot {slot}, but it is already in slot {self._slots[entry.origin]}"
+            )
         configuration = self._committed_log.governing(slot)
-        # A different disk under an acceptor's name has no vote.
+        # A node that has an acceptor's name but a different disk has no vote.
         voters = [one for one in self._nodes.values() if one.votes_in(configuration)]
         votes = [(one, one.disk.durable.entries.get(slot)) for one in voters]
         others = [vote for _, vote in votes if vote is not None and vote.term < ballot and first_term(vote) != first_term(entry)]
@@ -77,12 +82,13 @@ class MultiPaxosInvariants:
             able = [one.name for one, vote in votes if self._may_have_voted(one, vote, rival)]
             if 2 * len(able) > len(configuration.voters):
                 raise Violation(
-                    VOTES_SAFE, f"{node} votes in slot {slot} in ballot {ballot}; {able} may still choose what ballot {rival[0]} proposed"
+                    VOTES_SAFE,
+                    f"{node} votes in slot {slot} in ballot {ballot}, but {able} may still choose the value of ballot {rival[0]}",
                 )
 
     @staticmethod
     def _may_have_voted(node: ObservedNode, vote: Entry | None, rival: tuple[int, int]) -> bool:
-        """Whether this acceptor voted for the rival, or still may: it promised nothing above."""
+        """Returns whether the acceptor voted for `rival`, or still can because it has not promised a higher ballot."""
         if vote is not None and (vote.term, first_term(vote)) == rival:
             return True
         promise = node.disk.durable.promise

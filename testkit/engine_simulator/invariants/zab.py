@@ -1,6 +1,7 @@
-"""ZAB's own invariants, beside those that every engine has (Junqueira, Reed & Serafini, DSN 2011, sections III and V).
+"""The invariants specific to ZAB (Junqueira, Reed & Serafini, DSN 2011, sections III and V).
 
-What a leader established is checked against the simulated disks, not against the leader's own state."""
+The history that a leader establishes is checked against the simulated disks, not against the leader's own state.
+"""
 
 from collections.abc import Mapping
 
@@ -18,20 +19,20 @@ ZXID_ORDER = "what is delivered comes in the order of zxids"
 
 
 class ZabInvariants:
-    """Of one world."""
+    """Checks the ZAB invariants in one world."""
 
     def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
         self._beginnings: dict[int, tuple[int, int]] = {}
-        """By epoch: the last zxid of the history that its leader began with."""
+        """The last zxid of each epoch's initial history."""
         self._established: set[int] = set()
         self._currents: dict[tuple[NodeId, int], int] = {}
-        """The current epoch that each life of a node has written last."""
+        """The current epoch that each incarnation of a node wrote last."""
         self._delivered: dict[tuple[NodeId, int], tuple[int, int]] = {}
-        """The zxid that each life of a node has delivered last."""
+        """The zxid that each incarnation of a node delivered last."""
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """The node's batch is in its log, though not durable yet, and no message that must wait for the disk was sent."""
+        """Called when the node's batch is in its log but not yet durable, before any message that waits for the sync is sent."""
         assert isinstance(core, Zab)
         state, role = core.state, core.state.role
         if isinstance(role, Leader) and role.first_index:
@@ -40,9 +41,12 @@ class ZabInvariants:
             if role.phase == BROADCAST and role.epoch not in self._established:
                 self._establishes(node, role)
         for entry in effects.entries:
-            # What came before it was elected within this turn is of earlier epochs, and lies before its own.
+            # Entries that the node received in this turn before it was elected belong to earlier epochs and precede its own entries.
             if isinstance(role, Leader) and self._is_wrong(role, entry):
-                raise Violation(PRIMARY_INTEGRITY, f"{node} proposes {entry.index} of epoch {entry.term} as {role.phase} of {role.epoch}")
+                raise Violation(
+                    PRIMARY_INTEGRITY,
+                    f"{node} proposes index {entry.index} of epoch {entry.term} in phase {role.phase} of epoch {role.epoch}",
+                )
         if effects.committed:
             self._delivers(node, effects.committed)
         if isinstance(effects.promise, Epochs):
@@ -58,7 +62,9 @@ class ZabInvariants:
         before = self._delivered.get(life, (0, 0))
         for entry in committed:
             if (entry.term, entry.index) <= before:
-                raise Violation(ZXID_ORDER, f"{node} delivers {entry.index} of epoch {entry.term} after {before[1]} of epoch {before[0]}")
+                raise Violation(
+                    ZXID_ORDER, f"{node} delivers index {entry.index} of epoch {entry.term} after index {before[1]} of epoch {before[0]}"
+                )
             before = (entry.term, entry.index)
         self._delivered[life] = before
 
@@ -67,23 +73,30 @@ class ZabInvariants:
         before = self._currents.get(life, durable.current if isinstance(durable, Epochs) else 0)
         self._currents[life] = promise.current
         if promise.current > promise.accepted or promise.current < before:
-            raise Violation(EPOCH_ORDER, f"{node} writes {promise} after the current epoch {before}")
-        # Only as it becomes current: a later leader may truncate what an epoch that was never established began with.
+            raise Violation(EPOCH_ORDER, f"{node} writes {promise} when its current epoch is {before}")
+        # This holds only when the epoch becomes current. A later leader may truncate the initial history of an epoch that was never
+        # established.
         term, index = self._beginnings.get(promise.current, (0, 0))
         if promise.current > before and not node.written.holds(index, term):
-            raise Violation(HISTORY_FIRST, f"{node} writes {promise} without {index} of epoch {term}, with which it began")
+            raise Violation(
+                HISTORY_FIRST,
+                f"{node} writes {promise} but lacks index {index} of epoch {term}, which is part of the new epoch's initial history",
+            )
 
     def _establishes(self, node: ObservedNode, role: Leader) -> None:
         self._established.add(role.epoch)
         term, index = self._beginnings[role.epoch]
-        # Within this turn it may have proposed the next configuration already.
+        # The leader may already have proposed the next configuration in this turn.
         configuration = node.written_configuration(below=role.first_index)
         voters = configuration.voters
         nodes = [self._nodes[name] for name in sorted(voters) if name in self._nodes]
-        # A disk that was lost after it had acknowledged is known to count no more.
+        # A voter whose disk has been lost still counts, because it may have acknowledged before the loss.
         holders = [one.name for one in nodes if self._holds(one, role.epoch, index, term) or not one.votes_in(configuration)]
         if 2 * len(holders) <= len(voters):
-            raise Violation(ESTABLISHED, f"{node} serves epoch {role.epoch} with the durable history of {holders} of {sorted(voters)}")
+            raise Violation(
+                ESTABLISHED,
+                f"{node} serves epoch {role.epoch}, but its history is durable only on {holders} of the voters {sorted(voters)}",
+            )
 
     def _holds(self, node: ObservedNode, epoch: int, index: int, term: int) -> bool:
         promise = node.disk.durable.promise

@@ -1,18 +1,18 @@
-"""Measuring engines in the simulator: the same world, load and faults for each, counted in messages, ticks, fsyncs and bytes.
+"""Measures engines in the simulator, with the same world, load and faults for each. Costs are counted in messages, ticks, fsyncs and bytes.
 
-Only the engine's own random numbers vary. Each message takes the same time, each fsync too, links have a fixed bandwidth and keep the
-order, and only cuts lose messages; so a figure is a function of engine and seed.
+Only the engine's own random numbers vary. Message and fsync latencies are constant, links have a fixed bandwidth and preserve order, and
+only cut links lose messages. Every figure is therefore a function of the engine and the seed.
 
-    rig          the world, and what is counted in it
-    commits      what a write and a read cost, alone and in batches; what an idle cluster says
-    loops        what clients get that ask all nodes at once
-    elections    from a leader's crash to the next leader and the first write that it serves, with and without a follower that lags
-    catching     how long a follower that was away needs, by the log and by a snapshot
-    partitions   links cut one way and in part: who leads, how often that changes, who can write meanwhile
-    advisory     the world of the election algorithms that have no log, on the same network
-    agreement    until all follow the next leader, and whether two lead at once: of engines and of those algorithms
-    textbook     Raft with AppendEntries for everything: what our Raft's own heartbeats, commit notices and conflict hints change
-    basic        single-decree Paxos, run anew for each value: what Multi-Paxos saves
+- harness: the simulated world and its counters.
+- commits: the cost of writes and reads, singly and in batches, and the traffic of an idle cluster.
+- loops: the throughput and latency of clients that write to all nodes at once.
+- elections: the time from a leader's crash to the next leader and its first write, with and without a lagging follower.
+- catchup: the time that a follower needs to catch up from the log or from a snapshot.
+- partitions: leadership and write availability under one-way and partial partitions.
+- advisory: a world for the election algorithms that have no log, on the same network.
+- agreement: failover time and split brain, for both the engines and those algorithms.
+- textbook: Raft with AppendEntries for everything, to show the effect of Quorate's heartbeats, commit notices and conflict hints.
+- basic: single-decree Paxos run once per value, to show what Multi-Paxos saves.
 
-The invariants of the simulator stay on: what is measured is a run that kept them.
+The simulator's invariant checks stay enabled, so every measured run is also a correct run.
 """

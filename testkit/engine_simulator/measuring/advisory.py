@@ -1,7 +1,8 @@
-"""The algorithms of protocols/textbook/elections in virtual time, on the network on which engines are measured.
+"""Runs the algorithms of protocols/textbook/elections in virtual time, on the same network that is used to measure the engines.
 
-Each node has a failure detector of its own. It hears at once of a connection that closes, because a process has died; of a peer that falls
-silent it hears only after SILENCE_NS, as an engine's followers do of their leader."""
+Each node has its own failure detector. It immediately detects a connection that closes because a process has died. It detects a silent peer
+only after SILENCE_NS, just as an engine's followers detect a silent leader.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
@@ -17,12 +18,12 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND,
 from quorate.testkit.engine_simulator.world.world import HINT_NS_MAX
 
 SILENCE_NS = SECOND
-"""A node's default election timeout."""
+"""The default election timeout of a node."""
 HEARTBEAT_NS = 100 * MILLISECOND
-"""A node's default: so often peers show that they live."""
+"""The default heartbeat interval of a node."""
 
 MakeNode = Callable[[int, Sequence[int]], ElectionNode]
-"""(id, all ids in the order of the ring)"""
+"""A function that creates a node from its ID and all IDs in ring order."""
 
 
 def name_of(id: int) -> NodeId:
@@ -30,7 +31,7 @@ def name_of(id: int) -> NodeId:
 
 
 class AdvisoryWorld:
-    """Nodes with these ids, in the order of their ring. They know no leader until one of them begins an election."""
+    """A simulated cluster of election nodes, with `ids` in ring order. There is no leader until a node starts an election."""
 
     def __init__(self, make: MakeNode, ids: Sequence[int], seed: int) -> None:
         self.ids = tuple(ids)
@@ -41,11 +42,11 @@ class AdvisoryWorld:
         self.network = Line(seed, self.schedule, self._deliver, Rule())
         self.network.counts, self.network.physics, self.network.size, self.network.free_ns = self.counts, Physics(), frame_bytes, {}
         self.nodes: dict[int, ElectionNode] = {}
-        """Those that live."""
+        """The running nodes."""
         self._lost: set[tuple[int, int]] = set()
-        """(who, whom): as its failure detector says."""
+        """The (node, peer) pairs in which the node's failure detector considers the peer lost."""
         self._undelivered: dict[tuple[int, int], list[Message]] = {}
-        """By sender and receiver, until the sender has lost the receiver."""
+        """Undelivered messages by (sender, receiver). They are kept until the sender detects that the receiver is lost."""
         for id in self.ids:
             self.nodes[id] = make(id, self.ids)
             self.schedule.after(self.rng.randrange(TICK_NS), self._tick, id)
@@ -53,15 +54,15 @@ class AdvisoryWorld:
     def __repr__(self) -> str:
         return f"<AdvisoryWorld {' '.join(map(repr, self.nodes.values()))}>"
 
-    # --- what happens to nodes ---
+    # --- elections and faults ---
 
     def elect(self, *ids: int) -> None:
-        """These begin an election, at the same time."""
+        """Makes the given nodes start an election at the same time."""
         for id in ids:
             self._send(id, self.nodes[id].elect())
 
     def crash(self, id: int) -> None:
-        """The process dies, and its connections close."""
+        """Kills a node and closes its connections."""
         del self.nodes[id]
         for peer in self.nodes:
             closes_ns = self.network.in_flight_ns(name_of(id), name_of(peer)) + self.rng.randrange(HINT_NS_MAX)
@@ -71,13 +72,13 @@ class AdvisoryWorld:
         self.crash(int(name[1:]))
 
     def restart(self, id: int) -> None:
-        """It comes back and remembers nothing."""
+        """Restarts a node with no memory of its previous state."""
         self.nodes[id] = self.make(id, self.ids)
         self._lost -= {(id, peer) for peer in self.ids}
         self._look_around(lambda: self.rng.randrange(HEARTBEAT_NS))
 
     def cut(self, pairs: Iterable[Pair]) -> None:
-        """Nothing passes on these links any more."""
+        """Cuts the given links."""
         self.network.cut(pairs)
         self._look_around(lambda: SILENCE_NS - self.rng.randrange(HEARTBEAT_NS))
 
@@ -85,14 +86,16 @@ class AdvisoryWorld:
         self.network.heal()
         self._look_around(lambda: self.rng.randrange(HEARTBEAT_NS))
 
-    # --- what can be seen of them ---
+    # --- inspection ---
 
     def following(self) -> dict[NodeId, NodeId | None]:
-        """Whom each node that lives takes for the leader."""
+        """Returns the leader that each running node follows."""
         return {name_of(id): None if node.leader is None else name_of(node.leader) for id, node in self.nodes.items()}
 
     def leading(self) -> list[tuple[NodeId, int]]:
-        """(node, epoch) of all that take themselves for the leader. These algorithms have no epochs: it is always 0."""
+        """Returns (node, epoch) for every node that considers itself the leader. The epoch is always 0, because these
+        algorithms have none.
+        """
         return [(name_of(id), 0) for id, node in self.nodes.items() if node.leader == id]
 
     # --- time ---
@@ -105,7 +108,7 @@ class AdvisoryWorld:
         self.schedule.run_until(self.now + ns)
 
     def run(self, until: Callable[[], bool], within_ns: int, what: str) -> None:
-        """Step until something holds. Stuck if it does not in that time."""
+        """Runs until `until` returns True. Raises `MeasurementError` if that takes longer than `within_ns`."""
         limit = self.now + within_ns
         while not until():
             if self.now > limit:
@@ -131,13 +134,13 @@ class AdvisoryWorld:
     def _deliver(self, source: NodeId, destination: NodeId, message: Message) -> None:
         sender, id = int(source[1:]), int(destination[1:])
         if id in self.nodes:
-            self._detect(id, sender)  # who sends is there
+            self._detect(id, sender)  # a message proves that its sender is alive
             self._send(id, self.nodes[id].receive(sender, message))
         else:
             self._keep(sender, id, message)
 
     def _keep(self, sender: int, id: int, message: Message) -> None:
-        """The sender learns that this message did not arrive when it knows that the receiver is lost."""
+        """Handles an undelivered message. The sender is notified once it has detected that the receiver is lost."""
         if (sender, id) not in self._lost:
             self._undelivered.setdefault((sender, id), []).append(message)
         elif sender in self.nodes:
@@ -146,14 +149,14 @@ class AdvisoryWorld:
     # --- failure detectors ---
 
     def _look_around(self, after_ns: Callable[[], int]) -> None:
-        """Every node looks at every peer again, after a time that is drawn for each."""
+        """Schedules a check of every peer by every node, each after its own random delay."""
         for id in self.ids:
             for peer in self.ids:
                 if peer != id:
                     self.schedule.after(after_ns(), self._detect, id, peer)
 
     def _detect(self, id: int, peer: int) -> None:
-        """Tell a node if a peer is lost, or found again."""
+        """Notifies a node if a peer has become unreachable or reachable again."""
         node, pair = self.nodes.get(id), (id, peer)
         if node is None or peer == id:
             return

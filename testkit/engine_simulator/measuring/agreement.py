@@ -1,6 +1,7 @@
-"""How long until all nodes follow a new leader after the old one has died, and who leads while the network is parted.
+"""Measures failover time after a leader's crash, and split brain during a network partition.
 
-The same for engines and for the algorithms of protocols/textbook/elections: both are driven and looked at through `Electorate`."""
+The `ElectionCluster` interface lets the same measurements run on the engines and on the algorithms of protocols/textbook/elections.
+"""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -18,12 +19,12 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 ALGORITHMS: dict[str, MakeNode] = {"bully": Bully, "chang-roberts": ChangRoberts, "hirschberg-sinclair": HirschbergSinclair}
 AGREED_NS_MAX = 60 * SECOND
 PARTED_NS = 5 * SECOND
-"""Five election timeouts: both sides have noticed, and done what they do about it."""
+"""The duration of the partition. Five election timeouts are enough for both sides to detect it and react."""
 LOOK_NS = MILLISECOND
 
 
 class Electorate(Protocol):
-    """Nodes that have a leader."""
+    """A simulated cluster that elects a leader."""
 
     counts: Counts
 
@@ -31,25 +32,25 @@ class Electorate(Protocol):
     def now(self) -> int: ...
 
     def rest(self, ns: int) -> None:
-        """Let that time pass."""
+        """Advances virtual time by `ns` nanoseconds."""
 
     def run(self, until: Callable[[], bool], within_ns: int, what: str) -> None:
-        """Let time pass until something holds."""
+        """Advances virtual time until `until` returns True."""
 
     def following(self) -> dict[NodeId, NodeId | None]:
-        """Whom each node that lives takes for the leader."""
+        """Returns the leader that each running node follows."""
 
     def leading(self) -> list[tuple[NodeId, int]]:
-        """(node, epoch) of all that take themselves for the leader."""
+        """Returns (node, epoch) for every node that considers itself the leader."""
 
     def kill(self, name: NodeId) -> None:
-        """The process dies, and its connections close."""
+        """Kills a node and closes its connections."""
 
     def cut(self, pairs: Iterable[Pair]) -> None: ...
 
 
 class EngineElectorate(Rig):
-    """An engine. The epoch is its term, ballot or epoch, which the log's voters grant to one leader only."""
+    """An `ElectionCluster` that runs a consensus engine. The epoch is the engine's term, ballot or epoch, which has at most one leader."""
 
     def following(self) -> dict[NodeId, NodeId | None]:
         return {name: node.core.leader for name, node in self.nodes.items() if node.core is not None}
@@ -71,7 +72,7 @@ def engine_electorate(engine: Engine, options: object, size: Size, seed: int, *,
 
 
 def advisory_electorate(algorithm: str, seed: int, *, nodes: int) -> Electorate:
-    """The order of the ring is drawn by the seed."""
+    """Creates a cluster that runs `algorithm` and starts an election. The seed determines the ring order."""
     ids = list(range(1, nodes + 1))
     Random(f"{seed}/ring").shuffle(ids)
     made = AdvisoryWorld(ALGORITHMS[algorithm], ids, seed)
@@ -80,7 +81,7 @@ def advisory_electorate(algorithm: str, seed: int, *, nodes: int) -> Electorate:
 
 
 def agreed(electorate: Electorate) -> NodeId | None:
-    """The leader whom all living nodes follow, if it lives itself."""
+    """Returns the leader that all running nodes follow, or None if they disagree or the leader is down."""
     following = electorate.following()
     leaders = set(following.values())
     leader = leaders.pop()
@@ -88,8 +89,8 @@ def agreed(electorate: Electorate) -> NodeId | None:
 
 
 def settled(electorate: Electorate, seed: int) -> NodeId:
-    """The leader, at some moment after all have agreed on it."""
-    electorate.run(lambda: agreed(electorate) is not None, AGREED_NS_MAX, "the first agreement")
+    """Waits until all nodes agree on a leader, runs for a further random time, and returns the leader."""
+    electorate.run(lambda: agreed(electorate) is not None, AGREED_NS_MAX, "agreement on the first leader")
     electorate.rest(SECOND + Random(f"{seed}/moment").randrange(SECOND))
     leader = agreed(electorate)
     assert leader is not None, electorate
@@ -98,7 +99,7 @@ def settled(electorate: Electorate, seed: int) -> NodeId:
 
 @dataclass(frozen=True, slots=True)
 class Succession:
-    """From the death of a leader until all that live follow the next one."""
+    """The cost of a failover, from the leader's crash until all running nodes follow its successor."""
 
     took_ns: int
     messages: int
@@ -114,12 +115,12 @@ def succession(electorate: Electorate, seed: int) -> Succession:
 
 @dataclass(frozen=True, slots=True)
 class Rivalry:
-    """Who led while the leader was cut off, with fewer than half of the nodes, for PARTED_NS."""
+    """The result of isolating the leader in a minority partition for PARTITION_NS."""
 
     together_ns: int
-    """How long more than one node took itself for the leader."""
+    """The time during which more than one node considered itself the leader."""
     in_one_epoch: bool
-    """Two did in the same epoch: nothing tells them apart."""
+    """True if two nodes led in the same epoch, so that they could not be told apart."""
 
 
 def rivalry(electorate: Electorate, seed: int) -> Rivalry:

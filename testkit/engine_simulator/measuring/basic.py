@@ -1,7 +1,8 @@
-"""Single-decree Paxos, run for each value by a single proposer: the cost of a log without Multi-Paxos.
+"""Measures the cost of a log without Multi-Paxos: a single proposer runs single-decree Paxos for each value.
 
-As for engines, a node sends itself nothing, the contents of an answer are durable before it is sent, and every message and fsync takes its
-fixed time. Each acceptor answers the proposer only; informing other nodes costs more."""
+As in the engine measurements, a node sends no messages to itself, state is durable before a response is sent, and message and fsync
+latencies are constant. Each acceptor responds only to the proposer. Informing the other nodes would cost more.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ Said = Prepare | Promise | Accept | Accepted | Refused
 
 @dataclass(slots=True)
 class Instance:
-    """One value, from the client's request until the proposer knows that it is chosen."""
+    """One Paxos instance, from the client's request until the proposer learns that the value is chosen."""
 
     nodes: int
     size: Callable[[Said], int]
@@ -37,7 +38,7 @@ class Instance:
 
         def answer(name: str, message: Prepare | Accept) -> None:
             said = acceptors[name].receive(message)
-            assert said.write is not None, said  # a new ballot's first message
+            assert said.write is not None, said  # this is the first message of a new ballot
             self._sync(lambda: self._send(said.reply, lambda: hear(name, said.reply), local=name == own))
 
         def hear(name: str, reply: Promise | Accepted | Refused) -> None:
@@ -48,7 +49,7 @@ class Instance:
                 self.took_ns = self.schedule.now
 
         prepare = proposer.begin()
-        self._sync(lambda: tell(prepare))  # its round is durable before it is used
+        self._sync(lambda: tell(prepare))  # the round must be durable before it is used
         while self.schedule.step():
             pass
 
@@ -65,7 +66,7 @@ class Instance:
 
 
 def basic(size: Callable[[Said], int], nodes: int = 3) -> Cost:
-    """What one value costs."""
+    """Returns the cost of choosing one value."""
     one = Instance(nodes, size, Schedule(Random("basic")), [])
     one.run()
     delays, rest_ns = divmod(one.took_ns, COUNTABLE.message_ns)

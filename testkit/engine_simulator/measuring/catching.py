@@ -1,4 +1,4 @@
-"""How long a follower that was down needs to catch up, by the log and by a snapshot."""
+"""Measures how long a restarted follower takes to catch up, from the log or from a snapshot."""
 
 from dataclasses import dataclass
 from random import Random
@@ -9,13 +9,13 @@ from quorate.testkit.engine_simulator.measuring.rig import Physics, Rig, Size, S
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 LAG = 20_000
-"""Twice the entries that engines keep below a snapshot for slow followers (their option `margin_entries`)."""
+"""Twice the number of entries that engines retain below a snapshot for slow followers (the `margin_entries` option)."""
 COMPACT_EVERY = 2_000
 
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """From the start of the follower's process until it has applied all."""
+    """The cost of catching up, from the follower's start until it has applied all entries."""
 
     took_ns: int
     messages: int
@@ -23,7 +23,9 @@ class CatchUp:
 
 
 def catch_up(engine: Engine, options: object, size: Size, seed: int, *, by_snapshot: bool, lag: int = LAG) -> CatchUp:
-    """A follower was down while `lag` entries were written. `by_snapshot`: the others have compacted most of them."""
+    """Measures the catch-up of a follower that was down for `lag` writes. With `by_snapshot`, the other nodes have compacted
+    most of them.
+    """
     rig = Rig(engine, options, size, seed, physics=Physics(), compact_every=COMPACT_EVERY if by_snapshot else 0)
     leader = rig.boot()
     slow = Random(f"{seed}/slow").choice([node for node in rig.nodes.values() if node is not leader])
@@ -37,5 +39,7 @@ def catch_up(engine: Engine, options: object, size: Size, seed: int, *, by_snaps
     spent = rig.counts.since(before)
     ways = ("the log", "a snapshot")
     if bool(spent.messages["snapshot"]) != by_snapshot:
-        raise Stuck(f"{engine.name}, seed {seed}: caught up by {ways[not by_snapshot]}, where {ways[by_snapshot]} was to be measured")
+        raise Stuck(
+            f"{engine.name}, seed {seed}: expected the follower to catch up from {ways[by_snapshot]}, but it used {ways[not by_snapshot]}"
+        )
     return CatchUp(rig.now - begun_ns, spent.total, spent.bytes)

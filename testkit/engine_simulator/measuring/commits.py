@@ -1,4 +1,4 @@
-"""The cost of a write or read, and the traffic of an idle cluster."""
+"""Measures the cost of a write or a read, and the traffic of an idle cluster."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -10,38 +10,38 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
 LONE = 41
-"""Odd, so that a median is one of them. Heartbeats fall into fewer than half of them."""
+"""The number of samples. It is odd so that the median is an actual sample. Fewer than half of the samples overlap a heartbeat."""
 APART_NS = 25 * MILLISECOND
-"""Between two lone requests: longer than the commit notice of the one before waits for its tick."""
+"""The interval between single requests. It exceeds the time that the previous request's commit notice waits for a tick."""
 CONTENDED_APART_NS = 45 * MILLISECOND
-"""The same where two nodes are asked at once: conflicts between them take additional time."""
+"""The interval between pairs of concurrent requests. It is longer because resolving a conflict takes extra time."""
 IN_FLIGHT = (1, 16, 64, 256)
 BATCHES = 40
 IDLE_NS = 10 * SECOND
 ANSWER_NS_MAX = 10 * SECOND
 REDIRECT_DELAYS = 2
-"""The delay of the refusal, and that of the second request to the leader."""
+"""The message delays that a redirect adds: one for the refusal and one for the second request, to the leader."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """Of one request, alone in the cluster."""
+    """The cost of one request in an otherwise idle cluster."""
 
     delays: int
-    """Messages one after the other until the asked node can answer, redirection included."""
+    """The number of sequential message delays before the node can respond, including any redirect."""
     fsyncs_before: int
-    """Fsyncs one after the other until then."""
+    """The number of sequential fsyncs before the node can respond."""
     redirected: bool
     messages: int
     bytes: int
     fsyncs: int
-    """On all nodes together, until all of them know the result."""
+    """The total number of fsyncs on all nodes until all of them know the result."""
     kinds: dict[str, int]
-    """The messages by type."""
+    """The number of messages of each type."""
 
 
 def lone(engine: Engine, options: object, size: Size, seed: int, *, kind: str = "write", at_leader: bool = True, nodes: int = 3) -> Cost:
-    """The median of LONE requests, so that heartbeats in between do not count."""
+    """Returns the cost of a single request. Taking the median of SAMPLE_COUNT requests excludes the heartbeats."""
     rig = Rig(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
     leader = rig.boot()
     asked = leader if at_leader else next(node for node in rig.nodes.values() if node is not leader)
@@ -49,7 +49,10 @@ def lone(engine: Engine, options: object, size: Size, seed: int, *, kind: str = 
 
 
 def contended(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> Cost:
-    """The same of two writes, proposed at the same moment at the leader and at another node; the delays are those of the later answer."""
+    """Returns the cost of two writes that are proposed simultaneously at the leader and at another node.
+
+    The delays are those of the later response.
+    """
     rig = Rig(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
     leader = rig.boot()
     other = next(node for node in rig.nodes.values() if node is not leader)
@@ -57,7 +60,7 @@ def contended(engine: Engine, options: object, size: Size, seed: int, nodes: int
 
 
 def beside_write(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> int:
-    """How many fsyncs, one after the other, a linearizable read waits for that the leader is asked right after a write."""
+    """Returns the number of sequential fsyncs that a linearizable read waits for when it reaches the leader directly after a write."""
     rig = Rig(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
     leader = rig.boot()
     rig.rest(SECOND)
@@ -71,7 +74,7 @@ def beside_write(engine: Engine, options: object, size: Size, seed: int, nodes: 
 
 
 def _typical(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
-    """The median of LONE rounds of requests to these nodes."""
+    """Returns the median cost of SAMPLE_COUNT rounds of requests to the given nodes."""
     rig.settle()
     costs = [_one(rig, asked, kind, apart_ns) for _ in range(LONE)]
     middle = median_low([cost.messages for cost in costs])
@@ -88,7 +91,7 @@ def _typical(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
 
 
 def _one(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
-    """One request to each of these nodes, all at once; what they cost until the next."""
+    """Sends one request to each of the given nodes at once, and returns the cost until the next round."""
     before, begun_ns = rig.counts.copy(), rig.now
     requests = [rig.ask(node, kind) for node in asked]
     _answered(rig, requests)
@@ -102,7 +105,7 @@ def _one(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
             took_ns[-1] += REDIRECT_DELAYS * rig.physics.message_ns + again.took_ns
             request = again
         if not request.done:
-            raise Stuck(f"{rig.engine.name}: a {kind} at {request.operation.node} ended as {request.outcome} in a healthy cluster")
+            raise Stuck(f"{rig.engine.name}: a {kind} on {request.operation.node} had the outcome {request.outcome} in a healthy cluster")
     rig.rest(max(begun_ns + apart_ns - rig.now, 0))
     spent = rig.counts.since(before)
     delays, rest_ns = divmod(max(took_ns), rig.physics.message_ns)
@@ -112,27 +115,27 @@ def _one(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
 
 
 def _answered(rig: Rig, requests: list[Request]) -> None:
-    rig.run(lambda: all(request.outcome is not None for request in requests), ANSWER_NS_MAX, "one answer")
+    rig.run(lambda: all(request.outcome is not None for request in requests), ANSWER_NS_MAX, "a request")
 
 
 def batched(engine: Engine, options: object, size: Size, seed: int, in_flight: int, nodes: int = 3) -> tuple[float, float, float]:
-    """(messages, bytes, fsyncs) for each write, when so many meet in a turn of the leader, and again as soon as they are answered."""
+    """Returns (messages, bytes, fsyncs) per write when the leader receives consecutive batches of `in_flight` writes, each in one turn."""
     rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics())
     leader = rig.boot()
     rig.rest(SECOND)
     before, writes = rig.counts.copy(), 0
     for _ in range(BATCHES):
         made = rig.ask_many(leader, in_flight)
-        rig.run(lambda made=made: all(request.outcome is not None for request in made), ANSWER_NS_MAX, "one batch")  # type: ignore[misc]
+        rig.run(lambda made=made: all(request.outcome is not None for request in made), ANSWER_NS_MAX, "a batch")  # type: ignore[misc]
         if not all(request.done for request in made):
-            raise Stuck(f"{engine.name}: a batch of {in_flight} was refused in a healthy cluster")
+            raise Stuck(f"{engine.name}: a batch of {in_flight} writes was refused in a healthy cluster")
         writes += in_flight
     spent = rig.counts.since(before)
     return spent.total / writes, spent.bytes / writes, spent.fsyncs / writes
 
 
 def idle(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> tuple[float, float, Counter[str]]:
-    """(messages, bytes) a second that a cluster without clients sends, and the messages of the whole time by type."""
+    """Returns the messages and bytes per second that an idle cluster sends, and the total number of messages of each type."""
     rig = Rig(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
     rig.boot()
     rig.settle()

@@ -1,4 +1,4 @@
-"""From a leader's crash to the next leader, and to the first write that it serves."""
+"""Measures the time from a leader's crash to the election of the next leader, and to the first write that it serves."""
 
 from dataclasses import dataclass
 from random import Random
@@ -12,36 +12,38 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 WARM_WRITES = 10
 CRASH_NS = SECOND
-"""The crash happens at a random time within this span after the cluster has settled: at any time between two heartbeats and within a
-tick."""
+"""The crash happens at a random time within this span, so that it can fall anywhere between two heartbeats and within a tick."""
 ELECTED_NS_MAX = 60 * SECOND
 ALIGNED_NS_MAX = 120 * SECOND
 BULK = 1_000
-"""Writes of one turn while a follower is made to lag."""
+"""The number of writes per turn while a follower's lag is built up."""
 
 
 @dataclass(frozen=True, slots=True)
 class Election:
-    """One election after one crash; times in ns from the crash on."""
+    """The measurements of one election after a crash. Times are in nanoseconds since the crash."""
 
     elected_ns: int
-    """A node leads: a quorum granted it its term, epoch or ballot."""
+    """The time until a quorum has granted a node its term, epoch or ballot."""
     served_ns: int
-    """The first write is answered, for a client that asks the leader and retries after 1 ms."""
+    """The time until the first write is acknowledged, for a client that sends it to the leader and retries after 1 ms."""
     attempts: int
-    """How often votes were asked for until then: once for each candidate, but once for a whole round of ZAB, in which all vote together."""
+    """The number of election attempts. Each candidacy counts once, as does each ZAB round, in which all nodes vote together."""
     messages: int
-    """Sent until a node leads."""
+    """The number of messages sent until a leader is elected."""
     served_messages: int
-    """Sent until the first write is answered."""
+    """The number of messages sent until the first write is acknowledged."""
     leader_lagged: bool
-    """Whether the follower that lagged was elected."""
+    """True if the lagging follower was elected."""
     aligned_ns: int = 0
-    """The follower that lagged has applied everything, including that write."""
+    """The time until the lagging follower has applied all entries, including the first write."""
 
 
 def crash(engine: Engine, options: object, size: Size, seed: int, *, nodes: int, closes: bool) -> Election:
-    """The leader's process dies. `closes`: its connections close at once; otherwise no peer is notified, as when its machine fails."""
+    """Measures an election after the leader crashes.
+
+    If `closes` is True, the leader's connections close immediately. Otherwise no peer is notified, as in a machine failure.
+    """
     rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics(closes=closes))
     rig.boot()
     for _ in range(WARM_WRITES):
@@ -53,7 +55,7 @@ def crash(engine: Engine, options: object, size: Size, seed: int, *, nodes: int,
 
 
 def crash_with_lag(engine: Engine, options: object, size: Size, seed: int, *, nodes: int, lag: int) -> Election:
-    """The leader dies when a follower resumes that was paused while `lag` entries were written."""
+    """Measures an election in which the leader crashes just as a follower resumes after being paused for `lag` writes."""
     rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics())
     first = rig.boot()
     rig.rest(SECOND + Random(f"{seed}/crash").randrange(CRASH_NS))
@@ -68,19 +70,19 @@ def crash_with_lag(engine: Engine, options: object, size: Size, seed: int, *, no
 
 
 def away(rig: Rig, node: Node) -> None:
-    """Pause the process; messages to it are lost."""
+    """Pauses a node and drops all of its messages."""
     node.paused = True
     rig.network.cut(isolate(list(rig.nodes), node.name))
 
 
 def write_many(rig: Rig, count: int) -> None:
-    """So many writes, in large batches; all running nodes have applied them."""
+    """Commits `count` writes in large batches and waits until all running nodes have applied them."""
     left = count
     while left:
         leader = rig.leader()
         assert leader is not None, rig
         made = rig.ask_many(leader, min(BULK, left))
-        rig.run(lambda made=made: all(request.outcome is not None for request in made), ELECTED_NS_MAX, "a bulk of writes")  # type: ignore[misc]
+        rig.run(lambda made=made: all(request.outcome is not None for request in made), ELECTED_NS_MAX, "a batch of writes")  # type: ignore[misc]
         left -= sum(request.done for request in made)
     rig.align([node for node in rig.nodes.values() if node.core is not None and not node.paused], ELECTED_NS_MAX)
 
@@ -103,7 +105,7 @@ def _elect(rig: Rig, leader: Node, slow: Node | None) -> Election:
 
 
 def _successor(rig: Rig, led: set[tuple[NodeId, int]]) -> NodeId | None:
-    """The leader of a term that no node led before."""
+    """Returns the leader of a new term, that is, one whose (node, term) is not in `led`."""
     for node in rig.nodes.values():
         if node.core is not None and node.leads and (node.name, node.leads) not in led:
             return node.name

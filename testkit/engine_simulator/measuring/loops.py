@@ -1,4 +1,4 @@
-"""Writes by closed loops at all nodes at once: the throughput of clients that each ask their own node."""
+"""Measures the write throughput of closed-loop clients that are spread over all nodes."""
 
 from dataclasses import dataclass, field
 
@@ -15,7 +15,7 @@ LASTS_NS = SECOND
 
 @dataclass(slots=True)
 class Writer:
-    """Sends one write after another, each first to its own node; after a refusal it goes to the leader named there."""
+    """A closed-loop client. It sends each write to its own node first and follows any redirect to the leader."""
 
     rig: Rig
     home: Node
@@ -28,7 +28,7 @@ class Writer:
         self.request = self.rig.ask(self.home)
 
     def look(self) -> None:
-        """Continue if the answer has arrived."""
+        """Sends the next request if the response has arrived."""
         request = self.request
         if request is None or request.outcome is None:
             return
@@ -45,7 +45,7 @@ class Writer:
 
 
 def everywhere(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> tuple[float, float]:
-    """(writes a second, their 99th percentile in ms) of WRITERS spread evenly over the nodes."""
+    """Returns (writes per second, 99th percentile latency in ms) for WRITERS clients spread evenly over the nodes."""
     rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics())
     rig.boot()
     rig.rest(SECOND)

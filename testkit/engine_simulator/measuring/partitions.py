@@ -1,4 +1,4 @@
-"""Links cut one way and in part, for good: who leads, how often that changes, and who can write meanwhile."""
+"""Measures leadership and write availability under permanent one-way and partial partitions."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -11,19 +11,19 @@ from quorate.testkit.engine_simulator.measuring.rig import Physics, Request, Rig
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
 LASTS_NS = 20 * SECOND
-"""Twenty election timeouts: what has not settled by then never will."""
+"""The duration of a measurement. A cluster that has not settled after twenty election timeouts never will."""
 SETTLING_NS = 10 * SECOND
-"""A cluster without answers for so long has stopped."""
+"""A cluster that acknowledges no write after this time counts as stopped."""
 PROBE_NS = 50 * MILLISECOND
 SLOT_NS = 100 * MILLISECOND
-"""A slot counts as available if a write is answered in it."""
+"""The length of a time slot. A slot counts as available if a write is acknowledged during it."""
 
 OLD, ANOTHER, NOBODY = "the old leader", "another", "nobody"
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """Which links are cut, when `names` begin with the leader."""
+    """A partition shape. `pairs` returns the links to cut, given the node names with the leader first."""
 
     name: str
     nodes: int
@@ -32,50 +32,50 @@ class Shape:
 
 
 def star(names: Sequence[NodeId]) -> list[Pair]:
-    """All are connected to the last node only."""
+    """Returns the links to cut so that every node is connected only to the last node."""
     return [pair for one in names[:-1] for pair in halves([one], [other for other in names[:-1] if other != one])]
 
 
 def in_the_middle(names: Sequence[NodeId]) -> list[NodeId]:
-    """The leader in the middle of a bridge, connected to both halves."""
+    """Reorders `names` so that the leader is in the middle of a bridge, connected to both halves."""
     return [*names[1 : 1 + len(names) // 2], names[0], *names[1 + len(names) // 2 :]]
 
 
 SHAPES = (
-    Shape("leader cut off", 3, "the leader is cut off both ways", lambda names: isolate(names, names[0])),
-    Shape("leader mute", 3, "the leader hears the others, they do not hear it", lambda names: one_way(names[:1], names[1:])),
-    Shape("leader deaf", 3, "the others hear the leader, it does not hear them", lambda names: one_way(names[1:], names[:1])),
+    Shape("leader cut off", 3, "the leader is cut off in both directions", lambda names: isolate(names, names[0])),
+    Shape("leader mute", 3, "the leader can receive but cannot send", lambda names: one_way(names[:1], names[1:])),
+    Shape("leader deaf", 3, "the leader can send but cannot receive", lambda names: one_way(names[1:], names[:1])),
     Shape(
         "one link cut",
         3,
-        "the leader and one follower do not see each other; the other follower sees both",
+        "the link between the leader and one follower is cut; the other follower reaches both",
         lambda names: bridge([names[0], names[2], names[1]]),
     ),
-    Shape("bridge, leader beside it", 5, "two halves see each other only through one node; the leader is in a half", bridge),
-    Shape("bridge, leader on it", 5, "two halves see each other only through the leader", lambda names: bridge(in_the_middle(names))),
-    Shape("star, leader at its edge", 5, "all see only one follower, which sees all", star),
-    Shape("ring", 5, "every node sees two others", ring),
+    Shape("bridge, leader beside it", 5, "two halves are connected only through one node; the leader is in one of the halves", bridge),
+    Shape("bridge, leader on it", 5, "two halves are connected only through the leader", lambda names: bridge(in_the_middle(names))),
+    Shape("star, leader at its edge", 5, "every node reaches only one follower, which reaches all nodes", star),
+    Shape("ring", 5, "every node reaches two others", ring),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Behaviour:
-    """Of a cluster under one shape, for LASTS_NS."""
+    """The behaviour of a cluster that is partitioned in one shape for DURATION_NS."""
 
     available: float
-    """Share of the slots in which some write was answered."""
+    """The fraction of time slots in which a write was acknowledged."""
     gap_ms: float
-    """The longest time between two answered writes, or to the end."""
+    """The longest time without an acknowledged write."""
     changes: int
-    """How often a node began to lead."""
+    """The number of times that a node became leader."""
     disks: int
-    """The fewest that held a write when it was acknowledged; 0 if none was."""
+    """The smallest number of disks that held a write when it was acknowledged, or 0 if no write was acknowledged."""
     leader: str
-    """Who answered the last write: OLD or ANOTHER; NOBODY if that was before SETTLING_NS."""
+    """The node that acknowledged the last write: OLD or ANOTHER, or NOBODY if no write was acknowledged after SETTLING_NS."""
 
 
 def behaviour(engine: Engine, options: object, size: Size, seed: int, shape: Shape) -> Behaviour:
-    """A client that sees all nodes asks every node that claims to lead, every PROBE_NS."""
+    """Measures one shape. Every PROBE_NS, a client that can reach all nodes sends a write to each node that claims to be the leader."""
     rig = Rig(engine, options, size, seed, nodes=shape.nodes, physics=Physics())
     leader = rig.boot()
     rest = [name for name in rig.nodes if name != leader.name]

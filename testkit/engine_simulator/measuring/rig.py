@@ -1,4 +1,4 @@
-"""The world in which engines are measured: every delay is fixed, and every message, byte and fsync is counted."""
+"""The harness in which engines are measured. Every delay is fixed, and every message, byte and fsync is counted."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -19,40 +19,42 @@ from quorate.testkit.engine_simulator.world.world import World
 
 VALUE = b"v" * 100
 KEYS = 1_000
-"""Writes use these keys in turn, so that snapshots stay small however long the log is."""
+"""The number of keys that writes cycle through, so that snapshots stay small however long the log is."""
 BOOT_NS_MAX = 60 * SECOND
-"""Dozens of election timeouts: an engine without a leader by then has a bug."""
+"""The startup limit, which is dozens of election timeouts. An engine that has no leader by then has a bug."""
 
 Size = Callable[[Message], int]
-"""How many bytes a message is on the wire."""
+"""A function that returns the size of a message on the wire, in bytes."""
 
 
 class Stuck(Exception):
-    """An expected event did not happen in time: the engine has a bug, or needs an operator."""
+    """An expected event did not happen in time. The engine either has a bug or needs an operator."""
 
 
 @dataclass(frozen=True, slots=True)
 class Physics:
-    """How long things take, in ns: the same for all engines."""
+    """The network and disk latencies, in nanoseconds. They are the same for all engines."""
 
     message_ns: int = MILLISECOND
     fsync_ns: int = MILLISECOND
     bytes_per_s: int = 125_000_000
-    """Of each directed link; frames wait for those before them. 0: no bound."""
+    """The bandwidth of each directed link, or 0 for unlimited. Frames queue behind earlier frames."""
     closes: bool = True
-    """A dead process closes its connections: its peers are notified within 5 ms after its last message. Otherwise they are not notified."""
+    """True if a crash closes the node's connections, so that peers are notified within 5 ms of its last message. Otherwise they
+    never are.
+    """
 
 
 COUNTABLE = Physics(fsync_ns=10 * MICROSECOND, bytes_per_s=0)
-"""A message takes a hundred times as long as an fsync: so both counts can be derived from their sum."""
+"""Latencies in which a message takes 100 times as long as an fsync, so that both counts can be derived from the total time."""
 
 
 @dataclass(slots=True)
 class Counts:
-    """Messages and bytes sent and fsyncs done so far."""
+    """Running totals of messages, bytes and fsyncs."""
 
     messages: Counter[str] = field(default_factory=Counter)
-    """By type."""
+    """The number of messages of each type."""
     bytes: int = 0
     fsyncs: int = 0
 
@@ -68,16 +70,16 @@ class Counts:
 
 
 class Line(Network):
-    """Links of one latency and one bandwidth, in order; messages are lost only where a link is cut."""
+    """A network whose links all have the same latency and bandwidth and preserve order. Only cut links lose messages."""
 
     counts: Counts
     physics: Physics
     size: Size
     free_ns: dict[tuple[NodeId, NodeId], int]
-    """When each link will have sent its queue."""
+    """The time at which each link will have sent all queued frames."""
 
     def in_flight_ns(self, source: NodeId, destination: NodeId) -> int:
-        """How long until all has arrived that was sent on this link."""
+        """Returns the time until all frames that were sent on the link have arrived."""
         return max(self.free_ns.get((source, destination), 0) + self.physics.message_ns - self._schedule.now, 0)
 
     def send(self, source: NodeId, destination: NodeId, message: Message) -> bool:
@@ -89,7 +91,7 @@ class Line(Network):
             self.lost += 1
             return True
         ends_ns = max(now, self.free_ns.get(pair, 0))
-        # Without a bound a nanosecond each keeps them in order.
+        # With unlimited bandwidth, one nanosecond per frame preserves the order.
         ends_ns += size * SECOND // physics.bytes_per_s if physics.bytes_per_s else 1
         self.free_ns[pair] = ends_ns
         link.queued += 1
@@ -98,7 +100,7 @@ class Line(Network):
 
 
 class CountedDisk(SimulatedDisk):
-    """Counts the fsyncs that write something."""
+    """A disk that counts the fsyncs that write data."""
 
     counts: Counts
 
@@ -108,22 +110,23 @@ class CountedDisk(SimulatedDisk):
 
 
 ASKING = frozenset({"pre_vote", "asking", "looking"})
-"""The notes with which a node reports that it asks for votes: in engines with terms, in those of Paxos, in ZAB."""
+"""The kinds of notes with which a node reports an election attempt in Raft and KRaft, in Paxos, and in ZAB."""
 
 
 @dataclass(slots=True)
 class Tenures:
-    """How votes were asked for, and who led."""
+    """The election attempts and the leaders so far."""
 
     attempts: set[object] = field(default_factory=set)
-    """A candidate's request for votes, as (node, time); or a round of ZAB, by its number, because all looking nodes vote in the same
-    round."""
+    """The election attempts. An attempt is a (node, time) pair, or a round number in ZAB, where all looking nodes vote in the
+    same round.
+    """
     leaders: list[tuple[NodeId, int]] = field(default_factory=list)
-    """(node, term), in the order in which they began to lead."""
+    """The (node, term) of each leader, in the order in which they were elected."""
 
 
 class WatchedNode(Node):
-    """Records its role changes whenever its core has effects."""
+    """A node that records its role changes whenever its core produces effects."""
 
     tenures: Tenures
 
@@ -139,16 +142,16 @@ class WatchedNode(Node):
 
 @dataclass(slots=True)
 class Request:
-    """One operation at one node, its end and its outcome."""
+    """One operation on one node, with its timing and its outcome."""
 
     operation: Operation
     asked_ns: int
     ended_ns: int = -1
     outcome: Outcome | None = None
     leader: NodeId | None = None
-    """Where to ask instead."""
+    """The node to which the request was redirected."""
     disks: int = 0
-    """How many hold the write when it is acknowledged."""
+    """The number of disks that held the write when it was acknowledged."""
 
     @property
     def done(self) -> bool:
@@ -160,7 +163,7 @@ class Request:
 
 
 class Rig(World):
-    """Nodes n1, n2, ...; only the caller injects faults."""
+    """A world for measurements, with nodes n1, n2 and so on. Only the caller injects faults."""
 
     network: Line
 
@@ -190,11 +193,13 @@ class Rig(World):
         return self.physics.fsync_ns
 
     def hint(self, name: NodeId, peer: NodeId) -> None:
-        """A connection ends after everything that was sent on it: no message of a dead leader arrives after the notification of its end."""
+        """Reports a closed connection after its in-flight frames, so that no message from a dead leader arrives after the notification."""
         self.schedule.after(self.network.in_flight_ns(peer, name), super().hint, name, peer)
 
     def transfer(self, source: Node, transfer: Transfer, image: Image) -> None:
-        """The whole image goes over the link, as one message for the count; the chunks of the runtime do not depend on the engine."""
+        """Sends the whole image over the link and counts it as one message, because the runtime's chunking does not depend on
+        the engine.
+        """
         size = sum(map(len, image.encode()))
         self.counts.messages["snapshot"] += 1
         self.counts.bytes += size
@@ -210,7 +215,7 @@ class Rig(World):
         return self.schedule.now
 
     def run(self, until: Callable[[], bool], within_ns: int, what: str) -> None:
-        """Step until something holds. Stuck if it does not in that time."""
+        """Runs until `until` returns True. Raises `MeasurementError` if that takes longer than `within_ns`."""
         limit = self.now + within_ns
         while not until():
             if self.now > limit:
@@ -218,7 +223,7 @@ class Rig(World):
             self.step()
 
     def rest(self, ns: int) -> None:
-        """Run all events that are due in that time."""
+        """Runs all events that are due in the next `ns` nanoseconds."""
         ends, over = self.now + ns, False
 
         def end() -> None:
@@ -231,15 +236,17 @@ class Rig(World):
         assert self.now == ends, self
 
     def settle(self) -> None:
-        """Let a second pass, and then what is missing to a quarter of a tick of the leader's clock: spans of half ticks that are counted
-        from here on have heartbeats and their answers whole."""
+        """Runs for one second, and then until a quarter of a tick after the leader's next tick.
+
+        An interval that starts here and lasts a multiple of half a tick never separates a heartbeat from its responses.
+        """
         self.rest(SECOND)
         leader = self.leader()
         assert leader is not None, self
         self.rest(leader.clock.until_next_ns(self.now) + leader.clock.tick_ns // 4)
 
     def boot(self) -> Node:
-        """Start all nodes; returns the leader once it serves and all have applied its log."""
+        """Starts all nodes, and returns the leader once it is serving and all nodes have applied its log."""
         for node in self.nodes.values():
             self.start(node)
             self.run_clock(node)
@@ -251,16 +258,16 @@ class Rig(World):
         return leader
 
     def align(self, nodes: Iterable[Node], within_ns: int) -> None:
-        """Until these have applied all that is committed."""
+        """Runs until the given nodes have applied all committed entries."""
         waited = list(nodes)
         self.run(
             lambda: all(node.machine.applied >= self.checker.committed_log.end for node in waited),
             within_ns,
-            f"alignment of {len(waited)} nodes",
+            f"the catch-up of {len(waited)} nodes",
         )
 
     def __repr__(self) -> str:
-        return f"<Rig {' '.join(map(repr, self.nodes.values()))}>"
+        return f"<Harness {' '.join(map(repr, self.nodes.values()))}>"
 
     # --- clients ---
 
@@ -269,11 +276,11 @@ class Rig(World):
         return b"w k%07d %b" % (self._writes % KEYS, VALUE)
 
     def ask(self, node: Node, kind: str = "write") -> Request:
-        """One request to one node, now."""
+        """Submits one request to a node."""
         return self.ask_many(node, 1, kind)[0]
 
     def ask_many(self, node: Node, count: int, kind: str = "write") -> list[Request]:
-        """This many requests in one turn of the node."""
+        """Submits `count` requests, which the node handles in a single turn."""
         made = []
         for _ in range(count):
             data = self.command() if kind == "write" else b"r k%07d" % (self._writes % KEYS)
@@ -294,7 +301,7 @@ class Rig(World):
         return settle
 
     def write_one(self, retry_ns: int = MILLISECOND, within_ns: int = BOOT_NS_MAX) -> Request:
-        """Ask the leader repeatedly until a write is done; returns its request."""
+        """Sends a write to the leader, retrying until it succeeds, and returns the successful request."""
         limit = self.now + within_ns
         while self.now <= limit:
             leader = self.leader()
@@ -307,10 +314,10 @@ class Rig(World):
             if request.done:
                 return request
             self.rest(retry_ns)
-        raise Stuck(f"{self.engine.name}, seed {self.seed}: no write was served in {within_ns / SECOND:g} s; {self}")
+        raise Stuck(f"{self.engine.name}, seed {self.seed}: no write was served within {within_ns / SECOND:g} s; {self}")
 
 
 def holds(node: Node, operation: Operation) -> bool:
-    """Whether the node's disk would still know of that write after a power cut."""
+    """Returns whether the write would survive a power failure on this node."""
     entry = node.disk.durable.entries.get(operation.index)
     return entry is not None and entry.origin == operation.token

@@ -1,7 +1,11 @@
-"""Textbook Raft: AppendEntries for everything, as in figure 2 of Ongaro & Ousterhout 2014, to measure what our own Raft does otherwise.
+"""Textbook Raft, which uses AppendEntries for everything (Ongaro & Ousterhout 2014, figure 2). It is a baseline for Quorate's Raft.
 
-It differs from our Raft in three things. A heartbeat is an append without entries, which a follower acknowledges as it does any other,
-behind its disk. The commit index is sent with the next append. And a leader whose append is refused goes back by one entry."""
+It differs from Quorate's Raft in three ways:
+
+- A heartbeat is an empty append, which a follower acknowledges like any other append, after its pending disk writes.
+- The commit index is sent with the next append.
+- A leader whose append is rejected backs up by one entry.
+"""
 
 from dataclasses import replace
 
@@ -15,7 +19,7 @@ from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 
 
 class TextbookRaft(Raft):
-    """Sends Append where our Raft sends Heartbeat, and nothing where it sends Commit."""
+    """A Raft core that sends Append instead of Heartbeat and never sends Commit."""
 
     def receive(self, sender: NodeId, message: Message) -> None:
         if isinstance(message, Rejected):
@@ -32,7 +36,7 @@ class TextbookRaft(Raft):
         return effects
 
     def _beat(self, me: RaftLeader, name: NodeId) -> Append:
-        """An empty append after everything that was sent to the follower."""
+        """Returns an empty append that follows everything already sent to the follower."""
         state, previous = self.state, me.peers[name].next - 1
         return Append(state.term, previous, state.log.term_at(previous) or 0, state.commit, me.round, b"")
 

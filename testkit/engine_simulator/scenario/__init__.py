@@ -1,4 +1,4 @@
-"""The scenario language: text files of commands with golden output. docs/testing/scenarios.md says how to write one."""
+"""The scenario language: text files of commands with their expected output. See docs/testing/scenarios.md."""
 
 from quorate.testkit.engine_simulator.scenario.interpreter import Scenario, ScenarioError
 from quorate.testkit.engine_simulator.scenario.language import VERBS, Verb

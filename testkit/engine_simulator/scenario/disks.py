@@ -1,4 +1,4 @@
-"""Verbs for disks and snapshots. What goes wrong is what world/disk.py says, by the names that random faults have."""
+"""Scenario verbs for disks and snapshots. The faults are modelled in world/disk.py and have the same names as the random faults."""
 
 from quorate.testkit.engine_simulator.scenario.language import Words, verb
 from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
@@ -6,53 +6,55 @@ from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 
 @verb("hold NODE")
 def hold(scene: Scene, words: Words) -> None:
-    """NODE's disk syncs nothing until `sync`."""
+    """Stops NODE's disk from syncing until `sync`."""
     words.node().disk.held = True
 
 
 @verb("sync NODE [COUNT]")
 def sync(scene: Scene, words: Words) -> None:
-    """NODE's disk syncs all that has gathered and goes on; with COUNT only so many batches, and holds on."""
+    """Syncs all pending batches on NODE's disk and ends the hold. With COUNT, syncs only that many batches and keeps the hold."""
     node = words.node()
     node.disk.release(words.number("COUNT", least=1) if words.more else None)
 
 
 @verb("slow-disk NODE COUNT")
 def slow_disk(scene: Scene, words: Words) -> None:
-    """From now on each sync of NODE's disk takes COUNT ticks of true time, which `wait` and `run` let pass; 0: as before."""
+    """Makes each sync of NODE's disk take COUNT ticks of true time, which `wait` and `run` advance. A COUNT of 0 restores normal speed."""
     node = words.node()
     scene.stage.sync_ns[node.name] = words.number("COUNT") * scene.stage.settings.tick_ns
 
 
 @verb("fail-disk NODE")
 def fail_disk(scene: Scene, words: Words) -> None:
-    """NODE's next sync fails (EIO): its replica stops, and says nothing more until it is restarted."""
+    """Makes NODE's next sync fail with EIO. Its replica stops and sends nothing until it is restarted."""
     words.running().disk.fail()
 
 
 @verb("full-disk NODE")
 def full_disk(scene: Scene, words: Words) -> None:
-    """NODE's disk takes no more writes (ENOSPC): its replica stops at the next one, and does not start until there is room."""
+    """Makes writes to NODE's disk fail with ENOSPC. Its replica stops at the next write and cannot start until there is free space."""
     words.node().disk.full = True
 
 
 @verb("make-room NODE")
 def make_room(scene: Scene, words: Words) -> None:
-    """NODE's disk, which was full, has room again."""
+    """Frees space on NODE's full disk."""
     words.node().disk.full = False
 
 
 @verb("flip-bit NODE")
 def flip_bit(scene: Scene, words: Words) -> None:
-    """A bit flips in a batch of NODE's log that is not the last. Nobody notices before it starts again, which it then refuses."""
+    """Flips a bit in a batch of NODE's log other than the last. NODE detects the corruption at its next start and refuses to start."""
     node = words.node()
     if not node.disk.flip_bit():
-        raise Mistake(f"{node.name}'s log has not two batches yet")
+        raise Mistake(f"the log of {node.name} must have at least two batches")
 
 
 @verb("wipe-disk NODE")
 def wipe_disk(scene: Scene, words: Words) -> None:
-    """NODE, which is down, comes back with an empty disk under its old name: `change ... remove` and `change ... add` replace it."""
+    """Gives NODE, which must be down, an empty disk under its old name. Replace the member with `change ... remove` and `change
+    ... add`.
+    """
     node = words.node()
     if node.core is not None:
         raise Mistake(f"{node.name} is running; kill it first")
@@ -61,7 +63,7 @@ def wipe_disk(scene: Scene, words: Words) -> None:
 
 @verb("snapshot NODE")
 def snapshot(scene: Scene, words: Words) -> None:
-    """NODE takes a snapshot of its state, and compacts its log when that is durable."""
+    """Makes NODE take a snapshot of its state and compact its log once the snapshot is durable."""
     node = words.running()
     done = node.snapshots.freeze()
     scene.say(node.name, f"takes a snapshot at {node.machine.applied}" if done else "has nothing durable to take a snapshot of")
@@ -75,11 +77,11 @@ def finish(scene: Scene, *, broken: bool) -> None:
 
 @verb("stream")
 def stream(scene: Scene, words: Words) -> None:
-    """All snapshot transfers under way reach their end."""
+    """Completes all snapshot transfers in progress."""
     finish(scene, broken=False)
 
 
 @verb("break")
 def break_(scene: Scene, words: Words) -> None:
-    """All snapshot transfers under way fail."""
+    """Makes all snapshot transfers in progress fail."""
     finish(scene, broken=True)

@@ -1,8 +1,8 @@
-"""Reads a scenario: blocks of commands, each followed by the output that it must give.
+"""Runs a scenario, which consists of blocks of commands, each followed by its expected output.
 
-Nothing happens by itself. No clock runs, no message arrives and no snapshot is streamed unless a command says so; only disks sync at once,
-unless told otherwise. All invariants are checked all the time; a broken one is a line that begins with VIOLATION. docs/testing/scenarios.md
-says how to write one, and lists the verbs of the modules beside this one.
+Nothing happens without a command: clocks do not advance, messages do not arrive and snapshots are not streamed. The only exception is that
+disks sync immediately by default. All invariants are checked continuously, and a violation is printed as a line that starts with VIOLATION.
+docs/testing/scenarios.md explains how to write a scenario and lists the verbs.
 """
 
 from quorate.testkit.engine_simulator.engines.engine import Engine
@@ -16,24 +16,26 @@ from quorate.testkit.fault_names import resolve
 RULE = "----"
 
 TOLD = ("*", "answers", "stops:")
-"""The second words of the lines that `quietly` leaves."""
+"""`quietly` keeps the lines whose second word is one of these."""
 
 MODULES = (processes, links, disks, requests, looking)
-"""Importing them is what fills VERBS."""
+"""The modules that define verbs. Importing them populates VERBS."""
 
 
 class ScenarioError(ValueError):
-    """A scenario that cannot be played, or in which an expectation failed: file, line and what is known."""
+    """A scenario is invalid or one of its expectations failed. The message gives the file, the line and the reason."""
 
 
 class Scenario:
-    """Interprets one file. `node_class` lets a test take one safeguard out of the driver."""
+    """Interprets one scenario file. A test can pass `node_class` to remove a safeguard from the driver."""
 
     def __init__(self, engine: Engine, node_class: type[Node] = Node) -> None:
         self._scene = Scene(engine, node_class)
 
     def run(self, text: str, file: str = "scenario") -> str:
-        """The same file with the output that its commands really give. `file` is named in errors."""
+        """Runs the scenario and returns its text with the actual output in place of the expected output. `file` is used in
+        error messages.
+        """
         out: list[str] = []
         block: list[tuple[str, str]] = []
         skipping = False
@@ -51,7 +53,7 @@ class Scenario:
                     block.append((f"{file}:{number}", line))
         if block:
             where, command = block[-1]
-            raise ScenarioError(f"{where}: no line {RULE} after: {command}")
+            raise ScenarioError(f"{where}: expected a {RULE} line after: {command}")
         return "\n".join(out) + "\n"
 
     def _block(self, commands: list[tuple[str, str]]) -> list[str]:
@@ -72,12 +74,12 @@ class Scenario:
 
 
 def carry_out(scene: Scene, command: list[str]) -> None:
-    """One command, and what it lets the disks do."""
+    """Executes one command and then lets the disks sync."""
     name, *variant = resolve(command[0]).split()
     rest = [*command[1:2], *variant, *command[2:]]  # The variant follows the node: `drift n1 5` means `clock n1 drift 5`.
     found = VERBS.get(name)
     if found is None:
-        raise Mistake(f"unknown command; there are {' '.join(sorted(VERBS))}")
+        raise Mistake(f"unknown command; the commands are {' '.join(sorted(VERBS))}")
     words = Words(scene.nodes, rest)
     try:
         found.act(scene, words)
@@ -90,7 +92,7 @@ def carry_out(scene: Scene, command: list[str]) -> None:
 
 @verb("quietly COMMAND")
 def quietly(scene: Scene, words: Words) -> None:
-    """COMMAND is carried out, and only notes, answers and replicas that stop are printed."""
+    """Runs COMMAND and prints only notes, responses and replicas that stop."""
     lines = scene.stage.trace.lines
     before = len(lines)
     carry_out(scene, [words.word("the command"), *words.rest()])

@@ -1,6 +1,7 @@
-"""What a verb of the scenario language is, and how it reads its words.
+"""The definition of a scenario verb, and the parsing of its arguments.
 
-A word that is wrong is a Mistake that names it and what would be right; not a traceback."""
+An invalid argument raises a `CommandError` that names the argument and the valid values, so the user never sees a traceback.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from quorate.testkit.engine_simulator.world.node import Node
 
 
 class Unmet(ValueError):
-    """An expectation that does not hold. It is an error and not output, so that no rewriting of a file can accept it."""
+    """An expectation failed. This is an exception rather than output, so that regenerating a scenario file cannot accept the failure."""
 
 
 Act = Callable[[Scene, "Words"], None]
@@ -20,7 +21,7 @@ Act = Callable[[Scene, "Words"], None]
 
 @dataclass(frozen=True, slots=True)
 class Verb:
-    """One command of the language."""
+    """One command of the scenario language."""
 
     name: str
     usage: str
@@ -29,11 +30,11 @@ class Verb:
 
 
 VERBS: dict[str, Verb] = {}
-"""By name. Filled by the modules of verbs when they are imported."""
+"""All verbs, by name. The verb modules register them on import."""
 
 
 def verb(usage: str) -> Callable[[Act], Act]:
-    """Make a verb of a function: the first word of its usage is its name, the docstring its meaning."""
+    """Registers a function as a verb. The first word of `usage` is the verb's name, and the function's docstring is its description."""
 
     def register(act: Act) -> Act:
         name = usage.split()[0]
@@ -45,7 +46,7 @@ def verb(usage: str) -> Callable[[Act], Act]:
 
 
 class Words:
-    """What follows the verb in one command, taken from the left."""
+    """The arguments of one command, which are consumed from left to right."""
 
     def __init__(self, nodes: dict[NodeId, Node], words: list[str]) -> None:
         self._nodes = nodes
@@ -56,7 +57,7 @@ class Words:
         return bool(self._left)
 
     def word(self, what: str) -> str:
-        """The next word, whatever it is."""
+        """Consumes and returns the next argument. `what` names it in the error if it is missing."""
         if not self._left:
             raise Mistake(f"{what} is missing")
         return self._left.pop(0)
@@ -66,7 +67,7 @@ class Words:
         return rest
 
     def number(self, what: str, *, otherwise: int | None = None, least: int = 0) -> int:
-        """The next word as a whole number; `otherwise` if there is none."""
+        """Consumes the next argument as an integer. Returns `otherwise` if there is no argument left and a default is given."""
         if not self._left and otherwise is not None:
             return otherwise
         return number(self.word(what), what, least)
@@ -74,31 +75,34 @@ class Words:
     def one_of(self, what: str, known: tuple[str, ...]) -> str:
         word = self.word(what)
         if word not in known:
-            raise Mistake(f"{what} is {' or '.join(known)}, not {word!r}")
+            raise Mistake(f"{what} must be {' or '.join(known)}, got {word!r}")
         return word
 
     def known(self, name: NodeId) -> NodeId:
-        """A name that must be a node's."""
+        """Returns `name` after checking that it is the name of a node."""
         if name not in self._nodes:
-            raise Mistake(f"there is no node {name!r}; there are {' '.join(self._nodes)}")
+            raise Mistake(f"unknown node {name!r}; the nodes are {' '.join(self._nodes)}")
         return name
 
     def node(self) -> Node:
         return self._nodes[self.known(self.word("the node"))]
 
     def running(self) -> Node:
-        """The next word as a node that is not down."""
+        """Consumes the next argument as a node, which must be running."""
         node = self.node()
         if node.core is None:
             raise Mistake(f"{node.name} is down")
         return node
 
     def names(self) -> list[NodeId]:
-        """The other words as nodes; all nodes if there are none."""
+        """Consumes the remaining arguments as node names. Returns all nodes if there are no arguments left."""
         return [self.known(name) for name in self.rest()] or list(self._nodes)
 
     def pairs(self) -> list[Pair]:
-        """The other words as links: `n1>n2` is one direction, `n1>` all from n1, `>n1` all to it, `n1` all of it both ways."""
+        """Consumes the remaining arguments as links.
+
+        `n1>n2` is one directed link, `n1>` is all links from n1, `>n1` is all links to n1, and `n1` is all links from and to n1.
+        """
         found: list[Pair] = []
         for word in self.rest():
             source, arrow, destination = word.partition(">")
@@ -106,7 +110,7 @@ class Words:
                 if name:
                     self.known(name)
             if not source and not destination:
-                raise Mistake(f"a link is n1>n2, n1>, >n1 or n1, not {word!r}")
+                raise Mistake(f"a link must have the form n1>n2, n1>, >n1 or n1, got {word!r}")
             every = [(one, other) for one in self._nodes for other in self._nodes if one != other]
             if arrow:
                 found += [pair for pair in every if pair[0] == (source or pair[0]) and pair[1] == (destination or pair[1])]
@@ -115,16 +119,16 @@ class Words:
         return found
 
     def end(self) -> None:
-        """There must be nothing left."""
+        """Checks that all arguments have been consumed."""
         if self._left:
-            raise Mistake(f"{' '.join(self._left)!r} is too much")
+            raise Mistake(f"unexpected argument {' '.join(self._left)!r}")
 
 
 def number(word: str, what: str, least: int = 0) -> int:
     try:
         value = int(word)
     except ValueError:
-        raise Mistake(f"{what} is a whole number, not {word!r}") from None
+        raise Mistake(f"{what} must be an integer, got {word!r}") from None
     if value < least:
-        raise Mistake(f"{what} is at least {least}, not {value}")
+        raise Mistake(f"{what} must be at least {least}, got {value}")
     return value

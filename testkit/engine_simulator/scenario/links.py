@@ -1,4 +1,4 @@
-"""Verbs for links and the messages under way on them. The shapes of partial connectivity are those of faults/shapes.py."""
+"""Scenario verbs for links and in-flight messages. The partition shapes are defined in faults/shapes.py."""
 
 from quorate.protocols.core import Message, NodeId
 from quorate.testkit.engine_simulator.faults import shapes
@@ -7,9 +7,9 @@ from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 from quorate.testkit.engine_simulator.trace import describe
 
 SETTLE_ROUNDS_MAX = 200
-"""A scenario that needs longer does not settle at all."""
+"""The maximum number of delivery rounds. A scenario that needs more will never settle."""
 SIDES = "/"
-"""What stands between two groups of nodes."""
+"""The separator between two groups of nodes."""
 
 Waiting = tuple[NodeId, NodeId, Message]
 
@@ -18,7 +18,7 @@ Waiting = tuple[NodeId, NodeId, Message]
 
 
 def matching(scene: Scene, words: Words) -> list[Waiting]:
-    """The messages under way on the links that the words name; all without words."""
+    """Returns the in-flight messages on the links that the arguments name, or on all links if there are no arguments."""
     waiting = scene.stage.mailbox.waiting
     if not words.more:
         return list(waiting)
@@ -34,7 +34,7 @@ def hand_over(scene: Scene, messages: list[Waiting]) -> None:
 
 
 def deliver_all(scene: Scene) -> None:
-    """Until nothing is under way."""
+    """Delivers messages until none is in flight."""
     for _ in range(SETTLE_ROUNDS_MAX):
         scene.let_happen()
         if not scene.stage.mailbox.waiting:
@@ -45,19 +45,19 @@ def deliver_all(scene: Scene) -> None:
 
 @verb("deliver [LINK...]")
 def deliver(scene: Scene, words: Words) -> None:
-    """The messages under way arrive; what the nodes then send does not yet."""
+    """Delivers the messages in flight, but not the messages that the nodes send in response."""
     hand_over(scene, matching(scene, words))
 
 
 @verb("settle")
 def settle(scene: Scene, words: Words) -> None:
-    """Messages arrive until none is under way."""
+    """Delivers messages until none is in flight."""
     deliver_all(scene)
 
 
 @verb("drop [LINK...]")
 def drop(scene: Scene, words: Words) -> None:
-    """The messages under way are lost."""
+    """Drops the messages in flight."""
     for one in matching(scene, words):
         scene.stage.mailbox.waiting.remove(one)
         scene.say("--", f"lost {one[0]}>{one[1]} {describe(one[2])}")
@@ -65,13 +65,13 @@ def drop(scene: Scene, words: Words) -> None:
 
 @verb("duplicate [LINK...]")
 def duplicate(scene: Scene, words: Words) -> None:
-    """The messages under way are under way twice."""
+    """Duplicates the messages in flight."""
     scene.stage.mailbox.waiting += matching(scene, words)
 
 
 @verb("waiting")
 def waiting(scene: Scene, words: Words) -> None:
-    """Print which messages are under way."""
+    """Prints the messages in flight."""
     for source, destination, message in scene.stage.mailbox.waiting:
         scene.say(f"{source}>{destination}", describe(message))
 
@@ -81,7 +81,7 @@ def waiting(scene: Scene, words: Words) -> None:
 
 @verb("cut LINK...")
 def cut(scene: Scene, words: Words) -> None:
-    """What is sent on these links from now on is lost, and nobody is told; what is under way still arrives."""
+    """Silently drops all messages that are sent on these links from now on. Messages already in flight still arrive."""
     if not words.more:
         raise Mistake("the link is missing")
     scene.stage.network.cut(words.pairs())
@@ -89,13 +89,13 @@ def cut(scene: Scene, words: Words) -> None:
 
 @verb("heal [LINK...]")
 def heal(scene: Scene, words: Words) -> None:
-    """These links are open again; without LINK, all."""
+    """Heals these links, or all links if none is given."""
     scene.stage.network.heal(words.pairs() if words.more else None)
 
 
 @verb("isolate NODE")
 def isolate(scene: Scene, words: Words) -> None:
-    """Cut NODE off from all others, both ways."""
+    """Cuts NODE off from all other nodes, in both directions."""
     scene.stage.network.cut(shapes.isolate(list(scene.nodes), words.node().name))
 
 
@@ -105,36 +105,36 @@ def sides(words: Words) -> tuple[list[NodeId], list[NodeId]]:
         left.append(words.known(word))
     right = [words.known(name) for name in words.rest()]
     if not left or not right or set(left) & set(right):
-        raise Mistake(f"two groups of nodes that have none in common stand around {SIDES}")
+        raise Mistake(f"expected two non-empty, disjoint groups of nodes separated by {SIDES}")
     return left, right
 
 
 @verb("partition NODE... / NODE...")
 def partition(scene: Scene, words: Words) -> None:
-    """Cut two groups off from each other, both ways."""
+    """Cuts two groups off from each other, in both directions."""
     scene.stage.network.cut(shapes.halves(*sides(words)))
 
 
 @verb("one-way NODE... / NODE...")
 def one_way(scene: Scene, words: Words) -> None:
-    """What the first group sends no longer arrives at the second; the way back stays open."""
+    """Cuts the links from the first group to the second. The reverse direction stays open."""
     scene.stage.network.cut(shapes.one_way(*sides(words)))
 
 
 @verb("bridge [NODE...]")
 def bridge(scene: Scene, words: Words) -> None:
-    """Two halves see each other only through the node in the middle of the list."""
+    """Splits the nodes into two halves that can communicate only through the node in the middle of the list."""
     scene.stage.network.cut(shapes.bridge(words.names()))
 
 
 @verb("ring [NODE...]")
 def ring(scene: Scene, words: Words) -> None:
-    """Every node reaches only its neighbours in the list, near enough for a majority, and no two the same ones."""
+    """Lets each node reach only its nearest neighbours in the list, so that every node sees a different majority."""
     scene.stage.network.cut(shapes.ring(words.names()))
 
 
 @verb("unreachable NODE PEER")
 def unreachable(scene: Scene, words: Words) -> None:
-    """NODE hears that its connection to PEER broke."""
+    """Notifies NODE that its connection to PEER has broken."""
     node, peer = words.running(), words.node().name
     node.tell(lambda core: core.unreachable(peer))

@@ -1,4 +1,4 @@
-"""Verbs that print what is so, or demand it."""
+"""Scenario verbs that print or assert the state of the cluster."""
 
 from quorate.testkit.engine_simulator.scenario.language import Unmet, Words, verb
 from quorate.testkit.engine_simulator.scenario.scene import Scene
@@ -9,7 +9,7 @@ NOBODY = "nobody"
 
 
 def told(node: Node) -> str:
-    """What a node is, in one line."""
+    """Returns a one-line description of a node's state."""
     if node.core is None:
         return "down"
     status = node.core.status
@@ -24,14 +24,14 @@ def told(node: Node) -> str:
 
 @verb("state [NODE...]")
 def state(scene: Scene, words: Words) -> None:
-    """Print what these nodes, or all, are."""
+    """Prints the state of these nodes, or of all nodes."""
     for name in words.names():
         scene.say(name, told(scene.nodes[name]))
 
 
 @verb("log [NODE...]")
 def log(scene: Scene, words: Words) -> None:
-    """Print what the logs of these nodes, or of all, hold."""
+    """Prints the logs of these nodes, or of all nodes."""
     for name in words.names():
         log = scene.nodes[name].written
         base = f"snapshot {log.base}/{log.snapshot.term} " if log.snapshot is not None else ""
@@ -40,9 +40,11 @@ def log(scene: Scene, words: Words) -> None:
 
 @verb("expect leader|term|committed|voters|down|agreement ...")
 def expect(scene: Scene, words: Words) -> None:
-    """Fail unless it is so: `leader NODE` or `leader nobody`; `term NUMBER`, `committed INDEX` on the NODEs that follow, or on all that
-    run; `voters NODE...` by what the leader knows; `down NODE...`; `agreement`: all that run have applied the same. Prints nothing."""
-    match words.one_of("what to expect", ("leader", "term", "committed", "voters", "down", "agreement")):
+    """Fails unless a condition holds, and prints nothing. `leader NODE` and `leader nobody` check the leader. `term NUMBER` and `committed
+    INDEX` check the NODEs listed after them, or all running nodes. `voters NODE...` checks the leader's configuration. `down NODE...`
+    checks that the nodes are down. `agreement` checks that all running nodes have applied the same entries.
+    """
+    match words.one_of("the condition", ("leader", "term", "committed", "voters", "down", "agreement")):
         case "leader":
             wanted, leader = words.word("NODE or nobody"), scene.stage.leader()
             demand(wanted if wanted == NOBODY else words.known(wanted), NOBODY if leader is None else leader.name, "the leader")
@@ -60,7 +62,9 @@ def expect(scene: Scene, words: Words) -> None:
         case _:
             digests = {name: (node.machine.applied, node.machine.digest) for name, node in scene.nodes.items() if node.core is not None}
             if len(set(digests.values())) > 1:
-                raise Unmet("applied are " + ", ".join(f"{applied} on {name}" for name, (applied, _) in digests.items()))
+                raise Unmet(
+                    "the applied states differ: index " + ", ".join(f"{applied} on {name}" for name, (applied, _) in digests.items())
+                )
 
 
 def each(scene: Scene, words: Words, wanted: int, field: str) -> None:
@@ -71,7 +75,7 @@ def each(scene: Scene, words: Words, wanted: int, field: str) -> None:
 
 def demand(wanted: object, found: object, what: str) -> None:
     if wanted != found:
-        raise Unmet(f"{what} is {show(found)}, not {show(wanted)}")
+        raise Unmet(f"expected {what} to be {show(wanted)}, got {show(found)}")
 
 
 def show(value: object) -> str:

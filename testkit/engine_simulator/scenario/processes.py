@@ -1,4 +1,4 @@
-"""Verbs for processes and their clocks: begin, pass time, elect, crash, restart, pause."""
+"""Scenario verbs for processes and clocks: starting a cluster, advancing time, elections, crashes, restarts and pauses."""
 
 from inspect import signature
 
@@ -10,18 +10,18 @@ from quorate.testkit.engine_simulator.world.node import Node
 
 NODES_MAX = 9
 TICKS_MAX = 10_000
-"""One command must not run for minutes."""
+"""The maximum number of ticks per command, which keeps a command from running for minutes."""
 CAMPAIGN_TICKS_MAX = 1_000
 DRIFT_PPM_MAX = 900_000
-"""Beyond it a clock nearly stands still, or runs twice as fast: no drift any more."""
+"""The maximum drift. Beyond this, a clock would almost stop or run twice as fast, which is no longer drift."""
 
 
 @verb("cluster COUNT [OPTION=FIGURE...] [NODE.OPTION=FIGURE...]")
 def cluster(scene: Scene, words: Words) -> None:
-    """Start n1 to nCOUNT, the engine made with these options; with a node's name before it, an option is that node's alone."""
-    count = words.number("how many nodes", least=1)
+    """Starts nodes n1 to nCOUNT with these engine options. An option that is prefixed with a node's name applies only to that node."""
+    count = words.number("COUNT", least=1)
     if count > NODES_MAX:
-        raise Mistake(f"a scenario has {NODES_MAX} nodes at most, not {count}")
+        raise Mistake(f"COUNT must be at most {NODES_MAX}, got {count}")
     every: dict[str, int] = {}
     own: dict[NodeId, dict[str, int]] = {}
     for word in words.rest():
@@ -29,7 +29,7 @@ def cluster(scene: Scene, words: Words) -> None:
         name, dot, option = key.rpartition(".")
         known = list(signature(scene.engine.configure).parameters)
         if not equals or option not in known:
-            raise Mistake(f"{word!r} is no option=figure; the options of {scene.engine.name} are {' '.join(known)}")
+            raise Mistake(f"expected option=value, got {word!r}; the options of {scene.engine.name} are {' '.join(known)}")
         (own.setdefault(name, {}) if dot else every)[option] = number(figure, option, least=-1)
     try:
         scene.raise_curtain(count, every, own)
@@ -49,7 +49,7 @@ def pass_tick(scene: Scene, node: Node) -> None:
 
 @verb("tick NODE [COUNT]")
 def tick(scene: Scene, words: Words) -> None:
-    """COUNT ticks pass on NODE, one turn each. Without COUNT, one."""
+    """Advances NODE's clock by COUNT ticks (default 1), with one turn per tick."""
     node = words.running()
     for _ in range(words.number("COUNT", otherwise=1)):
         pass_tick(scene, node)
@@ -57,29 +57,31 @@ def tick(scene: Scene, words: Words) -> None:
 
 @verb("clock NODE COUNT | NODE drift PPM")
 def clock(scene: Scene, words: Words) -> None:
-    """NODE's clock jumps COUNT ticks ahead, or back if COUNT is negative; its next turn notices that. With `drift`, the clock runs PPM
-    parts in a million faster (slower if negative) than true time, which `wait` and `run` let pass."""
+    """Makes NODE's clock jump forward by COUNT ticks, or back if COUNT is negative. NODE notices the jump in its next turn. With `drift`,
+    the clock runs PPM parts per million faster (or slower, if negative) than true time, which `wait` and `run` advance.
+    """
     node, word = words.node(), words.word("COUNT")
     if word != "drift":
         node.clock.jump(number(word, "COUNT", least=-TICKS_MAX) * node.clock.tick_ns)
         return
     rate = words.number("PPM", least=-DRIFT_PPM_MAX)
     if rate > DRIFT_PPM_MAX:
-        raise Mistake(f"PPM is at most {DRIFT_PPM_MAX}, not {rate}")
+        raise Mistake(f"PPM must be at most {DRIFT_PPM_MAX}, got {rate}")
     node.clock.drift(scene.stage.schedule.now, rate)
 
 
 @verb("wait COUNT")
 def wait(scene: Scene, words: Words) -> None:
-    """COUNT ticks of true time pass: every running node takes a turn at each tick of its own clock, and disks get done what is due.
-    No message arrives."""
+    """Advances true time by COUNT ticks without delivering messages. Every running node takes a turn at each tick of its own clock, and
+    disks complete the syncs that are due.
+    """
     for _ in range(ticks(words)):
         pass_time(scene)
 
 
 @verb("run COUNT")
 def run(scene: Scene, words: Words) -> None:
-    """COUNT ticks of true time pass, and after each of them every message arrives."""
+    """Advances true time by COUNT ticks and delivers all messages after each tick."""
     for _ in range(ticks(words)):
         pass_time(scene)
         deliver_all(scene)
@@ -88,12 +90,12 @@ def run(scene: Scene, words: Words) -> None:
 def ticks(words: Words) -> int:
     count = words.number("COUNT")
     if count > TICKS_MAX:
-        raise Mistake(f"COUNT is at most {TICKS_MAX}, not {count}")
+        raise Mistake(f"COUNT must be at most {TICKS_MAX}, got {count}")
     return count
 
 
 def pass_time(scene: Scene) -> None:
-    """One tick of true time."""
+    """Advances true time by one tick."""
     stage = scene.stage
     end = stage.schedule.now + stage.settings.tick_ns
 
@@ -119,7 +121,7 @@ def pass_time(scene: Scene) -> None:
 
 
 ASKING = ("candidate", "precandidate", "looking")
-"""The engines' words for a node that asks for votes."""
+"""The engines' names for the role of a node that is requesting votes."""
 
 
 def ask_for_votes(scene: Scene, node: Node) -> None:
@@ -132,13 +134,13 @@ def ask_for_votes(scene: Scene, node: Node) -> None:
 
 @verb("campaign NODE")
 def campaign(scene: Scene, words: Words) -> None:
-    """Ticks pass on NODE until it asks for votes."""
+    """Advances NODE's clock until NODE requests votes."""
     ask_for_votes(scene, words.running())
 
 
 @verb("elect NODE")
 def elect(scene: Scene, words: Words) -> None:
-    """Ticks pass on NODE until it asks for votes, then every message arrives; prints only who leads then."""
+    """Advances NODE's clock until NODE requests votes, then delivers all messages. Prints only the resulting leader."""
     node, trace = words.running(), scene.stage.trace
     trace.on = False
     try:
@@ -150,17 +152,18 @@ def elect(scene: Scene, words: Words) -> None:
     scene.say("--", "nobody leads" if leader is None else f"{leader.name} leads term {leader.leads}")
 
 
-# --- life and death ---
+# --- crashes, restarts and pauses ---
 
 
 @verb("kill NODE [--lose-unsynced|--torn-tail]")
 def kill(scene: Scene, words: Words) -> None:
-    """NODE's process dies, and its disk keeps all that was written. With `--lose-unsynced` the disk keeps only what was synced, and with
-    `--torn-tail` also half of the first batch that was not."""
+    """Kills NODE's process. By default its disk keeps everything that was written. With `--lose-unsynced` the disk keeps only synced data,
+    and with `--torn-tail` it also keeps half of the first unsynced batch.
+    """
     node = words.running()
     option = words.one_of("the option", ("--lose-unsynced", "--torn-tail")) if words.more else ""
     if option == "--torn-tail" and not node.disk.pending:
-        raise Mistake(f"{node.name} is writing nothing; `hold` keeps a batch from being synced")
+        raise Mistake(f"{node.name} has no unsynced batch; use `hold` to keep a batch from being synced")
     if option:
         node.disk.discard()
     else:
@@ -172,22 +175,22 @@ def kill(scene: Scene, words: Words) -> None:
 
 @verb("restart NODE")
 def restart(scene: Scene, words: Words) -> None:
-    """NODE, which is down, starts again from what its disk holds."""
+    """Restarts NODE, which must be down, from the state on its disk."""
     node = words.node()
     if node.core is not None:
-        raise Mistake(f"{node.name} is running")
+        raise Mistake(f"{node.name} is already running")
     scene.stage.start(node)
 
 
 @verb("pause NODE")
 def pause(scene: Scene, words: Words) -> None:
-    """NODE's process stands still (SIGSTOP): what arrives waits in front of it."""
+    """Pauses NODE's process, like SIGSTOP. Incoming messages are queued."""
     words.running().paused = True
 
 
 @verb("resume NODE")
 def resume(scene: Scene, words: Words) -> None:
-    """NODE's process, which was paused, goes on."""
+    """Resumes NODE's paused process."""
     node = words.running()
     if not node.paused:
         raise Mistake(f"{node.name} is not paused")

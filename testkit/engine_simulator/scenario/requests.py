@@ -1,6 +1,6 @@
-"""Verbs for what clients and administrators ask of a node, and the answers that they get.
+"""Scenario verbs for client and administrator requests, and the printing of their responses.
 
-TARGET need not be a node that there is: what becomes of such a request is for the engine to say.
+TARGET need not be an existing node. The engine decides how to handle such a request.
 """
 
 from collections.abc import Callable
@@ -28,47 +28,48 @@ def answer_to(scene: Scene, label: str) -> Callable[[Operation, Outcome, NodeId 
 
 @verb("propose NODE VALUE")
 def propose(scene: Scene, words: Words) -> None:
-    """Ask NODE to replicate VALUE."""
+    """Asks NODE to replicate VALUE."""
     node, value = words.node(), words.word("VALUE")
     ask(scene, node.name, Operation("write", answer_to(scene, f'"{value}"'), data=value.encode()))
 
 
 @verb("read NODE")
 def read(scene: Scene, words: Words) -> None:
-    """Ask NODE for a read barrier."""
+    """Requests a read barrier from NODE."""
     ask(scene, words.node().name, Operation("read", answer_to(scene, "a read")))
 
 
 @verb("lease NODE")
 def lease(scene: Scene, words: Words) -> None:
-    """Ask NODE for a read barrier, by its lease where it may."""
+    """Requests a read barrier from NODE, which may use its lease."""
     ask(scene, words.node().name, Operation("lease", answer_to(scene, "a lease read")))
 
 
 @verb("transfer NODE TARGET")
 def transfer(scene: Scene, words: Words) -> None:
-    """Ask NODE to hand its leadership over to TARGET."""
+    """Asks NODE to transfer leadership to TARGET."""
     node, target = words.node(), words.word("TARGET")
     ask(scene, node.name, Operation("transfer", answer_to(scene, f"the transfer to {target}"), to=target))
 
 
 @verb("change NODE add|promote|promote_by_hand|remove TARGET [promote]")
 def change(scene: Scene, words: Words) -> None:
-    """Ask NODE to add TARGET as a learner (and promote it as soon as it has caught up), to promote a learner, to be primary itself whatever
-    that loses, or to remove a member."""
+    """Asks NODE to add TARGET as a learner (and optionally promote it once it has caught up), to promote a learner, to become primary even
+    at the risk of losing data, or to remove a member.
+    """
     node = words.node()
     what = words.one_of("the change", ("add", "promote", "promote_by_hand", "remove"))
     wanted: MembershipChange
     if what == "add":
         target = words.word("TARGET")
         if target[0] != "n" or not target[1:].isdecimal():
-            raise Mistake(f"a node's name is n and its number, not {target!r}")
-        promote = words.more and words.one_of("the rest", ("promote",)) == "promote"
+            raise Mistake(f"a node name must be n followed by a number, got {target!r}")
+        promote = words.more and words.one_of("the last argument", ("promote",)) == "promote"
         known = scene.nodes.get(target)
         if known is None:
             joining = replace(member(int(target[1:]), voter=False), promote=promote)
             scene.stage.start(scene.stage.add(joining, Configuration()))
-        else:  # with the number and the disk that it has now
+        else:  # the node rejoins with its current number and disk
             joining = Member(target, known.number, storage=known.storage, voter=False, promote=promote)
         wanted = AddLearner(joining)
     else:

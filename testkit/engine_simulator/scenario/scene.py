@@ -1,4 +1,4 @@
-"""What the verbs of a scenario act on: a world in which nothing happens without a command, and its output."""
+"""The state on which scenario verbs operate: a world in which nothing happens without a command, and its output."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -12,17 +12,17 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.world import World
 
 Figures = Mapping[str, int]
-"""An engine's options by name."""
+"""An engine's options, by name."""
 
 
 class Mistake(ValueError):
-    """A command that cannot be carried out. The interpreter adds its usage, file and line."""
+    """A command is invalid or cannot be executed. The interpreter adds the usage, the file and the line to the message."""
 
     usage = ""
 
 
 class Mailbox(Network):
-    """A network on which messages wait until a command moves them."""
+    """A network that holds messages until a command delivers or drops them."""
 
     waiting: list[tuple[NodeId, NodeId, Message]]
 
@@ -33,16 +33,16 @@ class Mailbox(Network):
 
 
 class Stage(World):
-    """A world in which nothing happens by itself."""
+    """A world in which nothing happens without a command."""
 
     def __init__(self, engine: Engine, nodes: int, figures: Figures, own: Mapping[NodeId, Figures], node_class: type[Node]) -> None:
         self._figures = figures
         self._own = own
         self.transfers: list[tuple[Node, Transfer, Image]] = []
         self.sync_ns: dict[NodeId, int] = {}
-        """How long a sync takes on the disks that were made slow."""
+        """The duration of a sync on each disk that has been slowed down."""
         settings = Settings(nodes=nodes, rule=QUIET, hint_ppm=0, compact_every=0, fsync_ns=1)
-        # Clocks move by command here, far beyond any bound: only a lease read that is really stale tells of a broken lease.
+        # Commands can move clocks far beyond the drift bound, so the lease invariant is disabled. Only an actual stale read is a violation.
         stage = replace(engine, lease=None, options=lambda settings: engine.configure(**figures))
         super().__init__(stage, settings, seed=1, node_class=node_class, trace=True, timed=False)
 
@@ -62,7 +62,7 @@ class Stage(World):
 
 
 class Scene:
-    """A stage once there is one, and the helpers that verbs share."""
+    """The context of a running scenario: its world, once it has been created, and the helpers that verbs share."""
 
     def __init__(self, engine: Engine, node_class: type[Node]) -> None:
         self.engine = engine
@@ -72,7 +72,7 @@ class Scene:
     @property
     def stage(self) -> Stage:
         if self._stage is None:
-            raise Mistake("a scenario begins with `cluster`")
+            raise Mistake("a scenario must begin with `cluster`")
         return self._stage
 
     @property
@@ -80,7 +80,7 @@ class Scene:
         return {} if self._stage is None else self._stage.nodes
 
     def raise_curtain(self, nodes: int, figures: Figures, own: Mapping[NodeId, Figures]) -> None:
-        """Begin anew with so many nodes, all started."""
+        """Replaces the world with a new cluster of `nodes` nodes and starts them all."""
         self._stage = stage = Stage(self.engine, nodes, figures, own, self._node_class)
         stage.trace.on = False
         for node in stage.nodes.values():
@@ -91,7 +91,7 @@ class Scene:
         self.stage.trace.say(who, what)
 
     def let_happen(self) -> None:
-        """Disks sync; nothing else is due."""
+        """Lets the disks sync, which is the only event that can be due, and runs a full invariant check."""
         stage = self.stage
         stage.schedule.run_until(stage.schedule.now + 1)
         stage.checker.full_check()
