@@ -1,8 +1,11 @@
-"""Make a failing case smaller: fewer steps, fewer strikes, fewer clients, fewer nodes, while the same invariant fails.
+"""Shrinks a failing case to fewer steps, faults, clients and nodes that still violate the same invariant.
 
-"the same failure" is the same invariant, not the same trace; every candidate is run from its beginning just as the command that replays it
-would, so the returned case fails. Strikes are minimised by ddmin (Zeller & Hildebrandt, "Simplifying and isolating failure-inducing input",
-2002): if the budget suffices, every remaining strike is necessary."""
+Two failures count as the same if they violate the same invariant, even if their traces differ. Every candidate is run from the start,
+exactly as the replay command would run it, so the returned case is guaranteed to fail.
+
+Faults are minimized with ddmin (Zeller & Hildebrandt, "Simplifying and isolating failure-inducing input", 2002). If the budget is
+sufficient, every remaining fault is necessary.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -11,38 +14,41 @@ from itertools import pairwise
 from quorate.testkit.engine_simulator.campaign import SAFETY, Result
 from quorate.testkit.engine_simulator.case import Case
 
-# A run takes about 50 ms, so this is half a minute. Most schedules need a quarter of it.
+# A run takes about 50 ms, so this is half a minute. Most cases need a quarter of the budget.
 RUNS_MAX = 600
 
-# Where only a later phase fails, nothing tells how many steps were needed: they are halved until this few more or less do not matter.
+# If only a later phase fails, the number of necessary steps is unknown. It is found by bisection, down to this granularity.
 STEPS_GRAIN = 16
 
 Run = Callable[[Case], Result]
 Progress = Callable[[int, Case], None]
-"""(runs so far, the smallest case so far)"""
+"""A callback that receives the number of runs so far and the smallest case so far."""
 
 
 class NothingToShrink(ValueError):
-    """The case that was to be shrunk breaks no invariant."""
+    """The case to be shrunk does not violate any invariant."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shrunk:
-    """The smallest case that was found."""
+    """The smallest failing case that was found."""
 
     case: Case
     result: Result
     runs: int
     minimal: bool
-    """No strike can be left out, no fewer steps, clients or nodes were found. False if it ended before that was known."""
+    """True if no fault can be omitted and no case with fewer steps, clients or nodes was found. False if shrinking stopped early."""
 
 
 class _BudgetSpent(Exception):
-    """The budget of runs is used up."""
+    """The run budget is exhausted."""
 
 
 def shrink(case: Case, run: Run, *, runs_max: int = RUNS_MAX, progress: Progress = lambda runs, case: None) -> Shrunk:
-    """The smallest case with the failure of this one; `NothingToShrink` if it has none. Ctrl-C ends it with the smallest so far."""
+    """Returns the smallest case that fails in the same way as `case`.
+
+    Raises `NothingToShrink` if `case` does not fail. Ctrl-C stops the search and returns the smallest case so far.
+    """
     shrinking = _Shrinking(case, run, runs_max, progress)
     try:
         shrinking.go()
@@ -53,24 +59,24 @@ def shrink(case: Case, run: Run, *, runs_max: int = RUNS_MAX, progress: Progress
 
 
 class _Shrinking:
-    """The smallest case so far, and what was tried."""
+    """The state of a shrink: the smallest case so far and the cases that have been tried."""
 
     def __init__(self, case: Case, run: Run, runs_max: int, progress: Progress) -> None:
         self._run = run
         self._runs_max = runs_max
         self._progress = progress
         self._tried: dict[Case, Result | None] = {}
-        """What was run: the result if it is the same failure."""
+        """The result of each case that has been run, or None if it did not fail in the same way."""
         self.runs = 1
         self.result = run(case)
         if self.result.violation is None:
-            raise NothingToShrink(f"seed {case.seed} breaks no invariant: there is nothing to shrink")
+            raise NothingToShrink(f"seed {case.seed} violates no invariant, so there is nothing to shrink")
         self._invariant = self.result.violation.invariant
         self._take(case, self.result)
         self._whole = self.best
 
     def go(self) -> None:
-        """Repeat until a whole round makes nothing smaller."""
+        """Shrinks repeatedly until a full round makes no progress."""
         before = None
         while before != self.best:
             before = self.best
@@ -81,7 +87,7 @@ class _Shrinking:
             self._fewer_nodes()
 
     def _take(self, case: Case, result: Result) -> None:
-        """This is the smallest failing case now. What comes after the event that failed in the safety phase does not matter."""
+        """Makes `case` the smallest failing case. If it failed in the safety phase, the steps after the failure are dropped."""
         self.best = replace(case, steps=result.events) if result.phase == SAFETY else case
         self.result = result
         self._progress(self.runs, self.best)
@@ -99,7 +105,7 @@ class _Shrinking:
             self._take(case, failed)
         return failed is not None
 
-    # --- what is made smaller ---
+    # --- reductions ---
 
     def _fewer_steps(self) -> None:
         less = 0 if self.result.phase == SAFETY else self.best.steps // 2
@@ -132,17 +138,20 @@ class _Shrinking:
                 return
 
     def _fewer_nodes(self) -> None:
-        """With other nodes the same strikes hit others: it may take all of them again, to be minimised in the next round."""
+        """Tries smaller clusters.
+
+        Faults hit different nodes in a smaller cluster, so the full set of faults may be needed again. The next round minimizes it.
+        """
         for nodes in range(1, self.result.settings.nodes):
             if self._fails(replace(self.best, nodes=nodes)) or self._fails(replace(self._whole, nodes=nodes, clients=self.best.clients)):
                 return
 
 
 def candidates(kept: list[int], parts: int) -> Iterator[tuple[list[int], int]]:
-    """ddmin: each of the parts alone, to be halved next; then each complement, whose parts stay as they are."""
+    """Yields the ddmin candidates with their next granularity: first each part alone, then the complement of each part."""
     cuts = list(pairwise(len(kept) * part // parts for part in range(parts + 1)))
     for first, end in cuts:
         yield kept[first:end], 2
-    if parts > 2:  # of two parts, one is the other's complement
+    if parts > 2:  # with two parts, each is the complement of the other
         for first, end in cuts:
             yield kept[:first] + kept[end:], parts - 1

@@ -1,7 +1,8 @@
-"""The configuration that a seed chooses: how many nodes, which faults exist and how often, zero included (swarm testing).
+"""Swarm testing: the seed chooses the number of nodes, the enabled faults and their rates, which may be zero.
 
-Every rate comes from the seed and from nothing else, so that a seed alone replays a run. Groce et al., "Swarm testing" (2012): leaving
-features out finds bugs that all of them together hide."""
+Every rate depends only on the seed, so the seed is enough to replay a run. Omitting features finds bugs that stay hidden when all features
+are enabled (Groce et al., "Swarm testing", 2012).
+"""
 
 from dataclasses import dataclass
 from random import Random
@@ -11,7 +12,7 @@ from quorate.testkit.engine_simulator.world.policy import Jitter, Rule
 from quorate.testkit.engine_simulator.world.schedule import MICROSECOND, MILLISECOND
 from quorate.testkit.fault_names import ENGINE_FAULTS
 
-# One tick of every core. Engines count timeouts in ticks, so only ratios matter.
+# The tick length of every core. Engines count timeouts in ticks, so only ratios matter.
 TICK_NS = 10 * MILLISECOND
 
 PROFILES: dict[str, frozenset[str]] = {
@@ -25,71 +26,71 @@ PROFILES: dict[str, frozenset[str]] = {
     "disks": frozenset({"slow-disk", "stall-disk", "fail-disk", "kill at step", "kill soon", "isolate leader", "partition", "heal"}),
     "members": frozenset({"learner", "promote", "remove", "transfer", "wipe-disk", "isolate leader", "kill", "heal"}),
 }
-"""The most frequent faults of a world: related faults together find rare bugs."""
+"""The faults that each profile injects most often. Combining related faults finds rare bugs."""
 
 QUIET = Rule(delay_ns=200 * MICROSECOND)
 
 
 @dataclass(slots=True)
 class Settings:
-    """One world's configuration. The defaults are a quiet one."""
+    """The configuration of one world. The defaults describe a world without faults."""
 
     nodes: int = 3
     tick_ns: int = TICK_NS
     rule: Rule = QUIET
     turn_ns: int = 0
-    """A node that is woken waits up to this long before it looks at everything that came in the meantime."""
+    """The maximum delay between waking a node and its turn, in which it handles all input that has arrived."""
     fsync_ns: int = 300 * MICROSECOND
     slow_fsync_ns: int = 200 * MILLISECOND
     slow_fsync_ppm: int = 0
     apply_slice: int = 0
-    """At most this many entries are applied in one turn; 0 for all."""
+    """The maximum number of entries applied in one turn, or 0 for no limit."""
     compact_every: int = 20
-    """Entries applied between two snapshots; 0 for none."""
+    """The number of entries applied between snapshots, or 0 to disable snapshots."""
     snapshot_ns: int = 20 * MILLISECOND
-    """A snapshot transfer takes between this and ten times as long."""
+    """The minimum duration of a snapshot transfer. The maximum is ten times as long."""
     snapshot_break_ppm: int = 0
     hint_ppm: int = 1_000_000
-    """How often a peer is notified at once that a connection broke."""
+    """The probability that a peer is notified promptly of a broken connection."""
     clients: int = 3
     think_ns: int = 5 * MILLISECOND
     timeout_ns: int = 600 * MILLISECOND
     read_ppm: int = 400_000
     lease_ppm: int = 500_000
-    """The share of the reads that ask for the lease."""
+    """The fraction of reads that are lease reads."""
     retries: int = 3
-    """How often a client retries an uncertain write before it gives up."""
+    """The number of times that a client retries a write with an unknown outcome before it gives up."""
     two_nodes_ppm: int = 0
-    """How often a write is sent to two nodes at once."""
+    """The probability that a write is sent to two nodes at once."""
     short_timeout_ppm: int = 0
-    """How often a client waits a tenth of `timeout_ns` only, and retries while the first request is still under way."""
+    """The probability that a client waits only a tenth of `timeout_ns`, and so retries while the first request is still in flight."""
     delayed_ppm: int = 0
-    """How often a request reaches its node very late."""
+    """The probability that a request reaches its node very late."""
     idle_ppm: int = 0
-    """How often a client is idle for longer than its session's time to live."""
+    """The probability that a client becomes idle after a call, possibly for longer than its session's time to live."""
     read_back_ppm: int = 0
-    """How often another client reads from another node as soon as a write was acknowledged."""
+    """The probability that an acknowledged write is immediately followed by another client's read on any node."""
     fault_ns: int = 0
-    """Mean time between faults; 0 for none."""
+    """The mean time between faults, or 0 to disable faults."""
     profile: str = "anything"
-    """One of PROFILES."""
+    """The name of one of the PROFILES."""
     weights: tuple[int, ...] = (0,) * len(ENGINE_FAULTS)
-    """How likely each of ENGINE_FAULTS is."""
+    """The relative frequency of each fault in ENGINE_FAULTS."""
     repair_ns: int = 500 * MILLISECOND
-    """Mean time until a crashed node restarts."""
+    """The mean time until a crashed node restarts."""
     heal_ns: int = 1_000 * MILLISECOND
-    """Mean time until a cut link is whole again."""
+    """The mean time until a cut link is healed."""
     variant: int = 0
-    """Seeded bits from which an engine chooses its own options."""
+    """Random bits from which an engine chooses its own options."""
 
     @property
     def clocks_jump(self) -> bool:
-        """Whether clocks may break the bound that leases rely on."""
+        """True if clocks can violate the drift bound on which leases rely."""
         return self.weights[ENGINE_FAULTS.index("clock")] > 0
 
 
 def swarm(seed: int, nodes: int | None = None) -> Settings:
-    """The configuration that this seed stands for; `nodes` overrides its number of nodes."""
+    """Returns the configuration for `seed`. `nodes` overrides the number of nodes."""
     rng = Random(f"{seed}/swarm")
     pick = rng.choice
     chosen = pick((1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5))
@@ -139,14 +140,18 @@ def swarm(seed: int, nodes: int | None = None) -> Settings:
 
 
 def _weights(favoured: frozenset[str], rng: Random) -> tuple[int, ...]:
-    """Without favourites any fault may be absent, rare or frequent; with them they are frequent, and most others are absent."""
+    """Chooses the fault weights.
+
+    If `favoured` is empty, any fault may be absent, rare or frequent. Otherwise the favoured faults are frequent and most others are
+    absent.
+    """
     if not favoured:
         return tuple(0 if rng.random() < 0.4 else rng.randint(1, 8) for _ in ENGINE_FAULTS)
     rare = tuple(rng.randint(1, 2) if rng.random() < 0.3 else 0 for _ in ENGINE_FAULTS)
-    # A clock that jumps forbids leases altogether: only the profile `anything` has it.
+    # Clock jumps rule out leases entirely, so only the profile `anything` includes them.
     return tuple(rng.randint(4, 16) if name in favoured else 0 if name == "clock" else few for name, few in zip(ENGINE_FAULTS, rare))
 
 
 def drift_ppm(rng: Random) -> int:
-    """A rate error within the bound that leases may assume."""
+    """Returns a random clock drift within the bound that leases may assume."""
     return rng.randint(-DRIFT_MAX_PPM, DRIFT_MAX_PPM)

@@ -1,6 +1,7 @@
-"""The readable trace of a run, which is also the output of scenarios.
+"""The human-readable trace of a run, which is also the output of scenarios.
 
-The text is a function of the events alone, so that two runs of one seed give the same text, byte for byte."""
+The text depends only on the events, so two runs of one seed produce byte-for-byte identical traces.
+"""
 
 from collections.abc import Iterable
 from dataclasses import fields
@@ -17,7 +18,7 @@ from quorate.text import counted
 
 
 def describe_entry(entry: Entry) -> str:
-    """index/term and what it is: 7/2 "x=1", 8/2 no-op; 9/4 of 2 no-op, where it was first proposed in term 2."""
+    """Formats an entry as index/term and content, such as `8/2 no-op`. `9/4 of 2 no-op` means that it was first proposed in term 2."""
     ballot, entry = entry.term, original(entry)
     match entry.kind:
         case Kind.COMMAND:
@@ -35,9 +36,9 @@ def describe_entries(entries: Iterable[Entry]) -> str:
 
 
 def describe(message: Message) -> str:
-    """Name(field=value, ...): blobs as the entries they hold, empty fields left out."""
+    """Formats a message as `Name(field=value, ...)`. Blobs are shown as the entries that they hold, and empty fields are omitted."""
     shown = []
-    for field in fields(message):  # type: ignore[arg-type]  # every message is a dataclass: the decorator makes it one
+    for field in fields(message):  # type: ignore[arg-type]  # the decorator makes every message a dataclass
         value = getattr(message, field.name)
         if isinstance(value, bytes):
             if value:
@@ -57,22 +58,23 @@ def describe_blob(blob: bytes) -> str:
 
 
 def describe_settings(settings: Settings) -> str:
-    """The world that a seed stands for, in a few lines."""
+    """Describes a world's settings in a few lines."""
     faults = [f"{name} {weight}" for name, weight in zip(ENGINE_FAULTS, settings.weights) if weight]
     snapshots = f"a snapshot every {settings.compact_every} entries" if settings.compact_every else "no snapshots"
     return "\n".join(
         (
             f"{counted(settings.nodes, 'node')}, {counted(settings.clients, 'client')}, {percent(settings.read_ppm)} reads; {snapshots}",
             f"links: {describe_rule(settings.rule)}",
-            f"disks: a sync takes up to {ms(settings.fsync_ns)}; {percent(settings.slow_fsync_ppm)} up to {ms(settings.slow_fsync_ns)}",
-            f"faults: every {ms(settings.fault_ns)}, a repair after {ms(settings.repair_ns)}; odds: {', '.join(faults) or 'none'}",
+            f"disks: a sync takes up to {ms(settings.fsync_ns)}; {percent(settings.slow_fsync_ppm)} take up to "
+            f"{ms(settings.slow_fsync_ns)}",
+            f"faults: every {ms(settings.fault_ns)}, repaired after {ms(settings.repair_ns)}; weights: {', '.join(faults) or 'none'}",
         )
     )
 
 
 def describe_rule(rule: Rule) -> str:
-    """What every link does to its frames from the beginning on."""
-    parts = [f"{ms(rule.delay_ns)} and {rule.jitter.value} {ms(rule.jitter_ns)} more"]
+    """Describes the rule with which every link starts."""
+    parts = [f"{ms(rule.delay_ns)} delay with {ms(rule.jitter_ns)} {rule.jitter.value} jitter"]
     rates = ((rule.drop_ppm, "lost"), (rule.duplicate_ppm, "duplicated"), (rule.corrupt_ppm, "damaged"))
     parts += [f"{percent(rate)} {what}" for rate, what in rates if rate]
     if rule.reorder_ppm:
@@ -89,9 +91,9 @@ def percent(ppm: int) -> str:
 
 
 class Trace:
-    """Collects lines while `on`. Callers check `on` first: describing an event costs more than the event.
+    """Collects trace lines while `on` is True. Callers check `on` first, because formatting an event costs more than running it.
 
-    `timed` traces carry the time, arrivals and syncs too; on a fixed schedule these say nothing that the command did not.
+    A `timed` trace also includes timestamps, message arrivals and syncs. Scenarios omit these, because their commands already imply them.
     """
 
     def __init__(self, schedule: Schedule, on: bool = False, timed: bool = True) -> None:
@@ -112,7 +114,7 @@ class Trace:
             self.say(name, f"< {sender} {describe(message)}")
 
     def takes(self, name: NodeId, effects: Effects) -> None:
-        """One line for each effect, in the order in which they are carried out."""
+        """Adds one line for each effect, in execution order."""
         for note in effects.notes:
             facts = " ".join(f"{key}={value}" for key, value in note.fields.items())
             self.say(name, f"* {note.kind} {facts}".rstrip())

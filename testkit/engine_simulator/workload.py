@@ -1,7 +1,8 @@
-"""Clients: unique writes in sessions, linearizable and lease reads, on any node and perhaps on two at once.
+"""Simulated clients. They send unique writes in sessions, linearizable reads and lease reads to any node, and sometimes to two at once.
 
-A client knows only what nodes have answered. A write whose outcome is uncertain is repeated under the same (session, sequence), elsewhere
-too; a write that is given up, or a read not answered in time, stays unknown."""
+A client knows only what the nodes have returned. It retries a write with an unknown outcome under the same (session, sequence), possibly on
+another node. The outcome stays unknown if the client gives up on a write or if a read times out.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,20 +21,20 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND,
 
 LEADERLESS_PAUSE_NS = 60 * MILLISECOND
 
-# Some clients wait only a fraction of the timeout; in the liveness phase all wait a multiple.
+# Some clients wait only a fraction of the timeout. In the liveness phase, all clients wait a multiple of it.
 SHORT_TIMEOUT_DIVISOR = 10
 LONG_TIMEOUT_FACTOR = 5
-# Much longer than any client waits.
+# This is much longer than any client's timeout.
 LATE_NS_MAX = 3 * SECOND
-# Short enough that idle clients' sessions expire within a run.
+# These are short enough for the sessions of idle clients to expire during a run.
 TTL_MS = (1_000, 3_000)
 IDLE_NS = (500 * MILLISECOND, 6 * SECOND)
-# A client's low-water mark may lag: more results are kept then, and repeated copies of older commands can still be told apart.
+# A client's low-water mark may lag. More results are then cached, and duplicates of older commands can still be recognized.
 MARK_LAGS = (0, 0, 0, 5)
 
 
 class Outcome(Enum):
-    """How one attempt, or one call, ended for its client."""
+    """The outcome of an attempt or a call, as its client sees it."""
 
     DONE = "done"
     REFUSED = "refused"
@@ -41,15 +42,15 @@ class Outcome(Enum):
 
 
 Settle = Callable[["Operation", Outcome, NodeId | None], None]
-"""(operation, outcome, where to ask instead)"""
+"""A callback that receives the operation, its outcome and the node to redirect to."""
 
 
 @dataclass(slots=True)
 class Operation:
-    """One request to one node. `floor` is what had been acknowledged to anyone when the node's core was asked."""
+    """One request to one node. `floor` is the highest index acknowledged to any client when the request reached the node's core."""
 
     kind: str
-    """write, read, lease, change or transfer."""
+    """One of "write", "read", "lease", "change" and "transfer"."""
     settle: Settle
     data: bytes = b""
     change: MembershipChange | None = None
@@ -58,27 +59,29 @@ class Operation:
     floor: int = 0
     node: NodeId = ""
     index: int = 0
-    """Where a write was committed; from which state a read was answered."""
+    """The index at which a write was committed or a read was served."""
     result: bytes = b""
-    """What the state machine said."""
+    """The response of the state machine."""
 
 
 class Servers(Protocol):
-    """The cluster as clients see it."""
+    """The clients' view of the cluster."""
 
     def serving(self) -> list[NodeId]:
-        """The nodes that clients may ask now, in a fixed order."""
+        """Returns the nodes to which clients can currently send requests, in a fixed order."""
 
     def request(self, name: NodeId, operation: Operation) -> bool:
-        """Send one request to a node; False if it is down."""
+        """Sends one request to a node. Returns False if the node is down."""
 
     def give_up(self, name: NodeId, operation: Operation) -> None:
-        """The client no longer waits for the answer."""
+        """Notifies a node that the client has stopped waiting for the response."""
 
 
 class Observer(Protocol):
-    """Receives every call and its outcome with virtual times: enough for a history. A process whose call has an unknown outcome makes no
-    more calls; its client continues under another number."""
+    """Receives every call and its outcome with virtual timestamps, which is enough to build a history.
+
+    A process whose call has an unknown outcome makes no more calls. Its client continues under a new process number.
+    """
 
     def called(self, process: int, call: Call, now_ns: int) -> None: ...
 
@@ -86,34 +89,34 @@ class Observer(Protocol):
 
 
 class Client:
-    """One call at a time, a pause after each, another node after a refusal or a timeout."""
+    """A client that makes one call at a time, waits after each, and switches nodes after a refusal or a timeout."""
 
     def __init__(self, number: int, workload: "Workload") -> None:
         self._workload = workload
         self._process = number
         self._nonce = b""
         self._session = 0
-        """0 while it is still to be opened."""
+        """The session ID, or 0 until the session has been opened."""
         self._sequence = 0
         self._mark = 0
         self._call: Call | None = None
         self._kind = ""
         self._uncertain = False
-        """A copy of the call may have taken effect, or still may."""
+        """True if an earlier attempt of the call may have taken effect, or still may."""
         self._tries = 0
         self._asked: list[Operation] = []
-        """Copies without an answer."""
+        """The requests that are awaiting a response."""
         self._attempt = 0
         self._target: NodeId | None = None
         self.idle_until_ns = 0
-        """When its last idle period ends or ended."""
+        """The time at which the client's latest idle period ends."""
         self._renew()
 
     def _renew(self) -> None:
         self._nonce = self._workload.rng.randbytes(NONCE_BYTES)
         self._session = self._sequence = self._mark = 0
 
-    # --- asking ---
+    # --- requests ---
 
     def act(self) -> None:
         workload = self._workload
@@ -143,7 +146,7 @@ class Client:
             workload.schedule.after(workload.next_timeout_ns(), self._overdue, attempt)
 
     def _arrive(self, target: NodeId, operation: Operation) -> None:
-        """The request reaches the node, perhaps after its client has given up."""
+        """Delivers the request to the node, possibly after the client has given up."""
         if not self._workload.servers.request(target, operation):
             self._settled(operation, Outcome.REFUSED, None)
 
@@ -175,11 +178,11 @@ class Client:
                     self._workload.servers.give_up(operation.node, operation)
                 self._settled(operation, Outcome.UNKNOWN, None)
 
-    # --- answers ---
+    # --- responses ---
 
     def _settled(self, operation: Operation, outcome: Outcome, instead: NodeId | None) -> None:
         if operation not in self._asked:
-            return  # another copy was answered first
+            return  # a duplicate of the request completed first
         self._asked.remove(operation)
         self._workload.count(operation.kind, outcome)
         if outcome is Outcome.DONE:
@@ -212,7 +215,7 @@ class Client:
             uncertain = self._uncertain or bool(self._asked)
             self._asked = []
             self._renew()
-            # Without an earlier copy that may have taken effect the call can safely be repeated in another session.
+            # The call can safely be retried in a new session only if no earlier attempt may have taken effect.
             if uncertain:
                 self._end(Outcome.UNKNOWN)
             else:
@@ -221,11 +224,12 @@ class Client:
             self._answered(result[1:])
         else:
             raise Violation(
-                SAME_ANSWER, f"{operation.node} answers {Status(status).name} to ({self._session}, {self._sequence}) while its client waits"
+                SAME_ANSWER,
+                f"{operation.node} returns {Status(status).name} for ({self._session}, {self._sequence}) while the client is still waiting",
             )
 
     def _answered(self, payload: bytes) -> None:
-        """The machine's answer, to this call unless its session's number belongs to another by now."""
+        """Handles the state machine's response. It belongs to this call unless the session ID has been reused by another client."""
         workload, call = self._workload, self._call
         assert call is not None, self
         try:
@@ -238,7 +242,7 @@ class Client:
             self._end(Outcome.DONE, result)
 
     def _end(self, outcome: Outcome, result: object = None, pause_ns: int = 0) -> None:
-        """The call has ended for its client."""
+        """Completes the current call and schedules the next one."""
         workload, call = self._workload, self._call
         assert call is not None, self
         self._call, self._asked = None, []
@@ -264,7 +268,7 @@ class Client:
 
 
 class Workload:
-    """All clients of a world."""
+    """The clients of one world."""
 
     def __init__(
         self,
@@ -282,25 +286,25 @@ class Workload:
         self.application = application
         self.observer = observer
         self.on = True
-        """While False, clients ask nothing new."""
+        """Clients send no new requests while this is False."""
         self.history_may_change = False
-        """While True, sessions may be lost with an abandoned history and their numbers reused: exactly-once is not guaranteed then."""
+        """True if sessions can be lost with an abandoned history and their IDs reused. Exactly-once semantics do not hold in that case."""
         self.long_timeouts = False
-        """While True, clients use long timeouts and are never idle: on a slow network short ones keep the log full of retries."""
+        """True if clients use long timeouts and are never idle. On a slow network, short timeouts would fill the log with retries."""
         self.counts: dict[str, int] = {}
-        """How many attempts ended how, by "kind outcome"."""
+        """The number of completed attempts, keyed by "kind outcome"."""
         self.processes = settings.clients
-        """How many process numbers are in use or used up."""
+        """The number of process numbers that have been allocated."""
         self._clients = [Client(number, self) for number in range(1, settings.clients + 1)]
 
     def next_timeout_ns(self) -> int:
-        """How long a client waits before it asks again."""
+        """Returns how long a client waits before it retries."""
         if self.long_timeouts:
             return LONG_TIMEOUT_FACTOR * self.settings.timeout_ns
         return self.settings.timeout_ns // (SHORT_TIMEOUT_DIVISOR if self.rng.randrange(PPM) < self.settings.short_timeout_ppm else 1)
 
     def idle_ns(self) -> int:
-        """How long all clients will stay idle; 0 if one is active."""
+        """Returns the time until the first client becomes active, or 0 if one is already active."""
         return max(0, min(client.idle_until_ns for client in self._clients) - self.schedule.now)
 
     def start(self) -> None:
@@ -308,7 +312,7 @@ class Workload:
             self.schedule.after(self.rng.randrange(self.settings.timeout_ns), client.act)
 
     def acknowledged(self) -> None:
-        """A write was acknowledged; other clients may read at once, on any node, to check that it is visible."""
+        """Called when a write is acknowledged. May schedule an immediate read on any node to check that the write is visible."""
         if self.rng.randrange(PPM) < self.settings.read_back_ppm:
             self.schedule.after(self.rng.randrange(self.settings.think_ns), self._look)
 

@@ -1,6 +1,7 @@
-"""The replicated state machine of a world and its clients' operations: small built-in ones, and the interface for others.
+"""The replicated state machine of a world and its clients' operations: a small built-in application, and the interface for others.
 
-Every written value is unique, so a read shows which write it saw."""
+Every written value is unique, so each read identifies the write that it observed.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -12,43 +13,46 @@ from quorate.protocols.core import Entry, StateMachine
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One client's operation, as histories record it and as the state machine's bytes."""
+    """One client operation, both as a history records it and as bytes for the state machine."""
 
     function: str
     key: str | None
     argument: object
     payload: bytes
     writes: bool = True
-    """Whether it needs the log; else `payload` is a query."""
+    """True if the operation goes through the log. Otherwise `payload` is a query."""
 
 
 class Application(Protocol):
-    """A state machine and the operations of its clients. Other layers supply their own."""
+    """A state machine and the operations of its clients. Other layers supply their own implementations."""
 
     def machine(self) -> StateMachine:
-        """An empty one."""
+        """Returns an empty state machine."""
 
     def write(self, rng: Random, process: int) -> Call:
-        """An operation that may change the state."""
+        """Returns a random operation that may change the state."""
 
     def read(self, rng: Random, process: int) -> Call: ...
 
     def result(self, call: Call, payload: bytes) -> object:
-        """What the machine's answer to the call means, as a history records it."""
+        """Decodes the state machine's response to `call` into the value that a history records."""
 
 
 KEYS = ("x", "y", "z")
-"""Few, so that clients use the same keys."""
+"""The keys of the registers. There are only a few, so that clients contend for them."""
 
 _TRUE, _FALSE = b"1", b"0"
 _END = b"end\n"
 
 
 class RegisterMachine:
-    """Keys and their values: `w key value`, `c key old new`, `a key value` appends, `r key` reads; several, joined by `;`, at once.
+    """A key-value state machine.
 
-    A query is any number of `r key`. Answers are joined in the same way: values, 1 or 0 for a comparison, nothing for a write, ? for
-    what is none of these.
+    The operations are `w key value` (write), `c key old new` (compare and swap), `a key value` (append) and `r key` (read). Operations
+    joined by `;` are applied atomically. A query consists of any number of reads.
+
+    The results are joined in the same way. A read returns the value, a compare and swap returns 1 or 0, a write returns nothing, and an
+    invalid operation returns `?`.
     """
 
     def __init__(self) -> None:
@@ -94,19 +98,19 @@ class RegisterMachine:
         data = b"".join(chunks)
         yield
         if not data.endswith(_END):
-            raise ValueError(f"the snapshot of the registers ends early: {data[-20:]!r}")
+            raise ValueError(f"the register snapshot is truncated; it ends with {data[-20:]!r}")
         self.values = {key: value for key, _, value in (line.partition(b" ") for line in data.removesuffix(_END).splitlines())}
 
 
 class Registers:
-    """Clients of a RegisterMachine that read, write, and compare and swap: good for the models `register` and `cas`."""
+    """A workload of reads, writes and compare-and-swap operations on a `RegisterMachine`. It suits the `register` and `cas` models."""
 
     def __init__(self, cas: float = 0.3) -> None:
         self._cas = cas
-        """The share of the writes that compare first."""
+        """The fraction of writes that are compare-and-swap operations."""
         self._count = 0
         self._latest: dict[str, int] = {}
-        """Per key the value written last: what comparisons expect, or some of them would never succeed."""
+        """The last value written to each key. Compare-and-swap operations expect this value, so that they have a chance to succeed."""
 
     def machine(self) -> StateMachine:
         return RegisterMachine()

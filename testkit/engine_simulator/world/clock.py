@@ -1,15 +1,16 @@
-"""A node's clock: virtual time seen through an oscillator that runs a little fast or slow.
+"""A node's clock, which follows virtual time but may run slightly fast or slow.
 
-Except for jumps, ticks never run backwards, and the rate stays within the bound that leases are allowed to assume."""
+Apart from injected jumps, the clock never runs backwards, and its drift stays within the bound that leases may assume.
+"""
 
 from quorate.testkit.engine_simulator.world.policy import PPM
 
-# Real oscillators keep 200 ppm; ten times that is the bound that this world puts on healthy clocks.
+# Real oscillators stay within 200 ppm. The simulator allows healthy clocks ten times as much.
 DRIFT_MAX_PPM = 2_000
 
 
 class NodeClock:
-    """Counts ticks. Callers must treat a jump back as no elapsed time."""
+    """A clock that counts ticks. Callers must treat a backward jump as zero elapsed time."""
 
     __slots__ = ("_local_ns", "_rate_ppm", "_since_ns", "tick_ns")
 
@@ -26,16 +27,16 @@ class NodeClock:
         return self.local_ns(now_ns) // self.tick_ns
 
     def until_next_ns(self, now_ns: int) -> int:
-        """Virtual time until the next tick begins; at least 1."""
+        """Returns the virtual time until the next tick, which is at least 1 ns."""
         left = self.tick_ns - self.local_ns(now_ns) % self.tick_ns
         return left * PPM // (PPM + self._rate_ppm) + 1
 
     def drift(self, now_ns: int, rate_ppm: int) -> None:
-        """From now on run at another rate."""
+        """Changes the clock's rate from `now_ns` onwards."""
         self._local_ns = self.local_ns(now_ns)
         self._since_ns = now_ns
         self._rate_ppm = rate_ppm
 
     def jump(self, by_ns: int) -> None:
-        """This breaks the bound on drift, so leases are unsafe in a world where clocks jump."""
+        """Moves the clock by `by_ns`. This violates the drift bound, so leases are unsafe in a world where clocks jump."""
         self._local_ns += by_ns

@@ -1,6 +1,7 @@
-"""Where a simulated process crashes: after a number of steps of any kind, or of one kind.
+"""Crash points: a simulated process crashes after a given number of steps, either of any kind or of one kind.
 
-The process can crash directly after every step that has an effect outside the core."""
+A process can crash directly after any step that has an effect outside the core.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,22 +11,32 @@ from quorate.protocols.core import Message
 from quorate.testkit.engine_simulator.world.policy import mix
 
 STEPS = ("receive", "send", "write", "sync", "restore", "apply", "answer", "image", "stream")
-"""A message arrives, and is lost with the process; one is given to the network; a batch is queued on the disk; it is durable, but not
-reported yet; a snapshot is restored; an entry applied; a client answered; an image of the state begun or finished; its streaming begun."""
+"""The kinds of steps after which a process can crash:
 
-# A crash point for certain message types matches one type in this many: few enough to be specific, enough to occur.
+- receive: a message has arrived, and is lost with the process.
+- send: a message has been passed to the network.
+- write: a batch has been queued on the disk.
+- sync: a batch is durable, but the core has not been notified.
+- restore: a snapshot has been restored.
+- apply: an entry has been applied.
+- answer: a response has been sent to a client.
+- image: the writing of a snapshot image has started or finished.
+- stream: a snapshot transfer has started.
+"""
+
+# A crash point that filters by message type matches one type in this many. That is specific, but still likely to trigger.
 TYPES_PER_MATCH = 3
 
 
 @dataclass(slots=True)
 class CrashPoint:
-    """Counts the matching steps down, then the node crashes. `after` is called once it has crashed."""
+    """Crashes a node after `count` matching steps, and then calls `after`."""
 
     count: int
     act: str = ""
-    """One of STEPS; empty: any."""
+    """One of STEPS, or an empty string to match any step."""
     types: int = 0
-    """Seeded bits that choose among message types for send and receive; 0 for all."""
+    """Random bits that select the message types for send and receive steps, or 0 to match all types."""
     after: Callable[[], None] | None = None
 
     def reached(self, act: str, message: Message | None) -> bool:

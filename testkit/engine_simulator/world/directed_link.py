@@ -1,7 +1,8 @@
-"""One direction of a link, with the state that some rules need: a stream's order, the queue of a slow link, which types have passed.
+"""One direction of a link, with the state that some rules need: stream order, the queue of a slow link, and frame counts by type.
 
-The delivery of a frame is a function of the key, the rules, and the frames (time, type, term, size) put on this link so far. It has no
-clock and no socket: the simulator and the live proxy pass the time in and carry out its decisions."""
+The delivery of a frame depends only on the key, the rules and the earlier frames (their time, type, term and size). A link has no clock and
+no socket. The simulator and the live proxy pass in the time and carry out its decisions.
+"""
 
 from dataclasses import dataclass
 
@@ -9,26 +10,26 @@ from quorate.testkit.engine_simulator.world.policy import PPM, Rule, corrupts, d
 
 NS_PER_S = 1_000_000_000
 
-# What may wait before a slow line; a router's buffer is of that order.
+# The maximum backlog of a bandwidth-limited link. This is about the size of a router's buffer.
 QUEUE_BYTES_MAX = 1 << 20
 
-# Linux: the least retransmission timeout, doubled at each loss.
+# The minimum retransmission timeout of Linux. It doubles after each loss.
 RETRANSMISSION_NS_MIN = 200_000_000
 RETRANSMISSIONS_MAX = 6
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """How one frame is delivered."""
+    """The decision on how to deliver one frame."""
 
     delays_ns: tuple[int, ...] = ()
-    """Of its copies that arrive."""
+    """The delay of each copy of the frame that arrives."""
     corrupt: bool = False
-    """It arrives damaged: the connection ends there."""
+    """True if the frame arrives corrupted, which closes the connection."""
     held: bool = False
-    """A cut stream keeps it until the cut is healed."""
+    """True if a cut stream holds the frame until the link is healed."""
     streamed: bool = False
-    """It arrives after all earlier frames of the stream."""
+    """True if the frame arrives after all earlier frames of the stream."""
 
 
 LOST = Delivery()
@@ -36,7 +37,7 @@ HELD = Delivery(held=True)
 
 
 class DirectedLink:
-    """Give it every frame in the order of sending; `rule` may be changed at any time."""
+    """Decides the delivery of frames, which must be passed in the order in which they are sent. `rule` can be changed at any time."""
 
     __slots__ = ("_due_ns", "_free_ns", "_passed", "_rule", "frames", "key")
 
@@ -45,11 +46,11 @@ class DirectedLink:
         self.frames = 0
         self._rule = rule
         self._due_ns = 0
-        """When the last frame of the stream arrives."""
+        """The arrival time of the last frame of the stream."""
         self._free_ns = 0
-        """When the line has sent all that waits before it."""
+        """The time at which the link will have sent all queued frames."""
         self._passed: dict[str, tuple[int, int]] = {}
-        """By type: (term, how many in it), since the rule was set."""
+        """For each frame type, the latest term and the number of frames in that term since the rule was set."""
 
     @property
     def rule(self) -> Rule:
@@ -62,7 +63,7 @@ class DirectedLink:
         self._free_ns = 0
 
     def put(self, now_ns: int, kind: str, term: int, size: int) -> Delivery:
-        """The delivery of the next frame."""
+        """Decides how the next frame is delivered."""
         rule = self._rule
         if (rule.only or rule.first) and not self._applies(rule, kind, term):
             rule = rule.other or _OPEN
@@ -85,11 +86,11 @@ class DirectedLink:
         return Delivery(delays, corrupts(self.key, frame, rule), streamed=rule.stream)
 
     def rewind(self, due_ns: int) -> None:
-        """The last frame of the stream now arrives at this time: later frames are scheduled again after it."""
+        """Sets the arrival time of the last frame of the stream, so that later frames can be rescheduled after it."""
         self._due_ns = due_ns
 
     def release(self, now_ns: int) -> int:
-        """The delay of the next frame of a stream that was held and is now healed: the burst after the stall."""
+        """Returns the delay of the next held frame of a stream that has been healed. The held frames arrive in a burst."""
         self._due_ns = max(self._due_ns + 1, now_ns + self._rule.delay_ns)
         return self._due_ns - now_ns
 

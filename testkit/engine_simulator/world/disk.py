@@ -1,10 +1,13 @@
-"""The simulated disk: a write cache, fsync as an event that takes time, and what a crash leaves of it.
+"""The simulated disk, which models a write cache, fsync latency and data loss in a crash.
 
-A batch is atomic; after a crash the log holds every batch that was synced and a seeded prefix of those that were not; the one after the
-prefix may be torn, or a bit of it flipped, which recovery cuts off alike. It is the port `Storage`, with snapshot images beside the log. It
-fails as cluster/storage does: after a failed or full write nothing more is written or answered until a restart; a flipped bit in a batch
-with a later one behind it is damage, and the node refuses to start. (A flip in the last synced batch looks like a torn tail and is cut: no
-log can tell, the real one says so, and no fault here flips that one.)"""
+It implements the `Storage` port and stores snapshot images alongside the log. Batches are atomic. After a crash, the log holds every synced
+batch and a random prefix of the unsynced ones. The batch after that prefix may be torn or corrupted, and recovery truncates it in either
+case.
+
+The disk fails in the same way as cluster/storage. After an I/O error or on a full disk, nothing is written or acknowledged until a restart.
+A flipped bit in any batch but the last is corruption, and the node refuses to start. A flipped bit in the last synced batch cannot be
+distinguished from a torn tail. The real log documents this limit, and no simulated fault flips a bit in that batch.
+"""
 
 from collections import deque
 from collections.abc import Callable
@@ -18,7 +21,7 @@ from quorate.testkit.engine_simulator.world.schedule import Schedule
 
 @dataclass(slots=True)
 class Batch:
-    """The part of one Effects that the log keeps, copied, so that later changes do not affect it."""
+    """A copy of the part of an `Effects` that is written to the log. Later changes to the `Effects` do not affect it."""
 
     serial: int
     promise: Message | None
@@ -33,8 +36,7 @@ class Batch:
 
 
 class LogContents:
-    """The contents of a log, as replaying its batches from the oldest gives them: of each batch the snapshot, truncation, promise,
-    entries."""
+    """The contents of a log after replaying its batches in order. Each batch applies its snapshot, truncation, promise and entries."""
 
     __slots__ = ("entries", "promise", "snapshot")
 
@@ -45,7 +47,7 @@ class LogContents:
 
     @property
     def base(self) -> int:
-        """The index up to which a snapshot stands for the entries."""
+        """The last index that the snapshot covers, or 0 if there is no snapshot."""
         return self.snapshot.index if self.snapshot is not None else 0
 
     @property
@@ -53,14 +55,14 @@ class LogContents:
         return max(self.entries, default=self.base)
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether this log has the entry first proposed there in that term, or a snapshot that covers it."""
+        """Returns whether the log has the entry that was first proposed at `index` in `term`, or a snapshot that covers the index."""
         if index <= self.base:
             return True
         entry = self.entries.get(index)
         return entry is not None and first_term(entry) == term
 
     def configuration(self, below: int | None = None) -> Configuration | None:
-        """The latest one in this log, before the index `below`; None if there never was any."""
+        """Returns the latest configuration in the log before the index `below`, or None if there is none."""
         for index in sorted(self.entries, reverse=True):
             entry = self.entries[index]
             if entry.kind & ~PROPOSED_AGAIN == Kind.CONFIGURATION and (below is None or index < below):
@@ -70,7 +72,7 @@ class LogContents:
     def add(self, batch: Batch | Effects) -> None:
         entries = self.entries
         if batch.snapshot is not None:
-            self.snapshot = batch.snapshot if batch.snapshot.index else None  # NOTHING takes the last one back
+            self.snapshot = batch.snapshot if batch.snapshot.index else None  # NOTHING discards the current snapshot
             for index in [index for index in entries if index <= batch.snapshot.index]:
                 del entries[index]
         if batch.truncate is not None:
@@ -88,10 +90,11 @@ class LogContents:
 
 
 class SimulatedDisk:
-    """One node's disk. It survives its node's crashes.
+    """The disk of one node. It survives the node's crashes.
 
-    `latency` gives the ns that the next fsync takes. One fsync runs at a time and covers all batches queued when it began; later ones wait
-    for the next."""
+    `latency` returns the duration of the next fsync in nanoseconds. Only one fsync runs at a time, and it covers the batches that were
+    queued when it started. Later batches wait for the next fsync.
+    """
 
     def __init__(self, schedule: Schedule, rng: Random, latency: Callable[[], int]) -> None:
         self._schedule = schedule
@@ -99,24 +102,24 @@ class SimulatedDisk:
         self._latency = latency
         self._queue: deque[Batch] = deque()
         self._covered = 0
-        """How many batches of the queue the running fsync covers; 0 when none runs."""
+        """The number of queued batches that the running fsync covers, or 0 if no fsync is running."""
         self._life = 0
-        """Counts crashes: completions from before the last one are void."""
+        """The number of crashes so far. Completions that were scheduled before the last crash are ignored."""
         self.durable = LogContents()
         self.images: dict[str, Image] = {}
         self.failed = False
         self.on_failed: Callable[[str], None] = lambda why: None
-        """Called once, when a write or an fsync has failed."""
+        """A callback that is called once when a write or an fsync fails."""
         self.stalled = False
         self.full = False
         self.damaged = False
-        """The log cannot be read any more."""
+        """True if the log is corrupted and cannot be read."""
         self.torn = 0
-        """How many crashes left half a batch behind the end of the log, for recovery to cut."""
+        """The number of crashes that left a partial batch at the end of the log for recovery to truncate."""
         self._batches = 0
-        """How many batches lie in the log."""
+        """The number of batches in the log."""
         self.held = False
-        """A fixed schedule holds the disk back: fsyncs begin only when `release` is called."""
+        """True while a scenario holds the disk. An fsync then starts only when `release` is called."""
 
     def load(self) -> Recovered:
         log = self.durable
@@ -130,20 +133,20 @@ class SimulatedDisk:
 
     @property
     def pending(self) -> int:
-        """How many batches are written and not yet synced."""
+        """The number of batches that have been written but not yet synced."""
         return len(self._queue)
 
     def save(self, image: Image, done: Callable[[bool], None]) -> None:
-        """Write a snapshot image beside the log; `done(True)` when it is durable, `done(False)` if it never will be."""
+        """Writes a snapshot image. Calls `done(True)` when the image is durable, or `done(False)` if the write fails."""
         self._schedule.after(self._latency(), self._saved, self._life, image, done)
 
     def forget(self, keep: set[str]) -> None:
-        """Drop the images of all other snapshots."""
+        """Deletes all snapshot images that are not named in `keep`."""
         for name in [name for name in self.images if name not in keep]:
             del self.images[name]
 
     def crash(self) -> None:
-        """The process died: a prefix of what was not synced survives, whole batches only."""
+        """Simulates a crash, in which a random prefix of the unsynced batches survives."""
         kept = self._rng.randint(0, len(self._queue))
         for _ in range(kept):
             self._keep(self._queue.popleft())
@@ -155,14 +158,14 @@ class SimulatedDisk:
         self.failed = self.stalled = False
 
     def flip_bit(self) -> bool:
-        """In a batch at rest that is not the last. False if there is none."""
+        """Corrupts a stored batch other than the last one. Returns False if there is no such batch."""
         if self._batches < 2:
             return False
         self.damaged = True
         return True
 
     def wipe(self) -> None:
-        """Replace the disk by an empty one."""
+        """Replaces the disk with an empty one."""
         self.crash()
         self.durable = LogContents()
         self.images = {}
@@ -170,24 +173,24 @@ class SimulatedDisk:
         self.full = self.damaged = False
 
     def flush(self) -> None:
-        """Before a crash on a fixed schedule: all that was written happens to have reached the disk."""
+        """Persists all unsynced batches. A fixed schedule calls this before a crash that should lose nothing."""
         while self._queue:
             self._keep(self._queue.popleft())
 
     def discard(self) -> None:
-        """Before a crash on a fixed schedule: nothing that was not synced has reached the disk."""
+        """Drops all unsynced batches. A fixed schedule calls this before a crash that should lose them all."""
         self._queue.clear()
 
     def fail(self) -> None:
-        """The next fsync fails; from then on nothing becomes durable and nothing is answered."""
+        """Makes the next fsync fail. After that, nothing becomes durable and no write is acknowledged."""
         self.failed = True
 
     def stall(self) -> None:
-        """From now on no fsync completes, and none reports an error."""
+        """Makes every fsync hang without reporting an error."""
         self.stalled = True
 
     def release(self, count: int | None = None) -> None:
-        """End a hold and sync all waiting batches; or sync only the first `count` batches, and hold on."""
+        """Ends a hold and syncs all queued batches. With `count`, syncs only that many batches and keeps the hold."""
         self.held = count is not None
         if not self._covered and self._queue:
             self._begin()
@@ -195,7 +198,7 @@ class SimulatedDisk:
 
     def _begin(self) -> None:
         self._covered = len(self._queue)
-        # A fsync for batches that write nothing is a barrier: it costs no disk write, and still answers in order.
+        # An fsync of empty batches is only a barrier. It takes no time, but it still completes in order.
         writes = any(batch.writes for batch in self._queue)
         self._schedule.after(self._latency() if writes else 0, self._complete, self._life)
 
@@ -213,7 +216,7 @@ class SimulatedDisk:
         if self._queue and not self.held:
             self._begin()
         for batch in done:
-            if life == self._life:  # an answer may have led to a crash
+            if life == self._life:  # an earlier callback may have crashed the node
                 batch.synced(batch.serial)
 
     def _keep(self, batch: Batch) -> None:

@@ -1,7 +1,8 @@
-"""The replicated state of a simulated node: any state machine, and beside it a digest of everything applied.
+"""The replicated state of a simulated node: any state machine, plus a digest of all applied entries.
 
-Two histories are compared by two integers, whatever the state machine; and whether a command took effect is observed inside the sessions,
-not where it was requested."""
+The digest lets two histories be compared as two integers, for any state machine. Whether a command took effect is observed below the
+session layer, not on the node that received the request.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -14,13 +15,13 @@ _MASK = (1 << 64) - 1
 
 
 def chain(digest: int, entry: Entry) -> int:
-    """The digest of a history extended by `entry`."""
+    """Returns the digest of a history after `entry` is appended to it."""
     return ((digest * 0x100000001B3) ^ crc32(entry.data) ^ (entry.origin << 7) ^ (entry.index << 32) ^ entry.kind) & _MASK
 
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """What a snapshot's bytes hold."""
+    """The contents of a snapshot."""
 
     snapshot: Snapshot
     digest: int
@@ -47,7 +48,7 @@ class Stateless:
 
 
 class EffectTracker:
-    """Wraps the state machine inside the sessions, and records the last entry that took effect there."""
+    """Wraps the state machine below the session layer, and records the last entry that reached it."""
 
     __slots__ = ("_apply", "_inner", "index")
 
@@ -74,18 +75,18 @@ class EffectTracker:
 
 
 class Machine:
-    """Applies entries in order and keeps the digest of all of them."""
+    """Applies entries in order and maintains a digest of them."""
 
     __slots__ = ("applied", "digest", "state", "term", "tracker")
 
     def __init__(self, state: StateMachine | None = None, tracker: EffectTracker | None = None) -> None:
         self.applied = 0
         self.term = 0
-        """Of the last entry applied."""
+        """The term of the last applied entry."""
         self.digest = 0
         self.state: StateMachine = Stateless() if state is None else state
         self.tracker = tracker
-        """None where commands carry no sessions."""
+        """The effect tracker, or None if commands do not use sessions."""
 
     def apply(self, entry: Entry) -> bytes:
         self.digest = chain(self.digest, entry)
@@ -106,7 +107,7 @@ MakeMachine = Callable[[], Machine]
 
 
 def with_sessions(make: Callable[[], StateMachine], sessions: Callable[[StateMachine], StateMachine] = Sessions) -> MakeMachine:
-    """Machines in which every command is applied once, as the runtime's replicas have them."""
+    """Returns a factory for machines with a session layer, which applies each command once, as the runtime's replicas do."""
 
     def machine() -> Machine:
         tracker = EffectTracker(make())

@@ -1,7 +1,8 @@
-"""The simulated network: one policy rule per directed link, bounded queues, messages handed over as they are.
+"""The simulated network. Each directed link has one rule and a bounded queue, and messages are passed without serialization.
 
-Best effort, one way, never blocks; a full queue drops the newest and counts it (the port `Transport`). Each directed link is one
-connection: a damaged frame ends it, and what is under way on it is lost."""
+As the `Transport` port requires, sending is best-effort and one-way, and it never blocks. A full queue drops the newest message and counts
+the drop. Each directed link is one connection. A corrupted frame closes the connection, and the frames in flight on it are lost.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -13,25 +14,25 @@ from quorate.testkit.engine_simulator.world.directed_link import DirectedLink
 from quorate.testkit.engine_simulator.world.policy import Rule, decide, link_key
 from quorate.testkit.engine_simulator.world.schedule import Schedule
 
-# Frames under way on one link before the newest is dropped. A healthy link holds a few; only a very slow one fills up.
+# The maximum number of frames in flight on one link. A healthy link holds only a few, so only a very slow link reaches the limit.
 LINK_QUEUE_MAX = 4_096
 
-# Tag, term, round and the like, with the frame around them.
+# The approximate size of the framing and of fields such as the tag, term and round.
 HEADER_BYTES = 64
 
 CUT = Rule(cut=True)
 CUT_STREAM = Rule(cut=True, stream=True)
 
 Deliver = Callable[[NodeId, NodeId, Message], None]
-"""(source, destination, message)"""
+"""A callback that receives (source, destination, message)."""
 
 Broke = Callable[[NodeId, NodeId], None]
-"""(source, destination) of a connection that a damaged frame has ended."""
+"""A callback that receives the (source, destination) of a connection that was closed because of a corrupted frame."""
 
 
 @dataclass(slots=True, eq=False)
 class StreamFrame:
-    """One frame of a stream, under way."""
+    """An in-flight frame of a stream."""
 
     due_ns: int
     message: Message
@@ -39,7 +40,7 @@ class StreamFrame:
 
 
 class Link(DirectedLink):
-    """One direction between two nodes."""
+    """One direction of the link between two nodes."""
 
     __slots__ = ("connection", "flow", "held", "queued")
 
@@ -47,15 +48,15 @@ class Link(DirectedLink):
         super().__init__(key, rule)
         self.queued = 0
         self.connection = 0
-        """Counts connections: what was sent on an earlier one is lost."""
+        """The number of the current connection. Frames that were sent on an earlier connection are lost."""
         self.held: list[Message] = []
-        """What a stream keeps while it is cut."""
+        """The messages that a stream holds while the link is cut."""
         self.flow: deque[StreamFrame] = deque()
-        """What is under way on a stream, in order."""
+        """The in-flight frames of a stream, in order."""
 
 
 class Network:
-    """All links. Each is made when the first frame passes or the first rule is set."""
+    """The links between all nodes. Each link is created on first use."""
 
     def __init__(
         self,
@@ -77,7 +78,7 @@ class Network:
         self.lost = 0
 
     def link(self, source: NodeId, destination: NodeId) -> Link:
-        """The link from one node to another, to look at or to give another rule."""
+        """Returns the link from `source` to `destination`, creating it if necessary."""
         pair = (source, destination)
         link = self._links.get(pair)
         if link is None:
@@ -85,11 +86,11 @@ class Network:
         return link
 
     def transport(self, source: NodeId) -> "SimulatedTransport":
-        """What a node sends through."""
+        """Returns the transport through which `source` sends."""
         return SimulatedTransport(self, source)
 
     def send(self, source: NodeId, destination: NodeId, message: Message) -> bool:
-        """Put one frame on its link. False if it was dropped because the queue is full."""
+        """Sends one frame. Returns False if it was dropped because the link's queue is full."""
         link = self._links.get((source, destination)) or self.link(source, destination)
         if link.queued >= self.queue_max:
             return False
@@ -123,13 +124,13 @@ class Network:
         return True
 
     def _flow(self, link: Link, source: NodeId, destination: NodeId, message: Message, delay: int, damaged: bool) -> None:
-        """Put one frame of a stream behind those that are under way."""
+        """Queues a stream frame behind those that are already in flight."""
         frame = StreamFrame(self._schedule.now + delay, message, damaged)
         link.flow.append(frame)
         self._schedule.after(delay, self._emerge, link, frame, source, destination)
 
     def _emerge(self, link: Link, frame: StreamFrame, source: NodeId, destination: NodeId) -> None:
-        """The next frame of a stream arrives, unless it was rescheduled or lost with its connection."""
+        """Delivers the next frame of a stream, unless the frame was rescheduled or lost with its connection."""
         if not link.flow or link.flow[0] is not frame:
             return
         link.flow.popleft()
@@ -146,7 +147,7 @@ class Network:
             self.lost += 1
 
     def _arrive_damaged(self, link: Link, source: NodeId, destination: NodeId, connection: int) -> None:
-        """The receiver's checksum shows it (or its framing breaks): it closes the connection."""
+        """Closes the connection, as a receiver does when it detects a checksum or framing error."""
         link.queued -= 1
         self.lost += 1
         if connection == link.connection:
@@ -162,13 +163,13 @@ class Network:
         link.rewind(0)
 
     def close(self, name: NodeId) -> None:
-        """All connections of this node end: what is under way to it or from it never arrives."""
+        """Closes all connections of a node. Frames in flight to or from the node are lost."""
         for pair, link in self._links.items():
             if name in pair:
                 self._close(link)
 
     def cut(self, pairs: Iterable[Pair]) -> None:
-        """Silence these directed links; frames under way still arrive. A stream keeps what it is given until it is healed."""
+        """Cuts the given directed links. Frames in flight still arrive, and a stream holds new frames until the link is healed."""
         for source, destination in pairs:
             link = self.link(source, destination)
             link.rule = CUT_STREAM if link.rule.stream else CUT
@@ -178,7 +179,7 @@ class Network:
             self._set(source, destination, self.link(source, destination), rule)
 
     def heal(self, pairs: Iterable[Pair] | None = None) -> None:
-        """Give these links, or all, the ordinary rule again."""
+        """Restores the default rule on the given links, or on all links."""
         self.set(list(self._links) if pairs is None else pairs, self._rule)
 
     def _set(self, source: NodeId, destination: NodeId, link: Link, rule: Rule) -> None:
@@ -187,7 +188,7 @@ class Network:
             return
         released = deque((message, False) for message in link.held)
         link.held.clear()
-        # What a stream has under way is not held up by a rule that has ended, or all that follows would wait behind it.
+        # Reschedule the in-flight stream frames that the old rule delayed. Otherwise all later frames would wait behind them.
         flow, latest_ns = link.flow, self._schedule.now + rule.delay_ns
         while flow and flow[-1].due_ns > latest_ns:
             frame = flow.pop()
@@ -201,9 +202,9 @@ class Network:
 
 
 def frame_bytes(message: Message) -> int:
-    """About how long a frame is: only its blobs make it long."""
+    """Estimates the size of a frame from a fixed header and the message's blobs."""
     size = HEADER_BYTES
-    for field in fields(message):  # type: ignore[arg-type]  # every message is a dataclass: the decorator makes it one
+    for field in fields(message):  # type: ignore[arg-type]  # the decorator makes every message a dataclass
         value = getattr(message, field.name)
         if isinstance(value, bytes):
             size += len(value)

@@ -1,8 +1,9 @@
-"""One simulated node: the driver of a core, on simulated time, network and disk. It can crash between any two steps.
+"""A simulated node, which drives a core on simulated time, network and disk. It can crash between any two steps.
 
-Effects are carried out in the order that protocols/core/interface.py gives: `sends`, the log batch, and when that is durable
-`sends_after_sync`; then a snapshot is restored, `committed` applied, reads answered, requests resolved, transfers begun. The real driver
-keeps the same order."""
+Effects are executed in the order that protocols/core/interface.py specifies, as they are in the real driver. First come `sends` and the log
+batch, followed by `sends_after_sync` once the batch is durable. Then the node restores any snapshot, applies `committed`, serves reads,
+resolves requests and starts snapshot transfers.
+"""
 
 from collections import deque
 from collections.abc import Callable
@@ -39,7 +40,7 @@ from quorate.testkit.engine_simulator.world.schedule import Schedule
 
 
 class Host(Protocol):
-    """What a node needs of its world."""
+    """The services that a node needs from its world."""
 
     schedule: Schedule
     settings: Settings
@@ -49,7 +50,7 @@ class Host(Protocol):
     coverage: Coverage
     rng: Random
     machine: MakeMachine
-    """Makes an empty replicated state."""
+    """Creates an empty replicated state."""
 
     def options_of(self, name: NodeId) -> object: ...
 
@@ -59,10 +60,10 @@ class Host(Protocol):
 
 
 class Node(ObservedNode):
-    """Drives one core through all its incarnations."""
+    """Drives one node's core across all of its incarnations."""
 
     requests_class = Requests
-    """A test-only subclass puts a broken one here."""
+    """The class that tracks client requests. Ablations replace it with a broken subclass."""
 
     def __init__(
         self, host: Host, member: Member, bootstrap: Configuration, disk: SimulatedDisk, clock: NodeClock, transport: Transport
@@ -71,17 +72,17 @@ class Node(ObservedNode):
         self.host = host
         self.transport = transport
         self.configuration = bootstrap
-        """As applied, which is what a snapshot must carry."""
+        """The last applied configuration, which is the one that a snapshot must include."""
         self.crash_point: CrashPoint | None = None
-        """Where the process will crash."""
+        """The point at which the process will crash, if any."""
         self.paused = False
-        """The process is stopped (SIGSTOP): messages wait until `resume`."""
+        """True while the process is paused, as by SIGSTOP. Messages are queued until `resume` is called."""
         self._begin()
 
-    # --- life and death ---
+    # --- life cycle ---
 
     def start(self, crash_point: CrashPoint | None = None) -> None:
-        """Begin the next incarnation from what the disk gives back."""
+        """Starts the next incarnation from the state on disk."""
         assert self.core is None, self
         recovered = self.disk.load()
         self.host.coverage.recovered(recovered)
@@ -103,11 +104,11 @@ class Node(ObservedNode):
         self.turn()
 
     def _next_incarnation(self) -> int:
-        """Counted up durably at each start, so that no origin is ever used twice."""
+        """Returns the next incarnation number. It is incremented durably at each start, so that no origin is ever reused."""
         return self.incarnation + 1
 
     def _begin(self) -> None:
-        """Everything that is lost with the process."""
+        """Resets all state that is lost in a crash."""
         self.snapshots: Snapshots = Snapshots(self)
         self.requests = self.requests_class(self, self.host.checker, self.crashes_after)
         self._inbox: list[tuple[NodeId, Message]] = []
@@ -123,7 +124,7 @@ class Node(ObservedNode):
         self.promised = (0, None)
 
     def stop(self) -> None:
-        """The process ends; the disk decides what survives of the unsynced writes."""
+        """Stops the process. The disk decides which unsynced writes survive."""
         self.core = None
         lost = self.requests.all()
         self._begin()
@@ -131,7 +132,7 @@ class Node(ObservedNode):
             operation.settle(operation, Outcome.UNKNOWN, None)
 
     def crashes_after(self, act: str, message: Message | None = None) -> bool:
-        """One step was carried out, one of crash_point.STEPS. True if the node crashed there."""
+        """Records a completed step, which is one of `crash_point.STEPS`. Returns True if the node crashed at this step."""
         crash_point = self.crash_point
         if crash_point is None or not crash_point.reached(act, message):
             return False
@@ -141,7 +142,7 @@ class Node(ObservedNode):
             crash_point.after()
         return True
 
-    # --- what arrives ---
+    # --- input ---
 
     def deliver(self, sender: NodeId, message: Message) -> None:
         if self.core is not None and not (self.crash_point is not None and self.crashes_after("receive", message)):
@@ -149,7 +150,7 @@ class Node(ObservedNode):
             self._wake()
 
     def tell(self, event: Callable[[Core], None]) -> None:
-        """Pass any other event to the core, if the node runs."""
+        """Passes any other event to the core, if the node is running."""
         if self.core is not None:
             event(self.core)
             self._wake()
@@ -186,7 +187,7 @@ class Node(ObservedNode):
                 self.turn()
 
     def turn(self) -> None:
-        """Deliver the received messages, tick, pass the requests to the core, then carry out its effects."""
+        """Runs one turn: passes the received messages, elapsed ticks and queued requests to the core, then executes its effects."""
         assert self.core is not None, self
         self._drain(self.core)
         self._tick(self.core)
@@ -209,20 +210,20 @@ class Node(ObservedNode):
     def _tick(self, core: Core) -> None:
         now = self.clock.ticks(self.host.schedule.now)
         elapsed, self._ticks = now - self._ticks, now
-        if elapsed > 0:  # a clock that was set back: no time has passed, and we count from here
+        if elapsed > 0:  # if the clock was set back, no time has passed and counting restarts from here
             core.tick(elapsed)
             if self.leads:
                 self.requests.propose_due(core, now)
 
     def flush(self) -> None:
-        """Take the core's effects and carry them out."""
+        """Takes the core's effects and executes them."""
         if self.core is not None:
             effects = self.core.take()
             if effects is not None:
                 self.host.checker.took(self, self.core, effects)
                 self.carry_out(effects)
 
-    # --- carrying out effects; the node may die after each act ---
+    # --- executing effects; the node can crash after each step ---
 
     def carry_out(self, effects: Effects) -> None:
         trace = self.host.trace
@@ -266,7 +267,7 @@ class Node(ObservedNode):
         return True
 
     def _write(self, effects: Effects) -> bool:
-        """Queue the batch; messages to be sent after the sync wait for it and for all batches before it."""
+        """Queues the batch on the disk. The messages in `sends_after_sync` wait for this batch and all earlier ones."""
         assert self.core is not None, self
         serial, waiting = effects.serial, effects.sends_after_sync
         if effects.writes:
@@ -283,11 +284,11 @@ class Node(ObservedNode):
         return self._send(waiting)
 
     def _must_wait(self) -> bool:
-        """Whether a batch before this one is not durable yet: even one that writes nothing must not overtake it."""
+        """Returns whether an earlier batch is not yet durable. Even an empty batch must not overtake it."""
         return self._synced_serial < self._written_serial
 
     def synced(self, serial: int) -> None:
-        """The disk says that all batches up to this one are durable."""
+        """Called by the disk when all batches up to `serial` are durable."""
         if self.core is None:
             return
         if self.paused:
@@ -308,7 +309,7 @@ class Node(ObservedNode):
         self.flush()
 
     def _roll_back(self, to: Snapshot | None) -> None:
-        """Start from an empty state again, however much of the abandoned history was applied."""
+        """Resets the state machine, regardless of how much of the abandoned history was applied, and restores the snapshot `to`."""
         assert to is not None, self
         self.host.coverage.reach("rolled back")
         self.requests.abandon()
@@ -329,7 +330,7 @@ class Node(ObservedNode):
             self._backlog.popleft()
 
     def _apply(self) -> bool:
-        """Apply a slice of what is committed, acknowledge what was asked here, answer the reads that waited for it."""
+        """Applies a slice of the committed entries, acknowledges local writes and serves the reads that were waiting for them."""
         backlog, machine, checker = self._backlog, self.machine, self.host.checker
         room = self.host.settings.apply_slice or len(backlog)
         while backlog and room:
@@ -358,47 +359,58 @@ class Node(ObservedNode):
     # --- snapshots and membership ---
 
     def accepts_disk(self, peer: NodeId, storage: str, claim: tuple[int, ...] = ()) -> bool:
-        """Whether to accept a peer that votes with this disk: its name must not belong to another disk, unless it knows a newer
-        configuration that says so (`claim`, its place). As cluster/peers/handshake.py, `PeerIdentity.check_storage`, has it."""
+        """Returns whether to accept a peer that votes with the disk `storage`.
+
+        The peer's name must not belong to a different disk, unless `claim` is the position of a newer configuration that assigns it this
+        disk. This mirrors `PeerIdentity.check_storage` in cluster/peers/handshake.py.
+        """
         assert self.core is not None, self
         configuration = self.core.configuration
         known = configuration.get(peer)
         return known is None or known.storage == storage or claim > configuration.place
 
     def may_freeze(self, core: Core, index: int) -> bool:
-        """Applied entries may be durable on other nodes only; a snapshot must not run ahead of the log that it replaces."""
+        """Returns whether a snapshot may be taken at `index`.
+
+        Applied entries may be durable only on other nodes, and a snapshot must not get ahead of the log that it replaces.
+        """
         return core.status.durable >= index
 
 
 class Snapshots:
-    """The snapshots of one incarnation of a node: freezing its state, streaming images to others, and deleting old ones from its disk.
+    """Takes, streams and deletes the snapshots of one incarnation of a node.
 
-    A snapshot is frozen only at an index that is durable here, and an image stays until a newer one is marked in the log."""
+    A snapshot is taken only at an index that is durable on this node. An image is kept until the log records a newer one.
+    """
 
     def __init__(self, node: Node, rollbacks: int = 0) -> None:
         self._node = node
         self.rollbacks = rollbacks
-        """How often this incarnation gave its state up: an index may be frozen once more, with another state."""
+        """The number of times that this incarnation has discarded its state. After a rollback, the same index can have a different
+        snapshot.
+        """
         self._saving = False
         self.index = 0
-        """Where the last one is."""
+        """The index of the last snapshot."""
 
     def transfer(self, transfer: Transfer) -> None:
         node = self._node
         image = node.disk.images.get(transfer.snapshot.id)
-        if image is None:  # a newer one has replaced it
+        if image is None:  # a newer snapshot has replaced it
             node.host.schedule.after(1, node.tell, lambda core: core.transferred(transfer.to, transfer.snapshot, False))
         else:
             node.host.transfer(node, transfer, image)
 
     def compact(self) -> None:
-        """Freeze the state when enough was applied since the last snapshot."""
+        """Takes a snapshot if enough entries have been applied since the last one."""
         every, applied = self._node.host.settings.compact_every, self._node.machine.applied
         if every and applied - self.index >= every:
             self.freeze()
 
     def freeze(self) -> bool:
-        """Begin a snapshot of the state as it is now. False if its index is not durable here yet, or one is under way."""
+        """Starts a snapshot of the current state. Returns False if the index is not yet durable here or a snapshot is already
+        in progress.
+        """
         node, index = self._node, self._node.machine.applied
         assert node.core is not None, node
         if self._saving or index <= self.index or not node.may_freeze(node.core, index):
@@ -415,15 +427,15 @@ class Snapshots:
 
     def _frozen(self, snapshot: Snapshot, durable: bool) -> None:
         if self._node.snapshots is not self:
-            return  # it belongs to an earlier incarnation
-        self._saving = False  # on a full disk the next one is tried when it is due
+            return  # the snapshot belongs to an earlier incarnation
+        self._saving = False  # on a full disk, the next snapshot is attempted when it is due
         if durable and snapshot.index > self.index:
             self.index = snapshot.index
             if not self._node.crashes_after("image"):
                 self._node.tell(lambda core: core.compact(snapshot))
 
     def forget_older(self) -> None:
-        """Delete images older than the snapshot at which the durable log begins."""
+        """Deletes the images that are older than the snapshot at which the durable log begins."""
         disk = self._node.disk
         if len(disk.images) > 1 and disk.durable.base:
             disk.forget({name for name, image in disk.images.items() if image.snapshot.index >= disk.durable.base})

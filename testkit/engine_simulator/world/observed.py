@@ -1,4 +1,4 @@
-"""The state of a simulated node that invariants and client requests read. The driver that changes it is in node.py."""
+"""The state of a simulated node that invariant checks and client requests read. The driver that changes it is in node.py."""
 
 from quorate.protocols.core import Configuration, Core, Member, NodeId
 from quorate.testkit.engine_simulator.coverage import Coverage
@@ -9,7 +9,7 @@ from quorate.testkit.engine_simulator.world.schedule import Schedule
 
 
 class ObservedNode:
-    """`core` is None while the node is down; its disk, clock and name outlive that."""
+    """The observable state of a node. `core` is None while the node is down, but the disk, clock and name remain."""
 
     def __init__(
         self,
@@ -24,20 +24,20 @@ class ObservedNode:
         self.name: NodeId = member.name
         self.number = member.number
         self.storage = member.storage
-        """The id of its disk; a wiped disk has another."""
+        """The ID of the node's disk. Wiping the disk changes the ID."""
         self.bootstrap = bootstrap
         self.disk = disk
         self.clock = clock
         self.core: Core | None = None
         self.incarnation = 0
-        """Of this node, in all."""
+        """The number of times that this node has started, on any disk."""
         self.uncounted = 0
-        """How many of its incarnations its disk knows nothing of: they were counted on one that is lost."""
+        """The number of incarnations that the current disk does not record, because they ran on a disk that was lost."""
         self.machine = machine
         self.coverage = coverage
         self._schedule = schedule
         self._ticks = 0
-        # What the invariant checker stores for this node.
+        # State that the invariant checker keeps for this node.
         self.written = LogContents()
         self.term = self.commit = self.leads = self.taken = 0
         self.promised: tuple[int, NodeId | None] = (0, None)
@@ -48,19 +48,19 @@ class ObservedNode:
 
     @property
     def counted(self) -> int:
-        """The incarnation as its disk counts, and so as it is known to the core: a new disk begins at 1."""
+        """The incarnation number that the disk records and the core sees. It restarts at 1 on a new disk."""
         return self.incarnation - self.uncounted
 
     @property
     def on_time(self) -> bool:
-        """Whether the core was told of every tick up to now."""
+        """True if the core has been notified of every tick so far."""
         return self._ticks == self.clock.ticks(self._schedule.now)
 
     def written_configuration(self, below: int | None = None) -> Configuration:
-        """The latest configuration in the log as written (before the index `below`), committed or not, running or not."""
+        """Returns the latest configuration in the written log before the index `below`, even if it is uncommitted or the node is down."""
         return self.written.configuration(below) or self.bootstrap
 
     def votes_in(self, configuration: Configuration) -> bool:
-        """Whether this node, with the disk that it has, is a voter."""
+        """Returns whether this node, with its current disk, is a voter in `configuration`."""
         one = configuration.get(self.name)
         return one is not None and one.voter and one.storage == self.storage and not self.disk.damaged

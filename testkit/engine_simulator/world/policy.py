@@ -1,9 +1,12 @@
-"""What a directed link does to its frames: delay, loss, duplication, reordering, corruption, a cut.
+"""The faults that a directed link applies to its frames: delay, loss, duplication, reordering, corruption and cuts.
 
-A decision is a pure function of (seed, link, frame number, rule). Same seed, same frames, same faults, whichever side connected and however
-many other links are busy. Nothing here depends on virtual time, sockets or messages, so a proxy between live processes uses the same
-function. All of it is integer arithmetic: the same on every machine. What needs memory of the frames before (a stream's order, bandwidth,
-predicates) is in `lane`; which links a fault takes, in `shapes`."""
+A decision is a pure function of (seed, link, frame number, rule). The same seed and frames produce the same faults, regardless of which
+side connected and how busy other links are. All arithmetic uses integers, so the results are the same on every machine. Nothing here
+depends on virtual time, sockets or messages, which lets the proxy between live processes use the same functions.
+
+Behaviour that depends on earlier frames (stream order, bandwidth and filters) is in directed_link.py. The links that a partition cuts are
+chosen in faults/shapes.py.
+"""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -18,16 +21,19 @@ _LOST: tuple[int, ...] = ()
 
 
 class Jitter(Enum):
-    """How the varying part of a delay is spread; `Rule.jitter_ns` is its scale."""
+    """The distribution of the variable part of a delay. `Rule.jitter_ns` is its scale."""
 
     UNIFORM = "uniform"
-    """From 0 to the scale."""
+    """A uniform distribution from 0 to the scale."""
     NORMAL = "normal"
-    """Around 0; the scale is the standard deviation. A delay below 0 is 0. A sum of eight values: the tails end at 4.9 deviations."""
+    """A normal distribution around 0, whose standard deviation is the scale.
+
+    It is approximated by a sum of eight values, so the tails end at 4.9 standard deviations. A negative total delay is clamped to 0.
+    """
     EXPONENTIAL = "exponential"
-    """The scale is the mean."""
+    """An exponential distribution whose mean is the scale."""
     PARETO = "pareto"
-    """Heavy-tailed, of the Lomax kind with exponent 2: the scale is the mean, the variance is bounded only by JITTER_SCALES_MAX."""
+    """A heavy-tailed Lomax distribution with exponent 2, whose mean is the scale. Only JITTER_SCALES_MAX bounds its variance."""
 
 
 # A longer Pareto delay has the same effect as a lost frame.
@@ -36,37 +42,42 @@ JITTER_SCALES_MAX = 100
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """What happens to frames in one direction between two nodes. Rates are parts per million, times are ns."""
+    """The faults that apply to frames in one direction between two nodes. Rates are in parts per million, and times are in nanoseconds."""
 
     delay_ns: int = 0
     jitter_ns: int = 0
-    """Each frame waits so much more, on the scale that `jitter` says."""
+    """The scale of the extra delay of each frame, which is drawn from the distribution `jitter`."""
     drop_ppm: int = 0
     duplicate_ppm: int = 0
     reorder_ppm: int = 0
-    """This share of the frames is held back by up to `reorder_ns`, so that later ones overtake them."""
+    """The fraction of frames that are delayed by up to `reorder_ns`, so that later frames overtake them."""
     reorder_ns: int = 0
     cut: bool = False
-    """Nothing passes and no side gets an error: a silent partition."""
+    """True for a silent partition: no frame passes, and neither side gets an error."""
     stream: bool = False
-    """As TCP shows it: jitter holds frames up and never lets one overtake another, a loss is a stall of a retransmission timeout
-    and then a burst, a cut is a stall until it is healed; nothing is duplicated."""
+    """True if the link behaves like TCP.
+
+    Jitter delays frames but never reorders them, and nothing is duplicated. A loss stalls the stream for a retransmission timeout and is
+    followed by a burst. A cut stalls the stream until the link is healed.
+    """
     jitter: Jitter = Jitter.UNIFORM
     corrupt_ppm: int = 0
-    """This share arrives damaged, which closes the connection at the receiver: the frames under way behind it are lost with it."""
+    """The fraction of frames that arrive corrupted. The receiver then closes the connection, and the frames behind it are lost too."""
     corrupt_header: bool = False
-    """The damage is in the frame's header, so that the reader loses the frame boundaries; otherwise in the payload, which its checksum
-    shows."""
+    """True if the corruption is in the frame header, so that the reader loses the frame boundaries.
+
+    Otherwise it is in the payload, where the checksum detects it.
+    """
     bytes_per_s: int = 0
-    """Bandwidth: frames wait for those before them to be on the line. It adds delay and never cuts latency; 0 for no bound."""
+    """The bandwidth, or 0 for unlimited. Frames queue behind earlier frames, which adds to their delay and never reduces it."""
     only: frozenset[str] = frozenset()
-    """Only frames of these types are treated so; empty for all."""
+    """The frame types to which the rule applies. If this is empty, the rule applies to all types."""
     first: int = 0
-    """Of each type only the first so many in each term; 0 for all."""
+    """If this is not 0, the rule applies only to this many frames of each type at the start of each term."""
     other: "Rule | None" = None
-    """What becomes of the frames that `only` and `first` leave out; None: they pass at once."""
+    """The rule for frames that `only` and `first` exclude. If this is None, they pass without delay."""
     plain: bool = field(init=False, compare=False, repr=False)
-    """`decide` alone says everything: no memory of earlier frames is needed."""
+    """True if `decide` alone determines the delivery, so that no state from earlier frames is needed."""
 
     def __post_init__(self) -> None:
         plain = not (self.stream or self.corrupt_ppm or self.bytes_per_s or self.only or self.first)
@@ -74,12 +85,12 @@ class Rule:
 
 
 def link_key(seed: int, source: str, destination: str) -> int:
-    """The key that makes the decisions of one directed link under one seed independent of all others."""
+    """Returns the key that makes the decisions for one directed link and seed independent of all others."""
     return int.from_bytes(blake2b(f"{seed}/{source}>{destination}".encode(), digest_size=8).digest(), "big")
 
 
 def mix(key: int, number: int) -> int:
-    """64 well mixed bits for position `number` of the sequence `key` (the splitmix64 finalizer)."""
+    """Returns 64 pseudorandom bits for position `number` of the sequence `key` (the splitmix64 finalizer)."""
     bits = (key + number * _GOLDEN) & _MASK
     bits = ((bits ^ (bits >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
     bits = ((bits ^ (bits >> 27)) * 0x94D049BB133111EB) & _MASK
@@ -87,7 +98,7 @@ def mix(key: int, number: int) -> int:
 
 
 def decide(key: int, frame: int, rule: Rule) -> tuple[int, ...]:
-    """The delays in ns of the copies of this frame that arrive: none if it is lost, two if it is duplicated."""
+    """Returns the delay in nanoseconds of each copy of the frame that arrives. A lost frame has no copies, and a duplicated one has two."""
     if rule.cut:
         return _LOST
     bits = mix(key, frame)
@@ -110,17 +121,17 @@ def decide(key: int, frame: int, rule: Rule) -> tuple[int, ...]:
 
 
 def corrupts(key: int, frame: int, rule: Rule) -> bool:
-    """Whether this frame arrives damaged. Independent of `decide`."""
+    """Returns whether the frame arrives corrupted. The result is independent of `decide`."""
     return bool(rule.corrupt_ppm) and mix(key ^ _GOLDEN, frame) % PPM < rule.corrupt_ppm
 
 
 def spread(jitter: Jitter, scale_ns: int, bits: int) -> int:
-    """One draw from the distribution, by 64 random bits."""
+    """Draws one sample from the distribution, using 64 random bits."""
     match jitter:
         case Jitter.UNIFORM:
             return bits % scale_ns if scale_ns else 0
         case Jitter.NORMAL:
-            # Irwin-Hall: the sum of eight bytes, whose deviation is sqrt(8 * (256**2 - 1) / 12) = 209.0.
+            # Irwin-Hall: the sum of eight bytes has the standard deviation sqrt(8 * (256**2 - 1) / 12) = 209.0.
             return (2 * sum(bits.to_bytes(8, "big")) - 8 * 255) * scale_ns // 418
         case Jitter.EXPONENTIAL:
             # -ln(u) = (32 - log2(u * 2**32)) * ln 2, in units of 2**-16.
@@ -135,7 +146,7 @@ _LN_2 = 45_426
 
 
 def _log2(number: int) -> int:
-    """log2 of a positive integer in units of 2**-16, digit by digit: squaring doubles the logarithm."""
+    """Returns log2 of a positive integer in units of 2**-16. It computes one bit per squaring, which doubles the logarithm."""
     whole = number.bit_length() - 1
     fraction = (number << 32) >> whole  # between 1 and 2, in units of 2**-32
     logarithm = whole

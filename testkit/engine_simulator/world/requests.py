@@ -1,6 +1,8 @@
-"""The client requests of one incarnation of a node, until they are answered.
+"""The pending client requests of one incarnation of a node.
 
-A write is answered when the entry of its origin is applied here, a read when everything up to its confirmed index is."""
+A write completes when this node applies the entry with the write's origin. A read completes when this node has applied all entries up to
+the read's confirmed index.
+"""
 
 from collections.abc import Callable
 
@@ -10,22 +12,22 @@ from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 
-# As the runtime's replicas do: about every 100 ms.
+# The interval between checks for due commands. It is about 100 ms, as in the runtime's replicas.
 LOOK_TICKS = 10
 
 
 class Requests:
-    """Tests replace it by a class that lacks one rule: `Node.requests_class`."""
+    """Tracks a node's pending requests. Ablations set `Node.requests_class` to a subclass that breaks one rule."""
 
     def __init__(self, node: ObservedNode, checker: InvariantChecker, crashes_after: Callable[[str], bool]) -> None:
         self._node = node
         self._checker = checker
         self._crashes_after = crashes_after
         self.queued: list[Operation] = []
-        """Not yet told to the core."""
+        """The requests that have not yet been passed to the core."""
         self.open: dict[Token, Operation] = {}
         self.reads: list[tuple[int, Operation]] = []
-        """Confirmed, waiting for their index to be applied."""
+        """The confirmed reads that are waiting for their index to be applied."""
         self._counter = 0
         self._look_at = 0
 
@@ -33,20 +35,20 @@ class Requests:
         return [*self.open.values(), *self.queued]
 
     def abandon(self) -> None:
-        """The log that these wait for was abandoned: their outcome is unknown."""
+        """Completes all open requests with an unknown outcome, because the log that they were waiting for has been abandoned."""
         waiting, self.reads = list(self.open.values()), []
         self.open.clear()
         for operation in waiting:
             operation.settle(operation, Outcome.UNKNOWN, None)
 
     def give_up(self, operation: Operation) -> None:
-        """The client no longer waits."""
+        """Forgets a request whose client has stopped waiting."""
         self.open.pop(operation.token, None)
         if operation in self.queued:
             self.queued.remove(operation)
 
     def feed(self, core: Core) -> None:
-        """Pass all queued requests to the core."""
+        """Passes all queued requests to the core."""
         if self.queued:
             queued, self.queued = self.queued, []
             for operation in queued:
@@ -74,7 +76,7 @@ class Requests:
         return origin(self._node.number, self._node.counted, self._counter)
 
     def propose_due(self, core: Core, ticks: int) -> None:
-        """A serving leader proposes the commands that its state machine has due, but only after it has applied an entry of its own term."""
+        """Proposes the state machine's due commands, once the leader has applied an entry of its own term."""
         node = self._node
         if ticks < self._look_at:
             return
@@ -83,10 +85,10 @@ class Requests:
             for command in node.machine.state.due(ticks * node.clock.tick_ns // MILLISECOND, node.leads):
                 core.propose(command, self._next_token())
 
-    # --- answers ---
+    # --- responses ---
 
     def applied(self, entry: Entry, result: bytes) -> None:
-        """A command was applied here; a client may wait for it."""
+        """Completes the request, if any, that is waiting for an applied command."""
         operation = self.asked(entry)
         if operation is not None:
             operation.index, operation.result = entry.index, result
@@ -94,18 +96,18 @@ class Requests:
             operation.settle(operation, Outcome.DONE, None)
 
     def asked(self, entry: Entry) -> Operation | None:
-        """The request that this committed entry answers, found by its origin, which never changes."""
+        """Removes and returns the request for a committed entry. It is found by the entry's origin, which never changes."""
         return self.open.pop(entry.origin, None)
 
     def confirm(self, effects: Effects) -> None:
-        """Reads that may be answered from their index on."""
+        """Queues the confirmed reads, each of which can be served once its index is applied."""
         for ready in effects.reads:
             operation = self.open.get(ready.token)
             if operation is not None:
                 self.reads.append((ready.index, operation))
 
     def answer(self) -> None:
-        """Answer the reads whose index is applied."""
+        """Serves the reads whose index has been applied."""
         node = self._node
         applied = node.machine.applied
         waiting, self.reads = self.reads, []
@@ -120,7 +122,7 @@ class Requests:
                     return
 
     def resolve(self, effects: Effects) -> None:
-        """Changes and transfers that took effect, and whatever was refused."""
+        """Completes the membership changes and leadership transfers that took effect, and all refused requests."""
         for token in effects.done:
             if self._settle(token, Outcome.DONE, None):
                 return
@@ -129,7 +131,7 @@ class Requests:
                 return
 
     def _settle(self, token: Token, outcome: Outcome, leader: NodeId | None) -> bool:
-        """True if the node crashed at this step."""
+        """Completes one request. Returns True if the node crashed at this step."""
         operation = self.open.pop(token, None)
         if operation is None:
             return False

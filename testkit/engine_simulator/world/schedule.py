@@ -1,7 +1,8 @@
-"""Virtual time: a heap of (time in integer ns, seeded tie, sequence, action).
+"""Virtual time, implemented as a heap of (time in nanoseconds, random tiebreaker, sequence, action).
 
-What happens next is a function of the seed alone. Events of one instant run in a seeded order, because a real network guarantees no order,
-and never in the order in which a dictionary or a set happened to hold them."""
+The order of events depends only on the seed. Simultaneous events run in a seeded random order, because a real network guarantees no order.
+They never run in the incidental order of a dictionary or a set.
+"""
 
 from collections.abc import Callable
 from heapq import heappop, heappush
@@ -11,14 +12,14 @@ MICROSECOND = 1_000
 MILLISECOND = 1_000_000
 SECOND = 1_000_000_000
 
-# Enough that ties are rarely equal (then the sequence decides), few enough to stay a small int.
+# This is enough to make equal tiebreakers rare (the sequence number then decides), and few enough for a small int.
 TIE_BITS = 20
 
 Action = Callable[..., None]
 
 
 class Schedule:
-    """The clock of a simulated world and all future events."""
+    """The clock and the event queue of a simulated world."""
 
     __slots__ = ("_heap", "_sequence", "_tie", "now")
 
@@ -29,13 +30,13 @@ class Schedule:
         self._tie = rng.getrandbits
 
     def after(self, delay_ns: int, action: Action, *args: object) -> None:
-        """Do `action(*args)` that many ns from now."""
+        """Schedules `action(*args)` to run `delay_ns` nanoseconds from now."""
         assert delay_ns >= 0, delay_ns
         self._sequence += 1
         heappush(self._heap, (self.now + delay_ns, self._tie(TIE_BITS), self._sequence, action, args))
 
     def step(self) -> bool:
-        """Run the next event; False if none is left."""
+        """Runs the next event. Returns False if there is none."""
         if not self._heap:
             return False
         self.now, _, _, action, args = heappop(self._heap)
@@ -43,7 +44,7 @@ class Schedule:
         return True
 
     def run_until(self, now_ns: int) -> None:
-        """Run all events that are due by then, including those that they schedule. For fixed schedules."""
+        """Runs all events that are due by `now_ns`, including those that they schedule. This is intended for fixed schedules."""
         while self._heap and self._heap[0][0] <= now_ns:
             self.step()
         self.now = now_ns

@@ -1,6 +1,7 @@
-"""A simulated cluster: nodes, links, disks, clocks and snapshot transfers on one schedule, checked by the invariants.
+"""A simulated cluster: nodes, links, disks, clocks and snapshot transfers on one schedule, with invariant checks.
 
-It injects no faults itself. Faults and clients come from outside (nemesis, workload, a scenario)."""
+A world injects no faults by itself. The nemesis, the workload or a scenario supplies the faults and the clients.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -24,13 +25,13 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.policy import PPM
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, Schedule
 
-# Full checks walk all nodes; this often they cost a few percent of the run.
+# A full check visits all nodes. At this interval, full checks take a few percent of the run time.
 FULL_CHECK_EVENTS = 512
 
-# A connection's end is noticed within this time where it is noticed at once.
+# The maximum delay with which a node is notified of a closed connection.
 HINT_NS_MAX = 5 * MILLISECOND
 
-# A node that is this many entries behind is not just waiting for the next message.
+# A node that is this many entries behind is catching up, rather than just waiting for the next message.
 BEHIND_ENTRIES = 20
 
 CORE_ASSERTION = "the core raises nothing, and its own assertions hold"
@@ -41,7 +42,10 @@ def member(number: int, *, voter: bool = True, promote: bool = False) -> Member:
 
 
 def claim(node: Node) -> tuple[int, ...]:
-    """What a node claims when it connects: the place of its configuration if that names it with the disk that it has, else nothing."""
+    """Returns the claim that a node presents when it connects.
+
+    The claim is the position of the node's configuration if that lists the node with its current disk. Otherwise it is empty.
+    """
     assert node.core is not None, node
     configuration = node.core.configuration
     own = configuration.get(node.name)
@@ -49,7 +53,7 @@ def claim(node: Node) -> tuple[int, ...]:
 
 
 class World:
-    """With the class arguments a test removes one safeguard from the driver, the disk or the checker."""
+    """A simulated cluster. Tests use the class arguments to remove a safeguard from the driver, the disk or the checker."""
 
     def __init__(
         self,
@@ -78,15 +82,15 @@ class World:
         watched = replace(engine, lease=None) if settings.clocks_jump else engine
         self.checker = (checker_class or engine.checker or InvariantChecker)(watched, self.bootstrap, self.nodes)
         self.checker.committed_log.alpha = 0 if engine.alpha is None else engine.alpha(self._options)
-        self.slow_disks: set[NodeId] = set()  # only ever asked about membership, never iterated
-        """Every fsync of these is a slow one."""
+        self.slow_disks: set[NodeId] = set()  # used only for membership tests, never iterated
+        """The nodes on which every fsync is slow."""
         self._wiped = False
-        """Some disk was wiped: connections must be checked."""
+        """True once a disk has been wiped. From then on, connections must be checked for the peer's disk."""
         self._numbers = 0
         self.healthy = False
-        """No fsync is slow and no snapshot transfer breaks, whatever the settings say."""
+        """While this is True, no fsync is slow and no snapshot transfer fails, regardless of the settings."""
         self.streaming = 0
-        """How many images are being transferred."""
+        """The number of snapshot transfers in progress."""
         self.events = 0
         self.machine = machine
         self._node_class = node_class
@@ -98,13 +102,13 @@ class World:
         return Network(self.seed, self.schedule, self.deliver, self.settings.rule, broke=self._broke)
 
     def options_of(self, name: NodeId) -> object:
-        """The engine's options for one node."""
+        """Returns the engine options for one node."""
         return self._options
 
     # --- nodes ---
 
     def add(self, joining: Member, bootstrap: Configuration) -> Node:
-        """Make a node that is down and knows nothing but `bootstrap`; a joiner's is empty."""
+        """Adds a stopped node that knows only the `bootstrap` configuration, which is empty for a joining node."""
         disk = self._disk_class(self.schedule, Random(f"{self.seed}/disk/{joining.name}"), partial(self._fsync_ns, joining.name))
         offset = self.rng.randrange(1_000 * self.settings.tick_ns)
         clock = NodeClock(self.settings.tick_ns, offset)
@@ -115,12 +119,12 @@ class World:
         return node
 
     def next_number(self) -> int:
-        """One that no node ever had: a number names the origins of one disk's life."""
+        """Returns a node number that has never been used. A number identifies the origins that are created during one disk's lifetime."""
         self._numbers += 1
         return self._numbers
 
     def start(self, node: Node, crash_point: CrashPoint | None = None) -> bool:
-        """Begin the node's next incarnation, if its disk can be read and written."""
+        """Starts the node's next incarnation. Returns False if its disk is corrupted or full."""
         obstacle = "its log is damaged" if node.disk.damaged else "its disk is full" if node.disk.full else ""
         if obstacle:
             self.coverage.reach(f"start refused: {obstacle}")
@@ -135,7 +139,7 @@ class World:
         return True
 
     def run_clock(self, node: Node) -> None:
-        """Let the node take a turn at each tick of its clock, for this incarnation."""
+        """Schedules a turn at each tick of the node's clock, until the current incarnation ends."""
         self.schedule.after(node.clock.until_next_ns(self.schedule.now), self._ticks, node, node.incarnation)
 
     def _ticks(self, node: Node, incarnation: int) -> None:
@@ -145,7 +149,7 @@ class World:
             self.run_clock(node)
 
     def crash(self, node: Node) -> None:
-        """The process dies now; its connections close, and its disk keeps what was synced and a prefix of the rest."""
+        """Kills the node's process. Its connections close, and its disk keeps the synced batches and a prefix of the others."""
         if node.core is None:
             return
         self.trace.say(node.name, "crashes")
@@ -157,7 +161,7 @@ class World:
                 self.hint(name, node.name)
 
     def fail(self, node: Node, why: str) -> None:
-        """A log that cannot be written stops the replica: it sends nothing until it is restarted, and no peer is notified."""
+        """Stops a replica whose log cannot be written. It sends nothing until it is restarted, and no peer is notified."""
         if node.core is not None:
             self.coverage.reach(f"stopped: {why}")
             self.trace.say(node.name, f"stops: {why}")
@@ -166,7 +170,7 @@ class World:
             node.written = node.disk.durable.copy()
 
     def wipe(self, node: Node) -> None:
-        """The node has died and lost its disk: it comes back under its name, with an empty disk of another id, and knows no cluster."""
+        """Gives a stopped node an empty disk with a new ID. The node keeps its name but has no knowledge of the cluster."""
         assert node.core is None, node
         self.trace.say(node.name, "has lost its disk")
         node.disk.wipe()
@@ -179,7 +183,7 @@ class World:
         self._wiped = True
 
     def admitted(self, source: Node, destination: Node) -> bool:
-        """Whether a connection from one node to another stands: each accepts the other's disk."""
+        """Returns whether two nodes can connect, which requires each to accept the other's disk."""
         if source.core is None or destination.core is None:
             return True
         return all(
@@ -187,12 +191,12 @@ class World:
         )
 
     def hint(self, name: NodeId, peer: NodeId) -> None:
-        """Perhaps tell a node that its connection to a peer broke; a cut link carries no such news."""
+        """Notifies a node, with probability `hint_ppm`, that its connection to a peer broke. No notification crosses a cut link."""
         if not self.network.is_cut(peer, name) and self.rng.randrange(PPM) < self.settings.hint_ppm:
             self.schedule.after(self.rng.randrange(HINT_NS_MAX), self._unreachable, name, peer)
 
     def _broke(self, source: NodeId, destination: NodeId) -> None:
-        """A damaged frame has ended the connection from one node to another: both may be notified."""
+        """Handles a connection that was closed because of a corrupted frame. Both nodes may be notified."""
         self.trace.say(destination, f"closes the connection from {source}: a frame is damaged")
         self.coverage.reach("connection closed for a damaged frame")
         self.hint(source, destination)
@@ -211,16 +215,16 @@ class World:
             node.deliver(source, message)
 
     def leader(self) -> Node | None:
-        """The node that leads the highest term, if any leads."""
+        """Returns the leader with the highest term, or None if there is no leader."""
         leading = [node for node in self.nodes.values() if node.core is not None and node.leads]
         return max(leading, key=lambda node: node.leads, default=None)
 
     def role(self, node: Node) -> str:
-        """Returns one of coverage.ROLES."""
+        """Returns the node's role, which is one of `coverage.ROLES`."""
         return "down" if node.core is None else self.engine.view.role(node.core)
 
     def phase(self) -> str:
-        """Returns one of coverage.PHASES."""
+        """Returns the cluster's phase, which is one of `coverage.PHASES`."""
         committed = self.checker.committed_log.end
         if not committed:
             return "forming"
@@ -240,14 +244,16 @@ class World:
     # --- quorums ---
 
     def configurations(self) -> list[Configuration]:
-        """All that may be in force: the last committed one, and later ones in any log."""
+        """Returns the configurations that may be in effect: the last committed one, any that it still depends on, and later ones in any
+        log.
+        """
         committed_log = self.checker.committed_log
         committed = committed_log.configuration
         written = [node.written_configuration() for node in self.nodes.values()]
         return [*self._replaced(), committed, *(configuration for configuration in written if configuration.index > committed.index)]
 
     def _replaced(self) -> list[Configuration]:
-        """Committed configurations that the next one cannot do without yet, oldest first."""
+        """Returns the superseded configurations that their successors still depend on, oldest first."""
         known, found = self.engine.known, list[Configuration]()
         if known is None:
             return found
@@ -259,8 +265,11 @@ class World:
         return found
 
     def is_quorum(self, names: Sequence[NodeId]) -> bool:
-        """Whether these hold a majority of votes that count in every configuration that may be in force, or come to be in force without a
-        request: a leader promotes learners by itself, and each that is not among these makes the quorum larger."""
+        """Returns whether `names` hold a majority of the valid votes in every configuration that may be in effect.
+
+        This includes configurations that can arise without a request. A leader promotes learners automatically, and each such learner
+        outside `names` enlarges the quorum.
+        """
         return all(
             2 * sum(self.nodes[name].votes_in(one) for name in names) > len(one.voters) + self._promotable(one, names)
             for one in self.configurations()
@@ -270,7 +279,7 @@ class World:
     def _promotable(configuration: Configuration, but: Sequence[NodeId]) -> int:
         return sum(one.promote and not one.voter and one.name not in but for one in configuration.members)
 
-    # --- clients' requests ---
+    # --- client requests ---
 
     def request(self, name: NodeId, operation: Operation) -> bool:
         node = self.nodes.get(name)
@@ -293,7 +302,7 @@ class World:
         return rng.randrange(settings.fsync_ns + 1)
 
     def transfer(self, source: Node, transfer: Transfer, image: Image) -> None:
-        """Stream an image: it takes time, and may fail."""
+        """Streams a snapshot image. The transfer takes time and may fail."""
         took = self.settings.snapshot_ns * self.rng.randint(1, 10)
         broken = not self.healthy and self.rng.randrange(PPM) < self.settings.snapshot_break_ppm
         self.streaming += 1
@@ -304,7 +313,7 @@ class World:
         self.finish(source, incarnation, transfer, image, broken)
 
     def finish(self, source: Node, incarnation: int, transfer: Transfer, image: Image, broken: bool) -> None:
-        """A transfer reached its end, or broke."""
+        """Completes a snapshot transfer, successfully or not."""
         target = self.nodes.get(transfer.to)
         alive = source.core is not None and source.incarnation == incarnation
         there = target is not None and target.core is not None and self.admitted(source, target)
@@ -329,7 +338,7 @@ class World:
     # --- running ---
 
     def step(self) -> bool:
-        """One event, with all invariants; False if nothing is left to happen."""
+        """Runs one event with all invariant checks. Returns False if no events are left."""
         self.events += 1
         try:
             more = self.schedule.step()
