@@ -1,11 +1,11 @@
-"""Locks, limits, breakers and balancers in the metrics of an application that uses prometheus_client.
+"""Exports the metrics of locks, rate limiters, circuit breakers and load balancers through prometheus_client.
 
     from quorate.primitives.metrics import export
 
     export()
 
-Names are often made of keys ("invoice/42"), and each would be a series of its own for ever. So the label is the part before the
-first "/".
+Names often contain keys ("invoice/42"), and each one would create a permanent time series. The label is therefore only the part of the name
+before the first "/".
 """
 
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
@@ -22,18 +22,25 @@ BUCKETS_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100)
 
 
 class LockMetrics:
-    """`quorate_lock_wait_seconds`: from the wish to be in until that is so, or given up. `quorate_locks_lost_total`: those that were lost
-    while they were held. Both by kind ("lock", "semaphore", "election") and name."""
+    """Records lock waits and losses by kind ("lock", "semaphore" or "election") and name.
+
+    `quorate_lock_wait_seconds` is the time from a request until it succeeds or is abandoned. `quorate_locks_lost_total` counts the locks
+    that were lost while they were held.
+    """
 
     def __init__(self, registry: CollectorRegistry) -> None:
         labels = ("kind", "name")
         self._waits = Histogram(
-            "quorate_lock_wait_seconds", "time until a lock was taken or given up", labels, registry=registry, buckets=BUCKETS_S
+            "quorate_lock_wait_seconds",
+            "time until a lock was acquired or the wait was abandoned",
+            labels,
+            registry=registry,
+            buckets=BUCKETS_S,
         )
         self._losses = Counter("quorate_locks_lost", "locks that were lost while they were held", labels, registry=registry)
 
     def waited(self, wanted: LockRequest, seconds: float, hold: LockHandle | None) -> None:
-        """`hold`: None if it was given up."""
+        """Records a wait. `hold` is None if the lock was not acquired."""
         labels = wanted.kind, wanted.name.partition("/")[0]
         self._waits.labels(*labels).observe(seconds)
         if hold is not None:
@@ -41,13 +48,17 @@ class LockMetrics:
 
 
 class LimitMetrics:
-    """`quorate_limit_refused_total`, and `quorate_limit_wait_seconds`: until those that had to wait were let through, or gave up. Both by
-    name, never by key."""
+    """Records `quorate_limit_refused_total` and `quorate_limit_wait_seconds` by name, and never by key.
+
+    The wait is measured for requests that had to wait, until they are admitted or give up.
+    """
 
     def __init__(self, registry: CollectorRegistry) -> None:
         labels = ("name",)
-        self._refusals = Counter("quorate_limit_refused", "what limiters refused, or had wait", labels, registry=registry)
-        self._waits = Histogram("quorate_limit_wait_seconds", "time until a turn came", labels, registry=registry, buckets=BUCKETS_S)
+        self._refusals = Counter("quorate_limit_refused", "requests that rate limiters rejected or delayed", labels, registry=registry)
+        self._waits = Histogram(
+            "quorate_limit_wait_seconds", "time spent waiting for a rate limit", labels, registry=registry, buckets=BUCKETS_S
+        )
 
     def refused(self, name: str) -> None:
         self._refusals.labels(name.partition("/")[0]).inc()
@@ -57,11 +68,13 @@ class LimitMetrics:
 
 
 class BreakerMetrics:
-    """`quorate_breaker_changes_total`, by name and the state that it went to, and `quorate_breaker_refused_total`, by name."""
+    """Records `quorate_breaker_changes_total` by name and new state, and `quorate_breaker_refused_total` by name."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._changes = Counter("quorate_breaker_changes", "changes of breakers, by their new state", ("name", "state"), registry=registry)
-        self._refusals = Counter("quorate_breaker_refused", "calls that breakers did not let through", ("name",), registry=registry)
+        self._changes = Counter(
+            "quorate_breaker_changes", "state changes of circuit breakers, by new state", ("name", "state"), registry=registry
+        )
+        self._refusals = Counter("quorate_breaker_refused", "calls that circuit breakers rejected", ("name",), registry=registry)
 
     def changed(self, name: str, state: State) -> None:
         self._changes.labels(name.partition("/")[0], state).inc()
@@ -71,17 +84,17 @@ class BreakerMetrics:
 
 
 class BalancerMetrics:
-    """`quorate_balancer_events_total`, by name and event: "Ejected", "Readmitted", "Panicking", "PanicEnded"."""
+    """Records `quorate_balancer_events_total` by name and event: "Ejected", "Readmitted", "Panicking" or "PanicEnded"."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._events = Counter("quorate_balancer_events", "events of balancers", ("name", "event"), registry=registry)
+        self._events = Counter("quorate_balancer_events", "load balancer events", ("name", "event"), registry=registry)
 
     def told(self, name: str, event: BalancerEvent) -> None:
         self._events.labels(name.partition("/")[0], type(event).__name__).inc()
 
 
 def export(registry: CollectorRegistry = REGISTRY) -> None:
-    """Count all locks, semaphores, elections, limiters, breakers and balancers of this process from now on."""
+    """Starts recording metrics for all locks, semaphores, elections, rate limiters, circuit breakers and balancers in this process."""
     waiter.observer = LockMetrics(registry)
     limiter.observer = LimitMetrics(registry)
     breaker.observer = BreakerMetrics(registry)

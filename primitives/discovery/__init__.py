@@ -1,1 +1,1 @@
-"""Who serves what, at which address, and calls to it. See docs/guides/service-discovery.md."""
+"""Service discovery: registering instances, finding them and calling them. See docs/guides/service-discovery.md."""

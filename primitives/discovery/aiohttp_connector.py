@@ -1,8 +1,8 @@
 """A connector for aiohttp that sends the requests for one host to the instances of a service.
 
-Each request takes a connection to the instance that the balancer chooses, and counts as in flight until it gives it back. A connection that
-cannot be made is made to another instance. A connector cannot send a request twice, so a later timeout or broken connection counts as a
-failure of the instance and goes to the caller.
+Each request takes a connection to the instance that the balancer chooses, and counts as in flight until it releases the connection. If a
+connection attempt fails, another instance is tried. A connector cannot send a request twice, so a later timeout or broken connection counts
+as a failure of the instance and propagates to the caller.
 """
 
 import asyncio
@@ -24,11 +24,11 @@ from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.resilience.timeouts import Expired
 
 INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionError, aiohttp.ClientPayloadError)
-"""The exceptions that end a request early. Any other comes from the code that uses the response."""
+"""The exceptions that end a request early. Any other exception comes from the code that uses the response."""
 
 
 class ServiceConnector(aiohttp.TCPConnector):
-    """The connector that `Service.aiohttp` returns. Its arguments are the service's name, `call_held`, clock and timeouts."""
+    """The connector that `ServiceClient.aiohttp` returns. Its arguments are the service's name, `call_held`, clock and timeouts."""
 
     def __init__(
         self,
@@ -50,14 +50,14 @@ class ServiceConnector(aiohttp.TCPConnector):
 
         async def connect_to(instance: Instance, held: ExitStack) -> Connection:
             host, port = split_address(instance.address)
-            there = copy(req)  # only where to connect to is taken from it: the caller sends the original
+            there = copy(req)  # The copy only supplies the address to connect to. The caller sends the original request.
             there.url = req.url.with_host(host).with_port(port)
             there.server_hostname = req.server_hostname or req.url.host
             limits = ((began_ms, self._timeout), (self._timing.now_ms(), self._attempt_timeout))
             connection = await connect(there, traces, timeout)
             for since_ms, seconds in limits:
                 if seconds is not None:
-                    message = Expired(f"{self._name} at {instance} took longer than {seconds:g} s")
+                    message = Expired(f"{self._name} at {instance} timed out after {seconds:g} s")
                     left_ms = max(0, since_ms + round(seconds * 1000) - self._timing.now_ms())
                     held.callback(self._timing.call_later(left_ms, partial(expire, req, connection, message)).cancel)
             connection.add_callback(partial(end_call, held.pop_all(), sys.exception()))
@@ -73,9 +73,11 @@ def expire(request: ClientRequest, connection: Connection, message: Expired) -> 
 
 
 def end_call(held: ExitStack, unrelated: BaseException | None) -> None:
-    """aiohttp closes a connection while it handles the error of the request, which is the only way for a connector to see that error.
+    """Records the outcome of a request when its connection is released.
 
-    `unrelated` is the exception that the caller was handling when it made the request."""
+    aiohttp closes a connection while it handles the error of the request, which is the only way for a connector to see that error.
+    `unrelated` is the exception that the caller was handling when it made the request.
+    """
     error = sys.exception()
     if isinstance(error, INTERRUPTIONS) and error is not unrelated:
         held.__exit__(type(error), error, error.__traceback__)

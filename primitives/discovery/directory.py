@@ -1,6 +1,6 @@
-"""Which instances there are: read once, and then kept up to date by a watch.
+"""The directories of service instances. A cluster's directory is read once, and then kept up to date by a watch.
 
-The rule: when the cluster cannot be reached, what was known goes on to be. `age_s` says since when it has not been confirmed.
+While the cluster is unreachable, a directory keeps its last known contents. `age_s` is the time since they were last confirmed.
 """
 
 import asyncio
@@ -27,9 +27,9 @@ from quorate.primitives.gossip.gossip import Gossip
 from quorate.protocols.gossip import Peer
 
 FIRST_S_MAX = 5.0
-"""Who asks before anything is known waits so long for the cluster."""
+"""The maximum time that the first caller waits for the initial read from the cluster."""
 CHANGES_MAX = 16
-"""Recent changes that a directory keeps. A reader that has missed more of them reads all instances again."""
+"""The number of recent changes that a directory keeps. A reader that has missed more of them reads all instances again."""
 
 Services = Mapping[str, tuple[Record, ...]]
 
@@ -37,45 +37,48 @@ Services = Mapping[str, tuple[Record, ...]]
 class Directory(ABC):
     """The instances of all services, or of one."""
 
-    async def ready(self) -> None:  # noqa: B027  # Most directories are ready at once.
-        """Until it is known who is there. Unavailable if that takes too long."""
+    async def ready(self) -> None:  # noqa: B027  # Most directories are ready immediately.
+        """Waits until the instances are known. Raises Unavailable after a timeout."""
 
     @property
     @abstractmethod
     def services(self) -> Services:
-        """Another object after each change."""
+        """The records of each service. Each change produces a new object."""
 
     @abstractmethod
     def watch(self) -> AsyncIterator[Services]:
-        """What there is, and again after each change. Several changes at once may be one."""
+        """Yields the services, immediately and after each change. Several changes may be coalesced."""
 
     @property
     def version(self) -> int:
-        """Differs after each change. Unlike `services`, it takes constant time."""
+        """A number that differs after each change. Unlike `services`, it takes constant time to read."""
         return 0
 
     def changes_since(self, version: int) -> Mapping[str, Record | None] | None:
         """Returns the current record of each address that has changed since `version`, or None if the changes are not known.
 
-        Only for the directory of one service."""
+        This method is valid only for the directory of a single service.
+        """
         return None
 
     @property
     def revision(self) -> int:
-        """Grows with each change, where that is known."""
+        """A number that grows with each change, or 0 if the directory has no revisions."""
         return 0
 
     @property
     def age_s(self) -> float:
-        """What is known was so at most so many seconds ago, where that is known. It grows until `confirm`, also while nothing changes."""
+        """The time in seconds since the contents were last confirmed, or 0 if that is unknown. It grows until `confirm`, even without
+        changes.
+        """
         return 0.0
 
-    async def confirm(self) -> None:  # noqa: B027  # not all can ask
-        """Ask whether it is still so."""
+    async def confirm(self) -> None:  # noqa: B027  # Not every directory has a source to query.
+        """Queries the source to confirm that the contents are current."""
 
 
 class Given(Directory):
-    """Instances that are told by the caller, and do not change."""
+    """A fixed list of instances that the caller supplies."""
 
     def __init__(self, service: str, instances: Iterable[str | Instance]) -> None:
         given = (each if isinstance(each, Instance) else Instance(each) for each in instances)
@@ -90,7 +93,7 @@ class Given(Directory):
 
 
 class GossipDirectory(Directory):
-    """Members of a gossip: one that has a tag with the name of a service serves it, at the address that the tag has."""
+    """A directory of gossip members. A member provides a service if it has a tag with the service's name, whose value is the address."""
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
@@ -116,39 +119,39 @@ class GossipDirectory(Directory):
 
 def records_of(member: Peer) -> Iterator[Record]:
     for name, address in member.tags.items():
-        with suppress(BadRequest):  # a tag that says something else
+        with suppress(BadRequest):  # The tag does not describe a service.
             yield Record(check_service(name), Instance(check_address(address), zone=member.tags.get("zone", "")), who=member.name)
 
 
 class KeyDirectory(Directory):
-    """What is registered in the keys of a cluster."""
+    """A directory of the instances that are registered in the keys of a cluster."""
 
     def __init__(self, store: Store, service: str = "") -> None:
-        """`service`: only this one."""
+        """If `service` is given, the directory contains only that service."""
         self._store = store
         self._start, self._end = commands.prefix(SERVICES + (f"{service}\0".encode() if service else b""))
-        self._what = service or "which services there are"
+        self._what = service or "any service"
         self._items: dict[bytes, KeyValue] = {}
         self._records: dict[bytes, Record] = {}
         """The decoded items, in the order in which they were last written."""
         self._by_address: dict[str, dict[bytes, Record]] = {}
-        """The same records. An address has several while the key of a process that was restarted has not expired."""
+        """The same records by address. An address has several until the old key of a restarted process expires."""
         self._version = 0
         self._changes: deque[list[str]] = deque(maxlen=CHANGES_MAX)
         """The addresses that each of the latest versions has changed."""
         self._services: Services | None = None
-        """None after a change."""
+        """The cached result of `services`, which each change resets to None."""
         self._changed = asyncio.Event()
-        """Another one after each change."""
+        """The event for the next change. Each change sets it and replaces it."""
         self._is_known = asyncio.Event()
         self._revision = self._read_revision = 0
-        """Of the last change that is known, and of what was read last."""
+        """The revision of the last known change, and that of the last full read."""
         self._confirmed_ms = 0
         self._following: asyncio.Task[None] | None = None
         self._failure: QuorateError | None = None
 
     async def ready(self) -> None:
-        if not is_running(self._following):  # the first call, or the first since the client was restarted
+        if not is_running(self._following):  # This is the first call, or the first since the client was restarted.
             self._changed, self._is_known, self._failure = asyncio.Event(), asyncio.Event(), None
             self._following = self._store.background.start(self._follow())
         if not self._is_known.is_set():
@@ -181,7 +184,7 @@ class KeyDirectory(Directory):
 
     def _unknown(self) -> QuorateError:
         kind = Forbidden if isinstance(self._failure, Forbidden) else Unavailable
-        return kind(f"the cluster does not say {self._what}: {self._failure or 'it has not answered yet'}")
+        return kind(f"cannot read the instances of {self._what} from the cluster: {self._failure or 'no response yet'}")
 
     @property
     def revision(self) -> int:
@@ -194,7 +197,7 @@ class KeyDirectory(Directory):
     async def confirm(self) -> None:
         sent_ms = self._store.timing.now_ms()
         found = await read_range(self._store, self._start, self._end)
-        if found.revision >= self._revision:  # else the watch is ahead of what was read
+        if found.revision >= self._revision:  # Otherwise the watch is already ahead of this read.
             self._replace(found)
         self._confirmed_ms = sent_ms
 
@@ -256,7 +259,7 @@ class KeyDirectory(Directory):
 
 
 def directory_of(on: Client | Backend | Gossip, service: str = "") -> Directory:
-    """Of one service, or of all. On a client all in this process who ask for the same share one."""
+    """Returns the directory of one service, or of all services. Callers with the same client and service share one directory."""
     if isinstance(on, Gossip):
         return GossipDirectory(on)
     place = key_place(on)

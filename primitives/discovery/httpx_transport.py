@@ -1,6 +1,6 @@
 """A transport for httpx that sends the requests for one host to the instances of a service.
 
-The `Host` header, and the name that a certificate has to be for, stay those of the URL. Requests for other hosts go there.
+The `Host` header and the name for certificate verification remain those of the URL. Requests for other hosts are sent unchanged.
 """
 
 import asyncio
@@ -13,13 +13,13 @@ from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "PUT", "DELETE", "TRACE")
-"""RFC 9110, 9.2.2."""
+"""The idempotent HTTP methods (RFC 9110, section 9.2.2)."""
 UNABLE = (502, 503, 504)
-"""Answers by which an instance says that it cannot answer at present."""
+"""The status codes with which an instance reports that it is temporarily unavailable."""
 
 
 class Unable(Exception):
-    """The instance has answered so. The caller gets the answer, unless another instance has a better one."""
+    """Carries a response with a retryable status code. The caller receives that response unless a retry succeeds."""
 
     definite = False
 
@@ -29,7 +29,7 @@ class Unable(Exception):
 
 
 class Body(httpx.AsyncByteStream):
-    """Of an answer. The call is in flight until it is closed."""
+    """The body of a response. The call counts as in flight until the body is closed."""
 
     def __init__(self, body: httpx.AsyncByteStream, held: ExitStack) -> None:
         self._body = body
@@ -51,7 +51,7 @@ class PoolPerLoop(httpx.AsyncBaseTransport):
     """httpx's default transport with one connection pool for each event loop, since a connection cannot be used in another loop."""
 
     def __init__(self) -> None:
-        self._tls = httpx.create_ssl_context()  # here, because loading the certificates would block an event loop
+        self._tls = httpx.create_ssl_context()  # The context is created here, because loading the certificates would block an event loop.
         self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncHTTPTransport, AsyncGenerator[None, None]]] = {}
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -80,7 +80,7 @@ class PoolPerLoop(httpx.AsyncBaseTransport):
 
 
 class ServiceTransport(httpx.AsyncBaseTransport):
-    """The transport that `Service.httpx` returns. Its first two arguments are the service's `name` and `call_held`."""
+    """The transport that `ServiceClient.httpx` returns. Its first two arguments are the service's `name` and `call_held`."""
 
     def __init__(self, name: str, call_held: Callable[..., Awaitable[httpx.Response]], transport: httpx.AsyncBaseTransport | None) -> None:
         self._name = name
@@ -93,7 +93,7 @@ class ServiceTransport(httpx.AsyncBaseTransport):
         unable: list[httpx.Response] = []
 
         async def close_unable() -> None:
-            """They hold a connection until then."""
+            """Closes the discarded responses, each of which holds a connection."""
             while unable:
                 await unable.pop().aclose()
 
@@ -108,13 +108,13 @@ class ServiceTransport(httpx.AsyncBaseTransport):
                 response.stream = Body(response.stream, held.pop_all())
             return response
 
-        # A body that is made while it is sent cannot be sent twice.
+        # A streamed request body cannot be sent twice.
         idempotent = request.method in IDEMPOTENT and isinstance(request.stream, httpx.ByteStream)
         try:
             return await self._call_held(send, idempotent=idempotent)
         except Unable as error:
             return error.response
-        except BaseException:  # while it waited for its next attempt
+        except BaseException:  # The call ended during the backoff before its next attempt.
             await close_unable()
             raise
 

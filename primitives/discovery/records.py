@@ -1,4 +1,4 @@
-"""What is told of each instance of a service, and where: one key for each, `_quorate/service/NAME`, a NUL, and an ID."""
+"""The stored record of a service instance. Each instance has one key: `_quorate/service/NAME`, a NUL, and an ID."""
 
 import json
 import re
@@ -14,21 +14,21 @@ from quorate.primitives.hashing.nodes import check_weight
 SERVICES = f"{PREFIX}service/".encode()
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 RESERVED = ("node", "ns")
-"""Other names of a domain that quorate serves begin with these: see dns/names.py."""
+"""The names that services cannot have, because the DNS server uses them. See dns/names.py."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One instance, as it is registered."""
+    """The registration of one instance."""
 
     service: str
     instance: Instance
     is_healthy: bool = True
     who: str = ""
-    """The process that has registered it, for people."""
+    """A human-readable name of the process that registered the instance."""
 
     def encode(self) -> str:
-        """What is as usual is left out."""
+        """Returns the record as JSON. Fields with default values are omitted."""
         instance = self.instance
         fields = {
             "address": instance.address,
@@ -42,7 +42,7 @@ class Record:
 
 
 def decode(service: str, text: str | bytes) -> Record | None:
-    """None if it is no record that this release understands."""
+    """Decodes a record, or returns None if this release cannot understand it."""
     try:
         fields = json.loads(text)
         tags = tuple(str(tag) for tag in fields.get("tags", ()))
@@ -56,8 +56,8 @@ def decode(service: str, text: str | bytes) -> Record | None:
 def check_service(name: str) -> str:
     if not NAME.fullmatch(name) or name in RESERVED:
         raise BadRequest(
-            f"a service is called as a host may be, with up to 63 lower-case letters, digits and hyphens, and not {' or '.join(RESERVED)}: "
-            f"{name!r:.80} cannot be in a URL or in DNS"
+            "the service name must be a DNS label of up to 63 lower-case letters, digits and hyphens, other than "
+            f"{' or '.join(RESERVED)}, got {name!r:.80}"
         )
     return name
 
@@ -68,12 +68,12 @@ def check_address(address: str) -> str:
     except ValueError as error:
         raise BadRequest(str(error)) from None
     if not port or host in ("0.0.0.0", "::"):
-        raise BadRequest(f"nobody can reach {address}: register the host and port that the callers take")
+        raise BadRequest(f"address must be a host and port that clients can connect to, got {address}")
     return address
 
 
 def by_service(records: Iterable[Record]) -> Mapping[str, tuple[Record, ...]]:
-    """Of several records of one address the last counts: its process was started again."""
+    """Groups records by service. If an address has several records, its process was restarted, and the last record wins."""
     found: dict[str, dict[str, Record]] = {}
     for record in records:
         found.setdefault(record.service, {})[record.instance.address] = record

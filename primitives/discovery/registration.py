@@ -1,12 +1,8 @@
-"""An instance of a service tells that it is there.
+"""Registers an instance of a service.
 
-    async with Registration("billing", address="10.0.0.7:8080", tags=["v2"], on=client):
-        await server.serve()
-
-The rules:
-- It is one key on a lease of this process, so it is gone when the process is.
-- When the lease was lost, because the cluster could not be reached, it is registered again.
-- With a check, nobody is sent to the instance before the first check has succeeded, nor while checks fail.
+- A registration is one key on a lease of this process, so it expires when the process dies.
+- If the lease was lost because the cluster was unreachable, the instance is registered again.
+- With a health check, the instance receives no traffic before the first check has passed or while checks fail.
 """
 
 import asyncio
@@ -31,21 +27,42 @@ from quorate.primitives.discovery.records import SERVICES, Record, check_address
 from quorate.primitives.hashing.nodes import check_weight
 
 FAILURES_MAX = 2
-"""So many checks in a row have to fail until it is taken out: one may have met a pause."""
+"""The number of consecutive failed checks after which an instance is unhealthy. A single failure may be caused by a brief pause."""
 UNHEALTHY_MS = 1_000
-"""One that does not work, or has just begun, is asked every second, so that it gets calls soon after it does."""
+"""The check interval for an unhealthy or newly started instance. It is short, so that traffic starts soon after the instance is ready."""
 REMOVAL_S_MAX = 1.0
-"""Of real time in which the key is removed. If the cluster cannot be reached, it goes with the lease."""
+"""The real time to wait for the deletion of the key. If the cluster is unreachable, the key expires with the lease."""
 ANSWER_S_MAX = 3.0
 """A health check that takes longer than this has failed."""
 
 
 class Registration:
-    """While its block runs, the instance can be found.
+    """Registers an instance of a service while its `async with` block runs, so that clients can discover it.
 
-    `address`: where callers reach it. `weight`: the share of calls that it gets, beside 1 of others. `zone`: where it runs.
-    `check`: a URL that answers with 2xx, or a function that neither raises an exception nor returns False, while the instance works;
-    it is asked every `check_every` seconds. `ttl`: so many seconds it is still found after its process was killed."""
+    If the registration expires during an outage, it is restored automatically.
+
+    Args:
+        name: The name of the service. It must be a lower-case DNS label.
+        address: The host and port at which clients reach the instance.
+        on: A `Client` or an `InMemoryBackend`.
+        tags: The tags by which clients can select the instance.
+        zone: The zone in which the instance runs.
+        weight: The relative load balancing weight.
+        check: A health check, as a URL or a function. A URL passes if it returns 2xx. A function passes unless it raises an exception or
+            returns False.
+        check_every: The interval between health checks in seconds.
+        ttl: The time in seconds after which the registration of a killed process expires.
+
+    Raises:
+        BadRequest: An argument is invalid.
+        Unavailable: On entering the block, the cluster is unreachable.
+
+    Example:
+        ```python
+        async with Registration("billing", address="10.0.0.7:8080", tags=["v2"], on=client):
+            await server.serve()
+        ```
+    """
 
     def __init__(
         self,
@@ -61,25 +78,27 @@ class Registration:
         ttl: float = 10,
     ) -> None:
         if isinstance(tags, str):
-            raise BadRequest(f"tags are a list, not one text: [{tags!r}]")
+            raise BadRequest(f"tags must be a list of strings, got a single string; write [{tags!r}]")
         check_size((name, address, zone, tags), "a registration")
         check_weight(address, weight)
         self.name = check_service(name)
         self.instance = Instance(check_address(address), weight, zone, tuple(tags))
         self.is_healthy = check is None
-        """As it is told to others."""
+        """The health status that is published to clients."""
         self._check = None if check is None else check_of(check)
         self._check_every_ms = to_ms(check_every)
         self._ttl = ttl
         self._place = key_place(on)
         self._store = self._place.store
         self._key = b""
-        """Empty outside the block. Each entry draws a new one, so that forked workers do not share a key."""
+        """The key of the registration, or empty outside the block. It is regenerated on each entry, so that forked workers do
+        not share it.
+        """
         self._session: Session | None = None
         self._writing: Joined | None = None
-        """What has its key in it."""
+        """The latest batch that contains the write of the key."""
         self._is_outdated = asyncio.Event()
-        """What the cluster knows of it has to be written again."""
+        """Set when the record has to be written again."""
         self._tasks: list[asyncio.Task[None]] = []
 
     def __repr__(self) -> str:
@@ -88,7 +107,7 @@ class Registration:
     async def __aenter__(self) -> "Registration":
         """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if the block is already running."""
         if self._key:
-            raise BadRequest("a Registration is entered once at a time: leave its block first, or make another one")
+            raise BadRequest("this Registration is already in use; exit its block first, or create another Registration")
         self._key = SERVICES + f"{self.name}\0{self._store.rng.getrandbits(64):016x}".encode()
         self._is_outdated = asyncio.Event()
         self.is_healthy = self._check is None
@@ -108,11 +127,14 @@ class Registration:
         await self._remove()
 
     def cut_off(self) -> None:
-        """Its lease is lost, and its key with it."""
+        """Schedules a new registration, because the lease and its key are lost.
+
+        :meta private:
+        """
         self._is_outdated.set()
 
     async def _write(self) -> None:
-        """Until it is certain that it is written."""
+        """Writes the record, and retries until the outcome is certain."""
         record = Record(self.name, self.instance, self.is_healthy, this_process()).encode()
         while True:
             session = await self._place.sessions.get(self._ttl)
@@ -139,7 +161,9 @@ class Registration:
                 failed_count = 0
             except QuorateError as error:
                 if not failed_count:
-                    program_logger().warning("not registered", service=self.name, address=self.instance.address, reason=str(error))
+                    program_logger().warning(
+                        "cannot register the instance", service=self.name, address=self.instance.address, reason=str(error)
+                    )
                 self._is_outdated.set()
                 await sleep(self._store.timing, backoff_ms(failed_count, self._store.rng))
                 failed_count += 1
@@ -157,7 +181,7 @@ class Registration:
             await sleep(self._store.timing, self._check_every_ms if is_healthy else min(self._check_every_ms, UNHEALTHY_MS))
 
     async def _remove(self) -> None:
-        """Whatever has become of the request that wrote it."""
+        """Deletes the key, regardless of the outcome of the request that wrote it."""
         key, session, writing = self._key, self._session, self._writing
         self._key, self._session, self._writing = b"", None, None
         if session is None or writing is None:
@@ -173,7 +197,7 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
     """Returns the health check for a URL, or for a function that reports a failure by raising an exception or returning False."""
     if isinstance(check, str):
         if not check.startswith(("http://", "https://")):
-            raise BadRequest(f"a check is a URL that begins with http:// or https://, or an `async def`, not {check!r}")
+            raise BadRequest(f"check must be a function or a URL that starts with http:// or https://, got {check!r}")
         url = check
 
         async def ask() -> object:

@@ -1,17 +1,9 @@
-"""Calls to a service, whichever of its instances answers them.
+"""The client of a service, which routes each call to one of the service's instances.
 
-    billing = Service("billing", on=client, rate="500/s")
-
-    async with httpx.AsyncClient(transport=billing.httpx()) as http:
-        invoice = await http.get("http://billing/invoices/7")
-
-    reply = await billing.call(lambda instance: stubs[instance.address].Get(request))
-
-The rules:
-- Each attempt goes to an instance that was not tried before, as long as there is one, and is counted by the balancer and by the breaker of
-  that instance.
-- A call is repeated if it is idempotent, or if it is certain that nothing was sent; and only within the budget.
-- When the cluster cannot be reached, the instances that were known last go on to be called.
+- Each attempt goes to an instance that has not been tried yet, if there is one. The balancer and the circuit breaker of that instance
+  record the outcome.
+- A call is retried only if it is idempotent or was certainly not sent, and only within the retry budget.
+- While the cluster is unreachable, calls go to the last known instances.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -51,15 +43,40 @@ NOTHING_SENT = {
     "httpx.ConnectTimeout",
     "httpx.PoolTimeout",
 }
-"""Exceptions that say that there was no connection. By name, since none of these libraries need be there."""
+"""The exceptions that mean that no connection was established. They are listed by name, because these libraries are optional."""
 
 
 class ServiceClient:
-    """Finds the instances, spreads calls over them, and avoids those that fail.
+    """A client for a service. It discovers the instances, balances calls across them, and avoids instances that fail.
 
-    `on`: the cluster where they are registered, a gossip, or a list of instances or addresses. `tag`: only instances that have it.
-    `rate`, `concurrency`, `timeout`, `attempts`: of calls from this process, as in Guard. `attempt_timeout`: seconds that one instance has.
-    `balancer`: one with other settings; its instances are replaced. `breaker`: makes the breaker of an instance from its name."""
+    A failed call is retried on another instance if it is idempotent or was certainly not sent. While the cluster is unreachable, calls go
+    to the last known instances.
+
+    Args:
+        name: The name of the service.
+        on: The source of the instances: a `Client`, an `InMemoryBackend`, a `Gossip`, or a fixed list of instances or addresses.
+        tag: If given, only instances with this tag are used.
+        rate: A rate limit for the calls from this process, as in `Guard`.
+        concurrency: The maximum number of concurrent calls from this process, or a `Bulkhead`.
+        timeout: The timeout in seconds for a call, including all of its attempts.
+        attempts: The maximum number of attempts for a call, including the first.
+        attempt_timeout: The timeout in seconds for each attempt.
+        balancer: A `Balancer` with custom settings. Its instances are replaced by the discovered ones.
+        breaker: A function that takes a name and creates the `CircuitBreaker` for one instance.
+        clock: The clock to use, for tests.
+        rng: The random number generator to use, for tests.
+
+    Raises:
+        BadRequest: An argument is invalid.
+
+    Example:
+        ```python
+        billing = ServiceClient("billing", on=client, rate="500/s")
+        async with httpx.AsyncClient(transport=billing.httpx()) as http:
+            invoice = await http.get("http://billing/invoices/7")
+        reply = await billing.call(lambda instance: stubs[instance.address].Get(request))
+        ```
+    """
 
     def __init__(
         self,
@@ -78,12 +95,12 @@ class ServiceClient:
         rng: Random | None = None,
     ) -> None:
         if isinstance(on, str):
-            raise BadRequest(f"on= is a client, or a list of addresses: [{on!r}]")
+            raise BadRequest(f"on must be a client or a list of addresses, got a single string; write [{on!r}]")
         self.name = check_service(name)
         self.balancer = balancer or Balancer(name=name, clock=clock, rng=rng)
         self._directory: Directory = directory_of(on, name) if isinstance(on, Client | Backend | Gossip) else Given(name, on)
         self._version: int | None = None
-        """The version of the directory that the balancer knows."""
+        """The version of the directory that was last applied to the balancer."""
         self._tag = tag
         self._make_breaker = breaker or partial(CircuitBreaker, clock=clock)
         self._breakers: dict[str, CircuitBreaker] = {}
@@ -103,12 +120,16 @@ class ServiceClient:
         return f"<Service {self.name}: {self.balancer!r}>"
 
     async def instances(self) -> list[Instance]:
-        """Those that are registered and healthy."""
+        """Returns the instances that are registered and healthy.
+
+        Raises:
+            Unavailable: The instances have never been read, and the cluster is unreachable.
+        """
         await self._follow()
         return self.balancer.instances
 
     async def watch(self) -> AsyncIterator[list[Instance]]:
-        """The same, and again after each change."""
+        """Yields the registered and healthy instances, immediately and after each change."""
         last = None
         async for _ in self._directory.watch():
             if (instances := await self.instances()) != last:
@@ -116,16 +137,31 @@ class ServiceClient:
                 last = instances
 
     async def call(self, function: Callable[[Instance], Awaitable[R]], *, idempotent: bool = False, key: str | None = None) -> R:
-        """What the function returns for an instance. An exception means that the instance has failed.
+        """Calls `function` with an instance of the service, and returns its result.
 
-        `idempotent`: it may be done twice, so it is repeated whatever has gone wrong. `key`: see Balancer."""
+        Args:
+            function: A coroutine function that makes the call to the given `Instance`. An exception counts as a failure of that instance.
+            idempotent: Whether the call is safe to repeat. If True, it is retried even if it may have reached the instance.
+            key: The key for a hashing policy. See `Balancer.pick`.
+
+        Raises:
+            Unavailable: No instance is available.
+            BreakerOpen: The circuit breakers of all instances are open.
+            TimeoutError: The call or its last attempt timed out.
+        """
         return await self.call_held(lambda instance, _: function(instance), idempotent=idempotent, key=key)
 
     async def call_held(
         self, function: Callable[[Instance, ExitStack], Awaitable[R]], *, idempotent: bool = False, key: str | None = None
     ) -> R:
-        """The same, for functions that return before the call has ended: it counts as being in flight until the stack is closed, which the
-        function may take over with `pop_all`."""
+        """Like `call`, but for a function that returns before the call has ended, such as one that returns a stream.
+
+        Args:
+            function: A coroutine function that takes an `Instance` and an `ExitStack`. The call counts as in flight until the stack is
+                closed. The function can take ownership of the stack with `pop_all`.
+            idempotent: Whether the call is safe to repeat.
+            key: The key for a hashing policy.
+        """
         await self._follow()
         tried = set[str]()
 
@@ -139,15 +175,17 @@ class ServiceClient:
         return await self._guards[idempotent](attempt)()
 
     def httpx(self, transport: "httpx.AsyncBaseTransport | None" = None) -> "httpx.AsyncBaseTransport":
-        """For `httpx.AsyncClient(transport=...)`: URLs whose host is the name of the service go to one of its instances.
+        """Returns a transport for `httpx.AsyncClient(transport=...)`. It sends URLs whose host is the service name to an instance.
 
-        `transport`: what reaches them, if it is to have other settings than httpx's own."""
+        Args:
+            transport: The underlying transport, if it needs other settings than httpx's defaults.
+        """
         from quorate.primitives.discovery.httpx_transport import ServiceTransport
 
         return ServiceTransport(self.name, self.call_held, transport)
 
     def aiohttp(self) -> "aiohttp.TCPConnector":
-        """For `aiohttp.ClientSession(connector=...)`: URLs whose host is the name of the service go to one of its instances."""
+        """Returns a connector for `aiohttp.ClientSession(connector=...)`. It sends URLs whose host is the service name to an instance."""
         from quorate.primitives.discovery.aiohttp_connector import ServiceConnector
 
         return ServiceConnector(self.name, self.call_held, self._timing, self._timeout, self._attempt_timeout)
@@ -175,7 +213,7 @@ class ServiceClient:
         return record.is_healthy and (self._tag is None or self._tag in record.instance.tags)
 
     def _enter(self, held: ExitStack, key: str | None, tried: set[str]) -> Instance:
-        """An instance whose breaker lets the call through. BreakerOpen if there is none."""
+        """Returns an instance whose circuit breaker admits the call. Raises BreakerOpen if there is none."""
         closed = set[str]()
         while True:
             try:
@@ -191,7 +229,7 @@ class ServiceClient:
                 if instance.address not in closed:
                     closed.add(instance.address)
                 elif tried:
-                    tried = set()  # one that has failed before is better than none
+                    tried = set()  # An instance that has already failed is better than none.
                 else:
                     raise
 
@@ -201,7 +239,9 @@ class ServiceClient:
 
 
 def nothing_sent(error: Exception) -> bool:
-    """Whether it is certain. Errors may say so themselves, as those of quorate do, with an attribute `definite`."""
+    """Returns whether the error proves that the call had no effect. An error can declare this in a `definite` attribute, as
+    Quorate's do.
+    """
     definite = getattr(error, "definite", None)
     if definite is not None:
         return bool(definite)

@@ -1,1 +1,3 @@
-"""Gossip on real sockets: `Gossip` over protocols/gossip. It needs no cluster, and imports no client of one. See docs/guides/gossip.md."""
+"""Gossip on real sockets: `Gossip` drives protocols/gossip. It needs no cluster and imports no cluster client. See
+docs/guides/gossip.md.
+"""

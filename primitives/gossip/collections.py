@@ -1,6 +1,7 @@
-"""A gossip's maps, counters and sets, as Python's own. Reading and writing never wait; copies become equal once their nodes meet.
+"""The replicated maps, counters and sets of a gossip cluster, with the interfaces of Python's collections.
 
-Names and keys are text. Values are text, bytes, numbers or truth values: larger things are written as JSON, say.
+Reads and writes never block, and replicas converge once their nodes communicate. Names and keys are strings. Values are strings, bytes,
+numbers or booleans. Structured values must be serialized, for example as JSON.
 """
 
 from collections.abc import Iterable, Iterator, MutableMapping, MutableSet
@@ -12,27 +13,27 @@ from quorate.protocols.gossip import Store
 VALUE_BYTES_MAX = 64 << 10
 NAME_BYTES_MAX = 1 << 10
 STORE_BYTES_MAX = 64 << 20
-"""Every node holds all of it."""
+"""The maximum total size of the shared data. Every node holds a full copy."""
 
 
 def bytes_of(value: Value) -> bytes:
-    """As `encode_value`, for what a program gives."""
+    """Validates and encodes a value that the application supplies."""
     if not isinstance(value, Value):
-        raise BadRequest(f"gossip takes text, bytes, numbers and truth values, not {type(value).__name__}")
+        raise BadRequest(f"a gossip value must be a string, bytes, a number or a boolean, got {type(value).__name__}")
     try:
         data = encode_value(value)
     except (OverflowError, UnicodeEncodeError) as error:
-        raise BadRequest(f"{value!r} cannot be sent: {error}") from None
+        raise BadRequest(f"cannot encode {value!r}: {error}") from None
     if len(data) > VALUE_BYTES_MAX:
-        raise TooLarge(f"a value in gossip has up to {VALUE_BYTES_MAX:,} bytes, not {len(data):,}")
+        raise TooLarge(f"a gossip value must be at most {VALUE_BYTES_MAX:,} bytes, got {len(data):,}")
     return data
 
 
 def key_of(name: str) -> bytes:
-    """Of a key, map, counter or set."""
+    """Validates and encodes a key, or the name of a map, counter or set."""
     data = name.encode("utf-8", "replace") if isinstance(name, str) else b""
     if not 0 < len(data) <= NAME_BYTES_MAX or data.decode() != name:
-        raise BadRequest(f"a name or key is text of 1 to {NAME_BYTES_MAX:,} bytes, not {name!r:.20}")
+        raise BadRequest(f"a name or key must be a string of 1 to {NAME_BYTES_MAX:,} bytes, got {name!r:.20}")
     return data
 
 
@@ -44,11 +45,19 @@ class _Named:
 
     def _check_room(self) -> None:
         if self._store.size_bytes >= STORE_BYTES_MAX:
-            raise TooLarge(f"all that is in gossip takes {STORE_BYTES_MAX:,} bytes, which every node holds: remove something first")
+            raise TooLarge(f"the shared gossip data has reached its limit of {STORE_BYTES_MAX:,} bytes; remove some entries first")
 
 
 class GossipMap(_Named, MutableMapping[str, Value]):
-    """Of two writes of one key the later one wins: a node that has seen the other's write overrides it, whatever their clocks say."""
+    """An eventually consistent, last-writer-wins map that is replicated by gossip. `Gossip.map` returns it.
+
+    It is a `MutableMapping` whose keys are strings and whose values are strings, bytes, numbers or booleans. A write always overrides the
+    writes that its node has already seen, regardless of clock skew.
+
+    Raises:
+        BadRequest: A key or value has an unsupported type, or a key is empty or exceeds 1 KiB.
+        TooLarge: A value exceeds 64 KiB, or the shared data has reached 64 MiB.
+    """
 
     def __repr__(self) -> str:
         return f"<GossipMap {self.name} {dict(self)}>"
@@ -77,12 +86,24 @@ class GossipMap(_Named, MutableMapping[str, Value]):
 
 
 class GossipCounter(_Named):
-    """No addition is lost, and none counts twice."""
+    """An eventually consistent counter that is replicated by gossip. `Gossip.counter` returns it.
+
+    Concurrent additions on different nodes are each counted exactly once.
+    """
 
     def __repr__(self) -> str:
         return f"<GossipCounter {self.name} {self.value}>"
 
     def add(self, amount: int = 1) -> None:
+        """Adds to the counter without blocking. Other members see the addition later.
+
+        Args:
+            amount: The number to add. It may be negative.
+
+        Raises:
+            BadRequest: The addition would overflow.
+            TooLarge: The shared data has reached its size limit.
+        """
         self._check_room()
         try:
             self._store.add(self.name, amount)
@@ -91,18 +112,22 @@ class GossipCounter(_Named):
 
     @property
     def value(self) -> int:
+        """The sum of all additions that this node has seen."""
         return self._store.total(self.name)
 
 
 class GossipSet(_Named, MutableSet[Value]):
-    """An element that one node removes while another one adds it stays."""
+    """An eventually consistent, add-wins set that is replicated by gossip. `Gossip.set` returns it.
+
+    It is a `MutableSet` of strings, bytes, numbers or booleans. If one node removes an element while another adds it, the element stays.
+    """
 
     def __repr__(self) -> str:
         return f"<GossipSet {self.name} {set(self)}>"
 
     @classmethod
     def _from_iterable(cls, elements: Iterable[Value]) -> set[Value]:  # type: ignore[override]
-        """What `|`, `&`, `-` and `^` give."""
+        """Builds the results of `|`, `&`, `-` and `^` as ordinary sets."""
         return set(elements)
 
     def __contains__(self, element: object) -> bool:
@@ -115,9 +140,23 @@ class GossipSet(_Named, MutableSet[Value]):
         return sum(1 for _ in self._store.elements(self.name))
 
     def add(self, value: Value) -> None:
+        """Adds an element without blocking.
+
+        Args:
+            value: The element to add.
+
+        Raises:
+            BadRequest: The element has an unsupported type.
+            TooLarge: The element exceeds 64 KiB, or the shared data has reached its size limit.
+        """
         data = bytes_of(value)
         self._check_room()
         self._store.include(self.name, data)
 
     def discard(self, value: Value) -> None:
+        """Removes an element if it is present.
+
+        Args:
+            value: The element to remove.
+        """
         self._store.exclude(self.name, bytes_of(value))

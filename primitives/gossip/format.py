@@ -1,8 +1,7 @@
-"""Packets as bytes, and back: the msgpack array [FORMAT, [tag, *fields], ...].
+"""The wire format of gossip packets: the msgpack array [FORMAT, [tag, *fields], ...]. No other module encodes packets.
 
-The rules: whatever the bytes, `decode` gives well-formed messages or raises ValueError. Messages with a tag that is not known here are left
-out, so that later releases can add some. Tags and fields are never reused; what older nodes would misunderstand needs a higher FORMAT.
-This is the only place where packets become bytes.
+For any input, `decode` returns well-formed messages or raises ValueError. Messages with an unknown tag are skipped, so that later releases
+can add new ones. Tags and fields are never reused. A change that older nodes would misinterpret needs a higher FORMAT.
 """
 
 from functools import lru_cache
@@ -44,9 +43,9 @@ MESSAGES: dict[int, type[Message]] = {
 }
 TAGS = {kind: tag for tag, kind in MESSAGES.items()}
 Value = str | bytes | int | float | bool
-"""What programs keep in the store."""
+"""The types of the values that applications can store."""
 NUMBER_MAX = 1 << 62
-"""Of incarnations and stamps. Nodes count on from what they hear, and must still be able to write it."""
+"""The upper bound of incarnations and timestamps. Nodes increment the numbers that they receive, and the result must be encodable."""
 
 _pack = Packer(use_bin_type=True).pack
 
@@ -56,32 +55,32 @@ def encode(packet: Packet) -> bytes:
 
 
 def decode(data: bytes) -> Packet:
-    """ValueError says what is wrong."""
+    """Decodes a packet. Raises ValueError with the reason if it is malformed."""
     try:
         rows = unpackb(data, use_list=False, raw=False)
     except ValueError as error:
-        raise ValueError(f"not msgpack: {error or type(error).__name__}") from None
+        raise ValueError(f"invalid msgpack: {error or type(error).__name__}") from None
     if type(rows) is not tuple or not rows or rows[0] != FORMAT:
-        raise ValueError(f"no packet of format {FORMAT}")
+        raise ValueError(f"expected a packet of format {FORMAT}")
     return Packet(tuple(message for row in rows[1:] if (message := _message(row)) is not None))
 
 
 def encode_value(value: Value) -> bytes:
-    """In a cell. OverflowError for an integer of more than 64 bits."""
+    """Encodes the value of a cell. Raises OverflowError for an integer of more than 64 bits."""
     return _pack(value)
 
 
 def decode_value(data: bytes) -> Value:
-    """ValueError if it is none."""
+    """Decodes the value of a cell. Raises ValueError if the data is not a supported value."""
     value = unpackb(data, use_list=False, raw=False)
     if not isinstance(value, Value):
-        raise ValueError(f"a value in gossip is text, bytes, a number or a truth value, not {type(value).__name__}")
+        raise ValueError(f"a gossip value must be a string, bytes, a number or a boolean, got {type(value).__name__}")
     return value
 
 
 def _message(row: object) -> Message | None:
     if type(row) is not tuple or not row or type(row[0]) is not int:
-        raise ValueError("a message is an array that begins with its tag")
+        raise ValueError("a message must be an array that begins with its tag")
     kind = MESSAGES.get(row[0])
     if kind is None:
         return None
@@ -98,21 +97,21 @@ def _message(row: object) -> Message | None:
             for cell in message.cells:
                 _check_cell(cell)
         case PingRequest() if not is_reachable(message.address):
-            raise ValueError("a PingRequest has the address of a member")
+            raise ValueError("a PingRequest must have a reachable member address")
     return message
 
 
 def _check_claim(claim: Claim) -> None:
     if not (0 < len(claim.name.encode()) <= NAME_BYTES_MAX and is_reachable(claim.address) and tags_bytes(claim.tags) <= TAGS_BYTES_MAX):
-        raise ValueError("a Claim has a name, an address, and tags within their bounds")
+        raise ValueError("a Claim must have a name, a reachable address and tags within the size limits")
     if not (0 <= claim.incarnation < NUMBER_MAX and 0 <= claim.boot < NUMBER_MAX * 2):
-        raise ValueError("a Claim's numbers are within their bounds")
+        raise ValueError("the incarnation or boot number of a Claim is out of range")
 
 
 def _check_cell(cell: Cell) -> None:
     if not (0 <= cell.rank <= cell.stamp < NUMBER_MAX and cell.age_s >= 0):
-        raise ValueError("a Cell's numbers are within their bounds")
-    # Programs read all of a map or set: one thing that cannot be read would hide the others.
+        raise ValueError("the rank, stamp or age of a Cell is out of range")
+    # Applications read a whole map or set, so one undecodable entry would make the others unreadable.
     match cell.kind, cell.value:
         case Kind.MAP, bytes(value):
             cell.key.decode()
@@ -127,7 +126,7 @@ def tags_bytes(tags: tuple[tuple[str, str], ...]) -> int:
 
 @lru_cache(maxsize=10_000)
 def is_reachable(address: str) -> bool:
-    """Whether something can be sent there: an IP address and a port. A name would have to be looked up for each datagram."""
+    """Returns whether the address is a usable IP address and port. A host name would have to be resolved for each datagram."""
     try:
         host, port = split_address(address)
         return port > 0 and not ip_address(host).is_unspecified

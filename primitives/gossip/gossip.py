@@ -1,14 +1,6 @@
-"""Members that know each other, and what they share, without a cluster.
+"""Gossip-based membership and shared data, without a Quorate cluster.
 
-    async with Gossip("web-1", listen="10.0.0.7:7946", join=["10.0.0.5:7946"], tags={"zone": "a"}) as gossip:
-        gossip.map("flags")["dark"] = "on"
-        gossip.counter("signups").add(1)
-        async for event in gossip.events():
-            match event:
-                case Joined(peer): ring.add(peer.name)
-                case Left(peer) | Died(peer): ring.remove(peer.name)
-
-All decisions are those of protocols/gossip; here are its clock and its sockets.
+protocols/gossip makes all decisions. This module supplies its clock and its sockets.
 """
 
 import asyncio
@@ -32,28 +24,51 @@ from quorate.protocols.gossip import TICK_MS, Event, GossipNode, GossipOptions, 
 from quorate.protocols.gossip.messages import NAME_BYTES_MAX, TAGS_BYTES_MAX
 
 LEAVE_S_MAX = 2.0
-"""Of real time, in which the others are told. Whoever does not hear it takes this node for dead some seconds later."""
+"""The real time allowed for announcing a departure. A member that misses the announcement declares this node dead some seconds later."""
 RELOAD_MS = 1_000
-"""How often the file of keys is read."""
+"""The interval at which the key file is reloaded."""
 WARNING_MS = 60_000
-"""Between two lines in the log about refused packets: anybody can send them."""
+"""The minimum interval between two warnings about rejected packets, because anyone can send such packets."""
 WORDS = {
     PeerJoined: "member joined",
     PeerLeft: "member left",
     PeerDied: "member died",
     PeerChanged: "member changed",
-    NameTaken: "name is taken",
+    NameTaken: "member name is already in use",
 }
-"""For the log."""
+"""The log message for each kind of event."""
 
 
 class Gossip:
-    """One member, while the block runs.
+    """A member of a gossip cluster, which provides failure detection and eventually consistent shared data without a leader.
 
-    `name`: no other member has it; a process that is started again takes it over. `listen`: an address for UDP and TCP; port 0 takes a free
-    one. `join`: addresses of others; one that answers is enough, and they may start later. `tags`: what others should know, 512 bytes in
-    all. `advertise`: where the others reach it, if that is not `listen`. `key_file`: keys that encrypt and authenticate all packets, one
-    a line; it is read again every second.
+    The member is active while its `async with` block runs, and announces its departure when the block exits.
+
+    Args:
+        name: The unique name of this member. A restarted process takes over its previous name.
+        listen: The address to listen on, for both UDP and TCP. Port 0 chooses a free port.
+        join: The addresses of other members. One reachable member is enough, and it may start later.
+        tags: Metadata that other members can read, up to 512 bytes in total.
+        advertise: The address at which other members reach this one, if it differs from `listen`.
+        key_file: A file with one key per line. The keys encrypt and authenticate all packets. The file is reloaded every second.
+        options: The tuning parameters of the protocol.
+        clock: The clock to use, for tests.
+        rng: The random number generator to use, for tests.
+        network: A replacement for the sockets, for tests.
+
+    Raises:
+        BadRequest: An argument is invalid, or the key file cannot be used.
+
+    Example:
+        ```python
+        async with Gossip("web-1", listen="10.0.0.7:7946", join=["10.0.0.5:7946"], tags={"zone": "a"}) as gossip:
+            gossip.map("flags")["dark"] = "on"
+            gossip.counter("signups").add(1)
+            async for event in gossip.events():
+                match event:
+                    case PeerJoined(peer): ring.add(peer.name)
+                    case PeerLeft(peer) | PeerDied(peer): ring.remove(peer.name)
+        ```
     """
 
     def __init__(
@@ -71,12 +86,12 @@ class Gossip:
         network: Network | None = None,
     ) -> None:
         if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-            raise BadRequest(f"a member's name has 1 to {NAME_BYTES_MAX} bytes, not {name!r}")
+            raise BadRequest(f"name must be 1 to {NAME_BYTES_MAX} bytes long, got {name!r}")
         self.name = name
         self.malformed_count = 0
-        """Packets that were none, and were dropped."""
+        """The number of malformed packets that were dropped."""
         self.refused_count = 0
-        """Packets that did not have one of the keys, or were replays."""
+        """The number of packets that were rejected because they were not encrypted with a known key or were replays."""
         self._keyring = None if key_file is None else Keyring(key_file)
         self._reload_due_ms = self._warning_due_ms = 0
         self._listen, self._advertise = listen, advertise
@@ -99,54 +114,80 @@ class Gossip:
         suspects = sum(peer.is_suspect for peer in self.members.values())
         return f"<Gossip {self.name} at {self.address}, {len(self.members)} members{f', {suspects} suspect' if suspects else ''}>"
 
-    # --- who is there ---
+    # --- Membership ---
 
     @property
     def address(self) -> str:
-        """Where the others reach it."""
+        """The address at which other members reach this one."""
         return self._started.claim.address
 
     @property
     def members(self) -> Mapping[str, Peer]:
-        """Who is there, this node too, by name."""
+        """The live members by name, including this one."""
         node = self._started
         return {claim.name: claim.peer for claim in (node.claim, *node.live())}
 
     @property
     def suspicions_count(self) -> int:
-        """How often this node suspected a member, or heard that another did."""
+        """The number of times that this node suspected a member, or learned that another node did."""
         return self._started.suspicions_count
 
     @property
     def awareness(self) -> int:
-        """0 while this node gets the answers that it should. Up to 7, it waits that much longer before it suspects others."""
+        """The local health score, from 0 to 7.
+
+        It is 0 while this node receives the responses that it expects. The higher it is, the longer the node waits before it suspects
+        others.
+        """
         return self._started.awareness.score
 
     def events(self) -> AsyncIterator[Event]:
-        """Joined for each other member that is there, and then whatever changes."""
+        """Returns an async iterator over membership events. It starts with a `PeerJoined` for each of the other live members."""
         return self._events.read([PeerJoined(claim.peer) for claim in self._started.live()])
 
     def retag(self, tags: Mapping[str, str]) -> None:
-        """Have these tags from now on; the others are told."""
+        """Replaces the tags of this member, and announces the change to the others.
+
+        Args:
+            tags: The new tags, up to 512 bytes in total.
+
+        Raises:
+            BadRequest: A name or value is not a string, or the tags are too large.
+        """
         self._started.retag(_pairs(tags))
 
-    # --- what they share ---
+    # --- Shared data ---
 
     def map(self, name: str) -> GossipMap:
+        """Returns the replicated map with this name. A new map is empty.
+
+        Args:
+            name: The name of the map, up to 1 KiB.
+        """
         return GossipMap(name, self._started.store)
 
     def counter(self, name: str) -> GossipCounter:
+        """Returns the replicated counter with this name. A new counter has the value 0.
+
+        Args:
+            name: The name of the counter, up to 1 KiB.
+        """
         return GossipCounter(name, self._started.store)
 
     def set(self, name: str) -> GossipSet:
+        """Returns the replicated set with this name. A new set is empty.
+
+        Args:
+            name: The name of the set, up to 1 KiB.
+        """
         return GossipSet(name, self._started.store)
 
-    # --- how it runs ---
+    # --- Life cycle ---
 
     async def __aenter__(self) -> "Gossip":
-        """Joins the others. Entering again after the block has ended is a restart, which begins with no members and no shared data."""
+        """Joins the cluster. Entering again after the block has exited is a restart, which begins with no members and no shared data."""
         if self._timer is not None:
-            raise BadRequest("a Gossip is entered once at a time: leave its block first, or make another one")
+            raise BadRequest("this Gossip is already running; exit its block first, or create another Gossip")
         self._node, self._has_left = None, asyncio.Event()
         host, port = split_address(self._listen)
         listen = join_address((await hosts_to_listen_on(host))[0], port)
@@ -154,18 +195,18 @@ class Gossip:
             address = await self._network.open(listen, self._receive)
             address = self._advertise or address
             if not is_reachable(address):
-                raise BadRequest(f"nobody can reach {address}: say with advertise= which IP address and port the others take")
+                raise BadRequest(f"other members cannot reach {address}; set advertise to the IP address and port that they should use")
         except BaseException:
             await self._network.close()
             raise
         if self._keyring is None and not ip_address(split_address(address)[0]).is_loopback:
-            program_logger().warning("gossip is open to whoever reaches its port", address=address, remedy="give all members a key_file")
+            program_logger().warning("gossip is not encrypted or authenticated", address=address, remedy="give all members a key_file")
         self._node = GossipNode(self.name, address, rng=self._rng, tags=self._tags, join=self._join, options=self._options)
         self._tick()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        """The others are told that it leaves."""
+        """Announces the departure to the other members, and closes the sockets."""
         node = self._started
         try:
             node.leave()
@@ -187,7 +228,7 @@ class Gossip:
     @property
     def _started(self) -> GossipNode:
         if self._node is None:
-            raise BadRequest("begin with `async with Gossip(...) as gossip`")
+            raise BadRequest("this Gossip has not been started; use `async with Gossip(...) as gossip`")
         return self._node
 
     def _tick(self) -> None:
@@ -201,7 +242,7 @@ class Gossip:
 
     def _receive(self, sender: str, data: bytes, is_stream: bool) -> None:
         if self._node is None:
-            return  # it arrived before the node knew its own address
+            return  # The packet arrived before the node knew its own address.
         try:
             data = self._keyring.decrypt(data) if self._keyring else data
         except ValueError as error:
@@ -211,7 +252,7 @@ class Gossip:
             packet = decode(data)
         except ValueError as error:
             self.malformed_count += 1
-            program_logger().debug("malformed gossip", sender=sender, reason=str(error))
+            program_logger().debug("malformed gossip packet", sender=sender, reason=str(error))
             return
         self._node.receive(sender, packet, is_stream=is_stream)
         self._carry_out()
@@ -245,7 +286,9 @@ def _check_address(address: str) -> None:
 def _pairs(tags: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     pairs = tuple(tags.items())
     if not all(isinstance(part, str) for pair in pairs for part in pair):
-        raise BadRequest(f"names and values of tags are text, as in {{'port': '80'}}, not {dict(tags)!r:.80}")
+        raise BadRequest(f"tag names and values must be strings, as in {{'port': '80'}}, got {dict(tags)!r:.80}")
     if tags_bytes(pairs) > TAGS_BYTES_MAX:
-        raise BadRequest(f"the tags of one member take up to {TAGS_BYTES_MAX} bytes in all, since every packet about it carries them")
+        raise BadRequest(
+            f"tags must be at most {TAGS_BYTES_MAX} bytes in total, got {tags_bytes(pairs)}; every packet about this member carries them"
+        )
     return pairs

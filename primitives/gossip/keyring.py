@@ -1,10 +1,10 @@
-"""Authenticated encryption of packets, with the keys of a file: the first encrypts, all decrypt.
+"""Authenticated encryption of packets with the keys in a file. The first key encrypts, and all keys decrypt.
 
     packet    MARK, salt, AES-256-GCM of (unix time in ms, data)
 
-Each packet has a key of its own, derived from the file's key and the random salt: a large gossip sends more packets than one GCM key with
-random nonces allows. Against replay, a member takes a packet once, and only within AGE_MS_MAX of its time. Within that time a copy can
-still be sent to another member, which the protocol takes as it takes any late duplicate.
+Each packet has its own key, derived from the file's key and the random salt, because a large cluster sends more packets than one GCM key
+with random nonces allows. To prevent replay, a member accepts a packet only once, and only within AGE_MS_MAX of its timestamp. Within that
+time a copy can still be sent to another member, which the protocol handles like any late duplicate.
 """
 
 import hmac
@@ -23,21 +23,21 @@ from quorate.inputs.files import TEXT_BYTES_MAX, expand_path, read_bytes, read_l
 from quorate.logs import program_logger
 
 MARK = b"\xc1"
-"""No msgpack value begins with this byte, so no unencrypted packet does."""
+"""The first byte of an encrypted packet. No msgpack value begins with this byte, so no unencrypted packet does."""
 KEY_BYTES = 32
 SALT_BYTES = 16
 NONCE = bytes(12)
-"""A derived key is used once."""
+"""The nonce can be constant because each derived key is used only once."""
 TIME_BYTES = 8
 AGE_MS_MAX = 300_000
-"""How far the clocks of two members may differ; Kerberos allows as much."""
+"""The maximum clock skew between two members. Kerberos uses the same limit."""
 PLAIN = b"plain"
-"""In the place of a key: no encryption. For turning it on while the members run."""
-CREATE = "make one with `openssl rand -base64 32`"
+"""A pseudo-key that stands for no encryption. It allows encryption to be enabled while the members are running."""
+CREATE = "generate a key with `openssl rand -base64 32`"
 
 
 class Keyring:
-    """The keys of one file. BadRequest if it cannot be used."""
+    """The keys of one file. The constructor raises BadRequest if the file cannot be used."""
 
     def __init__(self, path: str | os.PathLike[str], *, unix_ms: Callable[[], int] = unix_ms) -> None:
         self._path = path
@@ -45,19 +45,19 @@ class Keyring:
         self._keys = _read_keys(path)
         self._problem = ""
         self._seen: dict[int, set[bytes]] = {}
-        """Salts of the packets that were taken, by their time in periods of AGE_MS_MAX."""
+        """The salts of the accepted packets, grouped by their timestamps in periods of AGE_MS_MAX."""
 
     def reload(self) -> None:
-        """A file that cannot be used changes nothing, and is logged once."""
+        """Reloads the file. If it cannot be used, the current keys are kept and the problem is logged once."""
         try:
             keys = _read_keys(self._path)
         except BadRequest as error:
             if error.message != self._problem:
-                program_logger().warning("gossip keeps its old keys", reason=error.message)
+                program_logger().warning("cannot reload the gossip keys; keeping the current ones", reason=error.message)
             self._problem = error.message
             return
         if keys != self._keys:
-            program_logger().info("gossip has new keys", count=len(keys))
+            program_logger().info("gossip keys reloaded", count=len(keys))
         self._keys, self._problem = keys, ""
 
     def encrypt(self, data: bytes) -> bytes:
@@ -67,10 +67,10 @@ class Keyring:
         return MARK + salt + _cipher(self._keys[0], salt).encrypt(NONCE, self._unix_ms().to_bytes(TIME_BYTES) + data, None)
 
     def decrypt(self, packet: bytes) -> bytes:
-        """ValueError says why it is refused."""
+        """Decrypts and authenticates a packet. Raises ValueError with the reason if the packet is rejected."""
         if not packet.startswith(MARK):
             if PLAIN not in self._keys:
-                raise ValueError("it is not encrypted")
+                raise ValueError("the packet is not encrypted")
             return packet
         salt, encrypted = packet[1 : 1 + SALT_BYTES], packet[1 + SALT_BYTES :]
         for key in self._keys:
@@ -79,16 +79,18 @@ class Keyring:
                     data = _cipher(key, salt).decrypt(NONCE, encrypted, None)
                     self._check_new(salt, int.from_bytes(data[:TIME_BYTES]))
                     return data[TIME_BYTES:]
-        raise ValueError("it was encrypted with another key, or changed on its way")
+        raise ValueError("the packet was encrypted with an unknown key or modified in transit")
 
     def _check_new(self, salt: bytes, sent_ms: int) -> None:
         now_ms = self._unix_ms()
         if abs(now_ms - sent_ms) > AGE_MS_MAX:
-            raise ValueError(f"its time is {abs(now_ms - sent_ms) // 1000} s from ours: it is a replay, or a clock is wrong")
+            raise ValueError(
+                f"the packet's timestamp is {abs(now_ms - sent_ms) // 1000} s from the local time, which indicates a replay or clock skew"
+            )
         self._seen = {period: salts for period, salts in self._seen.items() if period >= now_ms // AGE_MS_MAX - 1}
         seen = self._seen.setdefault(sent_ms // AGE_MS_MAX, set())
         if salt in seen:
-            raise ValueError("it has arrived before")
+            raise ValueError("the packet is a duplicate")
         seen.add(salt)
 
 
@@ -100,16 +102,16 @@ def _read_keys(path: str | os.PathLike[str]) -> list[bytes]:
     try:
         with open(expand_path(path), "rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o006:
-                raise BadRequest(f"everybody has access to the keys in {path}: run `chmod 600 {path}`")
+                raise BadRequest(f"the key file {path} is accessible to all users; run `chmod 600 {path}`")
             text = read_lines(BytesIO(read_bytes(file, bytes_max=TEXT_BYTES_MAX)), line_length_max=TEXT_BYTES_MAX, errors="replace")
             lines = [line.partition("#")[0].strip().encode() for line in text]
     except ValueError as error:
-        raise BadRequest(f"the keys in {path} cannot be read: {error}") from None
+        raise BadRequest(f"cannot read the key file {path}: {error}") from None
     except OSError as error:
-        raise BadRequest(f"the keys in {path} cannot be read: {error.strerror}") from None
+        raise BadRequest(f"cannot read the key file {path}: {error.strerror}") from None
     keys = [_key(line, f"line {number} of {path}") for number, line in enumerate(lines, 1) if line]
     if not keys:
-        raise BadRequest(f"{path} has no key: {CREATE}")
+        raise BadRequest(f"{path} contains no key; {CREATE}")
     return keys
 
 
@@ -119,4 +121,4 @@ def _key(line: bytes, where: str) -> bytes:
     with suppress(ValueError):
         if len(key := b64decode(line, validate=True)) == KEY_BYTES:
             return key
-    raise BadRequest(f"{where} is not {KEY_BYTES} bytes in Base64: {CREATE}")
+    raise BadRequest(f"{where} must be {KEY_BYTES} bytes in Base64; {CREATE}")

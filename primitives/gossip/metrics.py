@@ -1,4 +1,4 @@
-"""A gossip in the metrics of an application that uses prometheus_client.
+"""Exports the metrics of a gossip member through prometheus_client.
 
 from quorate.primitives.gossip.metrics import export
 
@@ -20,15 +20,15 @@ class GossipMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         gossip = self._gossip
-        yield GaugeMetricFamily("quorate_gossip_members", "members that are there, this one too", len(gossip.members))
-        yield GaugeMetricFamily("quorate_gossip_awareness", "how far this node doubts itself, 0 to 7", gossip.awareness)
+        yield GaugeMetricFamily("quorate_gossip_members", "live members, including this one", len(gossip.members))
+        yield GaugeMetricFamily("quorate_gossip_awareness", "local health score, from 0 (healthy) to 7", gossip.awareness)
         yield CounterMetricFamily(
-            "quorate_gossip_suspicions", "members that this node suspected or heard suspected", gossip.suspicions_count
+            "quorate_gossip_suspicions", "suspicions of members that this node raised or received", gossip.suspicions_count
         )
-        yield CounterMetricFamily("quorate_gossip_malformed", "packets that were none, and were dropped", gossip.malformed_count)
-        yield CounterMetricFamily("quorate_gossip_refused", "packets without one of the keys, and replays", gossip.refused_count)
+        yield CounterMetricFamily("quorate_gossip_malformed", "malformed packets that were dropped", gossip.malformed_count)
+        yield CounterMetricFamily("quorate_gossip_refused", "packets rejected for an unknown key or as replays", gossip.refused_count)
 
 
 def export(gossip: Gossip, registry: CollectorRegistry = REGISTRY) -> None:
-    """Of one gossip that has begun; a process has one."""
+    """Registers the metrics of a started `Gossip`. A registry can hold the metrics of only one."""
     registry.register(GossipMetrics(gossip))

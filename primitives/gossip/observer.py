@@ -1,4 +1,4 @@
-"""Who is there, as a member says that is asked. An observer is no member: nobody is told of it."""
+"""Queries a gossip member for the membership list. The inspector does not join the cluster, so the other members never learn of it."""
 
 import asyncio
 from collections.abc import Sequence
@@ -13,23 +13,23 @@ from quorate.protocols.gossip import Claim, Packet
 from quorate.protocols.gossip.messages import Look, Sync
 
 ANSWER_S = 3.0
-"""A member answers at once."""
+"""The timeout of a query. A healthy member responds immediately."""
 OTHERS_MAX = 5
-"""Members that are asked if the one that answered last does not. More would only make the wait for an error longer."""
+"""The number of other members that are tried if the last responding one fails. More would only delay the error."""
 
 
 class Observer:
-    """`join`: addresses of members, of which one that answers is enough. Close it."""
+    """Reads the membership of a gossip cluster from any reachable member in `join`. The caller must `close` it."""
 
     def __init__(self, join: Sequence[str], *, key_file: Path | None = None) -> None:
         self._keyring = None if key_file is None else Keyring(key_file)
         self.asked = ""
-        """Who has answered last."""
+        """The address of the member that responded last."""
         self._addresses = list(join)
         self._stream: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def look(self) -> Sequence[Claim]:
-        """What is claimed of each member, also of those that are down. Unavailable if nobody answers."""
+        """Returns the known state of each member, including those that are down. Raises Unavailable if no member responds."""
         if self._keyring is not None:
             self._keyring.reload()
         for address in self._addresses:
@@ -41,11 +41,11 @@ class Observer:
                 continue
             except ValueError as error:
                 self.close()
-                raise BadRequest(f"{address} does not speak gossip: {error}") from None
+                raise BadRequest(f"{address} did not respond with the gossip protocol: {error}") from None
             others = [claim.address for claim in claims if claim.is_live and claim.address != address]
             self._addresses = [address, *others[:OTHERS_MAX]]
             return claims
-        raise Unavailable(f"no member answers at {', '.join(self._addresses)}; members that have keys answer only with the same --key-file")
+        raise Unavailable(f"no member responded at {', '.join(self._addresses)}; if the members use encryption, pass the same --key-file")
 
     def close(self) -> None:
         if self._stream is not None:
@@ -63,7 +63,7 @@ class Observer:
         writer.write(frame(self._keyring.encrypt(question) if self._keyring else question))
         length = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
         if length > FRAME_BYTES_MAX:
-            raise ValueError(f"a frame of {length:,} bytes")
+            raise ValueError(f"a frame of {length:,} bytes is too large")
         answer = await reader.readexactly(length)
         packet = decode(self._keyring.decrypt(answer) if self._keyring else answer)
         return next((message.claims for message in packet.messages if isinstance(message, Sync)), ())

@@ -1,7 +1,7 @@
-"""Bytes between nodes: datagrams by UDP, and by TCP frames of any length, each with its length before it.
+"""The gossip transport: UDP datagrams, and length-prefixed frames of any size over TCP.
 
-The rules: nothing waits, and nothing is promised; the protocol notices what does not arrive. An answer goes back on the connection on which
-the question came. A connection on which nothing comes for IDLE_S is closed, so a peer that says half a frame holds nothing for long.
+Sending never blocks and delivery is not guaranteed; the protocol detects lost messages. A response is sent on the connection on which the
+request arrived. A connection that is idle for IDLE_S is closed, so a peer that sends half a frame cannot hold resources for long.
 """
 
 import asyncio
@@ -13,34 +13,34 @@ from typing import Protocol, cast
 from quorate.cluster.wire.tcp import connect, join_address, resolve, split_address
 
 FRAME_BYTES_MAX = 16 << 20
-"""All members and a Delta of the store are far less."""
+"""The maximum size of a frame. A full member list or a Delta of the store is far smaller."""
 LENGTH_BYTES = 4
 IDLE_S = 5.0
-"""Longer than an exchange takes."""
+"""The idle timeout of a connection, which is longer than an exchange takes."""
 CONNECT_S = 3.0
 FLUSH_S = 1.0
-"""At the end, for what has been written and not sent."""
+"""The time allowed on shutdown for sending buffered data."""
 STREAMS_MAX = 500
-"""More are closed at once. Each may hold one frame."""
+"""The maximum number of connections. Further ones are closed immediately. Each connection may buffer one frame."""
 FRAMES_WAITING_MAX = 10
-"""For one peer, while the connection to it is made."""
+"""The maximum number of frames that are queued for one peer while the connection to it is being established."""
 PORTS_TRIED = 20
-"""A port that is free for TCP may be taken for UDP."""
+"""The number of ports to try, because a port that is free for TCP may be in use for UDP."""
 
 Receive = Callable[[str, bytes, bool], None]
-"""(sender's address, data, whether it came by stream)"""
+"""The callback for incoming data. It takes the sender's address, the data, and whether the data arrived on a stream."""
 
 
 def frame(data: bytes) -> bytes:
-    """As it goes on a stream."""
+    """Returns the data with its length prefix, as it is sent on a stream."""
     return len(data).to_bytes(LENGTH_BYTES, "big") + data
 
 
 class Network(Protocol):
-    """What a Gossip needs to reach others."""
+    """The transport through which a Gossip reaches other members."""
 
     async def open(self, address: str, receive: Receive) -> str:
-        """From now on give it all that arrives. The address with the port that was taken, if it was 0."""
+        """Starts listening, and passes all incoming data to `receive`. Returns the address, with the actual port if port 0 was given."""
 
     def send(self, to: str, data: bytes, *, is_stream: bool) -> None: ...
 
@@ -48,16 +48,16 @@ class Network(Protocol):
 
 
 class Sockets:
-    """UDP and TCP at one address."""
+    """A UDP socket and a TCP listener on the same address."""
 
     def __init__(self) -> None:
         self._receive: Receive = lambda sender, data, is_stream: None
         self._server: asyncio.Server | None = None
         self._datagrams: asyncio.DatagramTransport | None = None
         self._streams: dict[str, Stream] = {}
-        """By the other end's address."""
+        """The open connections, by the peer's address."""
         self._waiting: dict[str, list[bytes]] = {}
-        """Frames for peers that are being connected to."""
+        """The frames that are queued for peers whose connections are being established."""
         self._dialling: set[asyncio.Task[None]] = set()
 
     async def open(self, address: str, receive: Receive) -> str:
@@ -81,7 +81,7 @@ class Sockets:
     def send(self, to: str, data: bytes, *, is_stream: bool) -> None:
         if not is_stream:
             if self._datagrams is not None:
-                with suppress(OSError, ValueError):  # lost; asyncio's own loop says so to `error_received`
+                with suppress(OSError, ValueError):  # The datagram is lost. asyncio's own loop reports this to `error_received` instead.
                     self._datagrams.sendto(data, split_address(to))
         elif to in self._streams:
             self._streams[to].write(data)
@@ -119,7 +119,7 @@ class Sockets:
             for data in self._waiting[to]:
                 stream.write(data)
         except (OSError, ValueError):
-            pass  # nobody is there, or not yet
+            pass  # The peer is down or has not started yet.
         finally:
             del self._waiting[to]
 
@@ -130,7 +130,7 @@ class Sockets:
         self._receive(stream.peer, data, True)
 
     def on_open(self, stream: "Stream") -> bool:
-        """Whether there is room for it."""
+        """Registers a new connection. Returns False if the connection limit is reached."""
         if len(self._streams) >= STREAMS_MAX:
             return False
         self._streams[stream.peer] = stream
@@ -149,11 +149,11 @@ class Datagrams(asyncio.DatagramProtocol):
         self._sockets.on_datagram(join_address(addr[0], addr[1]), data)
 
     def error_received(self, exc: Exception) -> None:
-        """A datagram that could not be sent is a lost one."""
+        """Ignores the error, because a datagram that could not be sent is treated as lost."""
 
 
 class Stream(asyncio.Protocol):
-    """One connection. `peer`: whom it was made to; of one that was accepted, where it comes from."""
+    """One TCP connection. `peer` is the dialed address of an outgoing connection, or the source address of an accepted one."""
 
     def __init__(self, sockets: Sockets, peer: str = "") -> None:
         self.peer = peer
@@ -178,7 +178,7 @@ class Stream(asyncio.Protocol):
         while len(self._buffer) >= LENGTH_BYTES:
             end = LENGTH_BYTES + int.from_bytes(self._buffer[:LENGTH_BYTES], "big")
             if end > FRAME_BYTES_MAX:
-                self._sockets.on_frame(self, b"")  # it is counted as malformed
+                self._sockets.on_frame(self, b"")  # The empty frame is counted as malformed.
                 self.close()
                 return
             if len(self._buffer) < end:
@@ -200,7 +200,7 @@ class Stream(asyncio.Protocol):
             self._transport.write(frame(data))
 
     def finish(self) -> None:
-        """Close it once all is sent."""
+        """Closes the connection once all buffered data has been sent."""
         if self._transport is not None:
             self._transport.close()
 
@@ -209,7 +209,7 @@ class Stream(asyncio.Protocol):
             self._transport.abort()
 
     def _wait(self) -> None:
-        """For the next frame."""
+        """Restarts the idle timer for the next frame."""
         if self._idle is not None:
             self._idle.cancel()
         self._idle = asyncio.get_running_loop().call_later(IDLE_S, self.close)

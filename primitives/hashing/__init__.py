@@ -1,5 +1,4 @@
-"""Consistent hashing: which node a key belongs to, so that hardly any key moves when a node comes or goes. See
-docs/guides/consistent-hashing.md.
+"""Consistent hashing, which maps keys to nodes so that few keys move when a node is added or removed.
 
-The rule: places are made by xxHash, never by Python's `hash()`, which differs from process to process.
+Positions are computed with xxHash and never with Python's `hash()`, which differs between processes. See docs/guides/consistent-hashing.md.
 """

@@ -1,7 +1,8 @@
-"""Maglev hashing: a table of nodes in which a key is looked up by its hash. The fastest, and the most even.
+"""Maglev hashing: a lookup table of nodes, indexed by the hash of a key. It has the fastest lookups and the most even distribution.
 
-Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load Balancer", 2016, section 3.4. Each node has an order of preference over
-all entries, and they take turns in choosing. The price is that a change of nodes also moves some keys of the others.
+Source: Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load Balancer", 2016, section 3.4. Each node has a preference order
+over all entries, and the nodes take turns to claim them. The drawback is that adding or removing a node also moves some keys of the other
+nodes.
 """
 
 from collections.abc import Iterable, Iterator
@@ -12,20 +13,34 @@ from quorate.errors import BadRequest
 from quorate.primitives.hashing.nodes import no_nodes, weights_of
 
 SIZE = 65_537
-"""Enough for 100 nodes; with 1,000 a change moves seven times as many keys as it must: take a Ring there."""
+"""The default table size, which is enough for 100 nodes.
+
+With 1,000 nodes, a change moves seven times as many keys as necessary, and a HashRing is the better choice.
+"""
 SIZE_MAX = 2**24
-"""A table of 128 MB."""
+"""The maximum table size, which takes 128 MB."""
 
 
 class Maglev:
-    """`size`: entries of the table, a prime number. All nodes have the same weight. A change fills the table anew, in tens of ms."""
+    """Maglev consistent hashing, which maps keys to nodes of equal weight through a lookup table.
+
+    Lookups take constant time. Adding or removing a node rebuilds the table, which takes tens of milliseconds and also moves some keys
+    between the other nodes. The object supports `len`, `in` and iteration over its nodes.
+
+    Args:
+        nodes: The names of the nodes.
+        size: The number of entries in the table, which must be a prime number. The default is enough for about 100 nodes.
+
+    Raises:
+        BadRequest: `size` is invalid or smaller than the number of nodes, or the nodes have different weights.
+    """
 
     def __init__(self, nodes: Iterable[str] = (), *, size: int = SIZE) -> None:
         if not 2 < size <= SIZE_MAX or any(size % factor == 0 for factor in range(2, int(size**0.5) + 1)):
-            raise BadRequest(f"the size of the table is a prime number from 3 to {SIZE_MAX:,}, not {size!r}")
+            raise BadRequest(f"size must be a prime number from 3 to {SIZE_MAX:,}, got {size!r}")
         weights = weights_of(nodes)
         if len(set(weights.values())) > 1:
-            raise BadRequest("all nodes of a Maglev table have the same weight: take a Ring for different ones")
+            raise BadRequest("all nodes of a Maglev table must have the same weight; use HashRing for weighted nodes")
         self._size = size
         self._build(list(weights))
 
@@ -42,16 +57,35 @@ class Maglev:
         return node in self._nodes
 
     def add(self, node: str) -> None:
+        """Adds a node, unless it is already present.
+
+        Args:
+            node: The name of the node.
+
+        Raises:
+            BadRequest: The table has fewer entries than nodes.
+        """
         if node not in self._nodes:
             self._build([*self._nodes, node])
 
     def remove(self, node: str) -> None:
-        """Nothing happens if it is not there."""
+        """Removes a node, if it is present.
+
+        Args:
+            node: The name of the node.
+        """
         if node in self._nodes:
             self._build([name for name in self._nodes if name != node])
 
     def node(self, key: str) -> str:
-        """The node that the key belongs to. Unavailable if there is none."""
+        """Returns the node that owns a key.
+
+        Args:
+            key: The key to look up.
+
+        Raises:
+            Unavailable: There are no nodes.
+        """
         try:
             return self.table[xxh64_intdigest(key.encode()) % self._size]
         except IndexError:
@@ -59,8 +93,8 @@ class Maglev:
 
     def _build(self, nodes: list[str]) -> None:
         if len(nodes) > self._size:
-            raise BadRequest(f"{len(nodes):,} nodes do not fit into {self._size:,} entries")
-        self._nodes = sorted(nodes)  # so that the order in which they were given does not matter
+            raise BadRequest(f"size must be at least the number of nodes ({len(nodes):,}), got {self._size:,}")
+        self._nodes = sorted(nodes)  # Sorting makes the table independent of the order in which nodes were given.
         self.table = self._fill() if nodes else []
 
     def _fill(self) -> list[str]:

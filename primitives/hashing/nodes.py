@@ -1,4 +1,4 @@
-"""Nodes as callers give them: names, weights and zones."""
+"""The handling of node names, weights and zones that the hashing algorithms share."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
@@ -7,13 +7,13 @@ from math import inf
 from quorate.errors import BadRequest, Unavailable
 
 Nodes = Iterable[str] | Mapping[str, float]
-"""Names, or names with their weights."""
+"""The names of the nodes, or a mapping from names to weights."""
 
 
 def weights_of(nodes: Nodes) -> dict[str, float]:
-    """A weight for each name, 1 where none is given."""
+    """Returns the weight of each node. The default weight is 1."""
     if isinstance(nodes, str):
-        raise BadRequest(f"nodes are a list of names, not one text: [{nodes!r}]")
+        raise BadRequest(f"nodes must be a list of names, got a single string; write [{nodes!r}]")
     weights = dict(nodes) if isinstance(nodes, Mapping) else dict.fromkeys(nodes, 1.0)
     for name, weight in weights.items():
         check_weight(name, weight)
@@ -22,17 +22,18 @@ def weights_of(nodes: Nodes) -> dict[str, float]:
 
 def check_weight(name: str, weight: float) -> None:
     if not 0 < weight < inf:
-        raise BadRequest(f"{name}: a weight is above 0, not {weight!r}")
+        raise BadRequest(f"the weight of {name} must be a finite number greater than 0, got {weight!r}")
 
 
 def no_nodes() -> Unavailable:
-    return Unavailable("there are no nodes to choose from: add one first")
+    return Unavailable("there are no nodes to choose from; add a node first")
 
 
 def spread(order: Iterator[str], zones: Mapping[str, str], zone_count: int, count: int) -> list[str]:
-    """So many of the nodes, or all, which come in their order of preference: the first of each zone, then the second of each, and so on.
+    """Returns up to `count` nodes, spread across zones: the most preferred node of each zone, then the second of each, and so on.
 
-    A node that has no zone is a zone of its own."""
+    `order` yields the nodes in order of preference. A node without a zone counts as a separate zone.
+    """
     chosen: list[str] = []
     while len(chosen) < count:
         used, skipped = set[str](), list[str]()

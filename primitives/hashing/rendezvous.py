@@ -1,4 +1,4 @@
-"""Hashing without a table: rendezvous, for names that come and go, and jump, for buckets that are numbered."""
+"""Consistent hashing without a table: rendezvous hashing for named nodes, and jump hashing for numbered buckets."""
 
 from collections.abc import Iterator, Mapping
 from itertools import repeat
@@ -11,15 +11,24 @@ from quorate.primitives.hashing.nodes import Nodes, check_weight, no_nodes, spre
 
 
 class Rendezvous:
-    """The key belongs to the node that has the highest score for it. Thaler and Ravishankar, 1998.
+    """Rendezvous (highest random weight) hashing, which maps a key to the node with the highest score for it.
 
-    Its shares are exactly as the weights, and a change is made at once; a look-up takes as long as there are nodes."""
+    Shares are exactly proportional to the weights, and adding or removing a node takes constant time. A lookup takes time proportional to
+    the number of nodes. The object supports `len`, `in` and iteration over its nodes. Source: Thaler and Ravishankar, 1998.
+
+    Args:
+        nodes: The names of the nodes, or a mapping from names to weights.
+        zones: The zone of each node. The `nodes` method spreads replicas across zones.
+
+    Raises:
+        BadRequest: A weight is not positive and finite.
+    """
 
     def __init__(self, nodes: Nodes = (), *, zones: Mapping[str, str] | None = None) -> None:
         self._weights: dict[str, float] = {}
         self._zones = dict(zones or {})
         self._classes: dict[float, dict[str, int]] = {}
-        """By weight: the nodes of that weight, with the seed of each."""
+        """For each weight, the nodes of that weight with their hash seeds."""
         for node, weight in weights_of(nodes).items():
             self.add(node, weight=weight, zone=self._zones.get(node))
 
@@ -36,7 +45,16 @@ class Rendezvous:
         return node in self._weights
 
     def add(self, node: str, *, weight: float = 1, zone: str | None = None) -> None:
-        """One that is there already gets this weight and zone."""
+        """Adds a node, or updates the weight and zone of an existing one.
+
+        Args:
+            node: The name of the node.
+            weight: The relative share of the keys.
+            zone: The zone of the node.
+
+        Raises:
+            BadRequest: The weight is not positive and finite.
+        """
         check_weight(node, weight)
         self.remove(node)
         self._weights[node] = weight
@@ -45,7 +63,11 @@ class Rendezvous:
             self._zones[node] = zone
 
     def remove(self, node: str) -> None:
-        """Nothing happens if it is not there."""
+        """Removes a node, if it is present.
+
+        Args:
+            node: The name of the node.
+        """
         weight = self._weights.pop(node, None)
         if weight is not None:
             self._zones.pop(node, None)
@@ -54,12 +76,19 @@ class Rendezvous:
                 del self._classes[weight]
 
     def node(self, key: str) -> str:
-        """The node that the key belongs to. Unavailable if there is none."""
+        """Returns the node that owns a key.
+
+        Args:
+            key: The key to look up.
+
+        Raises:
+            Unavailable: There are no nodes.
+        """
         data = key.encode()
         best, best_score = "", 0.0
         for weight, seeds in self._classes.items():
             hashes = list(map(xxh64_intdigest, repeat(data), seeds.values()))
-            highest = max(hashes)  # of equal weights the highest hash has the highest score: one logarithm is enough
+            highest = max(hashes)  # Among equal weights the highest hash has the highest score, so one logarithm is enough.
             if (found := score(highest, weight)) > best_score:
                 best, best_score = list(seeds)[hashes.index(highest)], found
         if not best_score:
@@ -67,7 +96,12 @@ class Rendezvous:
         return best
 
     def nodes(self, key: str, *, count: int) -> list[str]:
-        """Different nodes for the replicas of a key, its own first: of as many zones as possible. All nodes if there are fewer."""
+        """Returns distinct nodes for the replicas of a key, starting with its owner and spread across as many zones as possible.
+
+        Args:
+            key: The key to look up.
+            count: The number of nodes to return. If there are fewer nodes, all of them are returned.
+        """
         data = key.encode()
         scores = {
             node: score(xxh64_intdigest(data, seed), weight) for weight, seeds in self._classes.items() for node, seed in seeds.items()
@@ -77,18 +111,29 @@ class Rendezvous:
 
 
 def score(hashed: int, weight: float) -> float:
-    """Above 0. The chance to have the highest one is proportional to the weight."""
-    part = ((hashed >> 12) + 0.5) / 2**52  # of 52 bits, so that it is never rounded to 1
+    """Returns a positive score. A node's probability of having the highest score is proportional to its weight."""
+    part = ((hashed >> 12) + 0.5) / 2**52  # Only 52 bits are used, so that the fraction is never rounded to 1.
     return -weight / log(part)
 
 
 def jump_hash(key: int | str, buckets: int) -> int:
-    """The number of the bucket that the key belongs to, from 0.
+    """Maps a key to a numbered bucket with jump consistent hashing.
 
-    Lamping and Veach, "A Fast, Minimal Memory, Consistent Hash Algorithm", 2014.
-    Only the last bucket can be removed; shares are exactly equal. Names are hashed, a number is taken as it is."""
+    All buckets get equal shares. Only the last bucket can be removed. Source: Lamping and Veach, "A Fast, Minimal Memory, Consistent Hash
+    Algorithm", 2014.
+
+    Args:
+        key: The key. A string is hashed first, and an integer is used directly.
+        buckets: The number of buckets.
+
+    Returns:
+        The number of the bucket, from 0 to `buckets - 1`.
+
+    Raises:
+        BadRequest: `buckets` is less than 1.
+    """
     if buckets < 1:
-        raise BadRequest(f"there is at least one bucket, not {buckets!r}")
+        raise BadRequest(f"buckets must be at least 1, got {buckets!r}")
     state = key if isinstance(key, int) else xxh64_intdigest(key.encode())
     bucket, following = 0, 0
     while following < buckets:

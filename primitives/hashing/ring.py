@@ -1,7 +1,9 @@
-"""The hash ring: nodes have many points on a circle, and a key belongs to the node of the next point after its own.
+"""The hash ring. Each node has many points on a circle, and a key belongs to the node of the first point at or after the key's hash.
 
-Karger et al., "Consistent Hashing and Random Trees", 1997. Bounded loads: Mirrokni, Thorup, Zadimoghaddam, "Consistent Hashing with Bounded
-Loads", 2016. When a node is removed, only its keys move; when one is added, keys move only to it.
+When a node is removed, only its keys move. When a node is added, keys move only to that node.
+
+Sources: Karger et al., "Consistent Hashing and Random Trees", 1997; Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded
+Loads", 2016.
 """
 
 from bisect import bisect_left
@@ -16,22 +18,41 @@ from quorate.errors import BadRequest
 from quorate.primitives.hashing.nodes import Nodes, check_weight, no_nodes, spread, weights_of
 
 POINTS = 160
-"""Of a node of weight 1: of 100 nodes, the busiest has a fifth more keys than the average."""
+"""The number of points (virtual nodes) of a node of weight 1. Among 100 nodes, the busiest has a fifth more keys than the average."""
 POINTS_MAX = 1_000_000
-"""Of all nodes: about 150 MB."""
+"""The maximum number of points on a ring, which take about 150 MB."""
 PREFIX_BITS_MAX = 18
-"""A table of 2 MB."""
+"""The maximum length of the hash prefixes in the lookup table, which then takes 2 MB."""
 ROUNDING = 1e-9
-"""Keeps a load bound of 11 from being rounded up to 12."""
+"""The tolerance that keeps a floating-point error from rounding a load bound of 11 up to 12."""
 
 Table = tuple[list[str | None], int, list[int], list[str]]
-"""For each beginning of a hash the node, or None if a point lies there; how many bits follow the beginning; all points; their nodes.
+"""The lookup table: the node for each hash prefix (None if a point has that prefix), the number of bits after the prefix, all points, and
+their nodes.
 
-A ring replaces it as a whole, so that another thread sees the nodes before a change or after it."""
+A ring replaces the table atomically, so that another thread sees the nodes either before or after a change.
+"""
 
 
 class HashRing:
-    """`HashRing(["a", "b"])`, or with weights: `HashRing({"a": 1, "b": 2})`. `zones`: where nodes are, for `nodes`."""
+    """A consistent hash ring with virtual nodes.
+
+    When a node is removed, only its keys move. When a node is added, keys move only to that node. The ring supports `len`, `in` and
+    iteration over its nodes.
+
+    Args:
+        nodes: The names of the nodes, or a mapping from names to weights.
+        zones: The zone of each node. The `nodes` method spreads replicas across zones.
+
+    Raises:
+        BadRequest: A weight is not positive and finite, or the ring would have more than 1,000,000 points.
+
+    Example:
+        ```python
+        ring = HashRing({"cache-1": 1, "cache-2": 2})
+        server = ring.node("user/42")
+        ```
+    """
 
     _hash: Callable[[bytes], int] = staticmethod(xxh64_intdigest)
     _hash_bits = 64
@@ -58,7 +79,16 @@ class HashRing:
         return node in self._weights
 
     def add(self, node: str, *, weight: float = 1, zone: str | None = None) -> None:
-        """One that is there already gets this weight and zone."""
+        """Adds a node, or updates the weight and zone of an existing one.
+
+        Args:
+            node: The name of the node.
+            weight: The relative share of the keys.
+            zone: The zone of the node.
+
+        Raises:
+            BadRequest: The weight is not positive and finite, or the ring would have too many points.
+        """
         check_weight(node, weight)
         before = self._zones.pop(node, None)
         if zone is not None:
@@ -71,13 +101,24 @@ class HashRing:
             raise
 
     def remove(self, node: str) -> None:
-        """Nothing happens if it is not there."""
+        """Removes a node, if it is present.
+
+        Args:
+            node: The name of the node.
+        """
         if node in self._weights:
             self._zones.pop(node, None)
             self._change({name: weight for name, weight in self._weights.items() if name != node})
 
     def node(self, key: str) -> str:
-        """The node that the key belongs to. Unavailable if there is none."""
+        """Returns the node that owns a key.
+
+        Args:
+            key: The key to look up.
+
+        Raises:
+            Unavailable: There are no nodes.
+        """
         hashed = self._hash(key.encode())
         prefixes, shift, points, owners = self._table
         try:
@@ -86,15 +127,30 @@ class HashRing:
             raise no_nodes() from None
 
     def nodes(self, key: str, *, count: int) -> list[str]:
-        """Different nodes for the replicas of a key, its own first: of as many zones as possible. All nodes if there are fewer."""
+        """Returns distinct nodes for the replicas of a key, starting with its owner and spread across as many zones as possible.
+
+        Args:
+            key: The key to look up.
+            count: The number of nodes to return. If there are fewer nodes, all of them are returned.
+        """
         return spread(self.walk(key), self._zones, self._zone_count, count)
 
     def bounded_node(self, key: str, loads: Mapping[str, int], *, epsilon: float = 0.25) -> str:
-        """The first node for the key whose load, with this key, is at most `1 + epsilon` times the average, rounded up.
+        """Returns the first node for a key that has spare capacity (consistent hashing with bounded loads).
 
-        `loads`: what each node has now, which the caller counts. The average is one by weight."""
+        A node has spare capacity if its load, including this key, is at most `1 + epsilon` times the weighted average, rounded up.
+
+        Args:
+            key: The key to look up.
+            loads: The current load of each node, which the caller tracks.
+            epsilon: The fraction by which a load may exceed the average.
+
+        Raises:
+            BadRequest: `epsilon` is negative.
+            Unavailable: There are no nodes.
+        """
         if epsilon < 0:
-            raise BadRequest(f"epsilon says how far above the average a load may be: 0 or more, not {epsilon!r}")
+            raise BadRequest(f"epsilon must be at least 0, got {epsilon!r}")
         total = sum(loads.get(node, 0) for node in self._point_counts) + 1
         allowed = (1 + epsilon) * total / (sum(self._weights[node] for node in self._point_counts) or 1)
         for node in self.walk(key):
@@ -103,11 +159,19 @@ class HashRing:
         raise no_nodes()
 
     def position(self, key: str) -> float:
-        """Where the key lies on the circle, from 0 to 1."""
+        """Returns the position of a key on the ring, from 0 to 1.
+
+        Args:
+            key: The key to look up.
+        """
         return self._hash(key.encode()) / (1 << self._hash_bits)
 
     def arcs(self) -> Iterator[tuple[float, float, str]]:
-        """(beginning, end, node) of each part of the circle, in positions: keys there belong to that node."""
+        """Yields the arcs of the ring.
+
+        Yields:
+            A tuple `(start, end, node)`. The node owns the keys whose `position` lies between `start` and `end`.
+        """
         _, _, points, owners = self._table
         begin = 0.0
         for end, owner in zip([*(point / (1 << self._hash_bits) for point in points), 1.0], owners):
@@ -115,14 +179,18 @@ class HashRing:
             begin = end
 
     def shares(self) -> dict[str, float]:
-        """Which part of all keys belongs to each node."""
+        """Returns the fraction of the key space that each node owns."""
         shares = dict.fromkeys(self._weights, 0.0)
         for begin, end, node in self.arcs():
             shares[node] += end - begin
         return shares
 
     def walk(self, key: str) -> Iterator[str]:
-        """Each node once, in the order in which their points follow that of the key."""
+        """Yields each node once, in the order in which the nodes' points follow a key on the ring.
+
+        Args:
+            key: The key to start from.
+        """
         hashed = self._hash(key.encode())
         _, _, points, owners = self._table
         start = bisect_left(points, hashed)
@@ -134,10 +202,13 @@ class HashRing:
                     yield owners[at]
 
     def _change(self, weights: dict[str, float]) -> None:
-        """To these nodes. Only the points of those that get more or fewer are made anew."""
+        """Replaces the set of nodes. Points are recomputed only for the nodes whose number of points changes."""
         counts = self._count_points(weights)
         if sum(counts.values()) > POINTS_MAX:
-            raise BadRequest(f"a ring has up to {POINTS_MAX:,} points, not {sum(counts.values()):,}; a node of weight 1 has {POINTS}")
+            raise BadRequest(
+                f"a ring can have at most {POINTS_MAX:,} points, got {sum(counts.values()):,}; a node of weight 1 has {POINTS}, so "
+                "use smaller weights or fewer nodes"
+            )
         changed = {name for name in {*counts, *self._point_counts} if counts.get(name) != self._point_counts.get(name)}
         points = [point for point in self._points if point[1] not in changed]
         for name in changed & counts.keys():
@@ -154,14 +225,14 @@ class HashRing:
     def _index(self, points: list[tuple[int, str]]) -> Table:
         if not points:
             return [None], self._hash_bits, [], []
-        bits = min(len(points).bit_length() + 3, PREFIX_BITS_MAX)  # seven of eight look-ups end in the table of prefixes
+        bits = min(len(points).bit_length() + 3, PREFIX_BITS_MAX)  # Seven of eight lookups are resolved by the prefix table.
         shift = self._hash_bits - bits
         prefixes: list[str | None] = []
         for point, owner in points:
             if (gap := (point >> shift) - len(prefixes)) >= 0:
                 prefixes += [owner] * gap
                 prefixes.append(None)
-        first = points[0][1]  # behind the last point the circle begins again
+        first = points[0][1]  # The ring wraps around after the last point.
         prefixes += [first] * (2**bits - len(prefixes))
         return prefixes, shift, [point for point, _ in points], [*(owner for _, owner in points), first]
 
@@ -184,10 +255,16 @@ def float32(number: float) -> float:
 
 
 class Ketama(HashRing):
-    """The ring of libketama: given the same "host:port" names, weights and order, it maps every key to the same server.
+    """A hash ring that is compatible with libketama, and has the interface of `HashRing`.
 
-    As in libketama, a server's points depend on its share of the total weight. Adding or removing a server can therefore move a few keys
-    between the others, and a server with less than a fortieth of the average weight gets no keys."""
+    Given the same "host:port" names, weights and order, it maps every key to the same server as libketama. As in libketama, a server's
+    points depend on its share of the total weight. Adding or removing a server can therefore move a few keys between the others, and a
+    server with less than a fortieth of the average weight gets no keys.
+
+    Args:
+        nodes: The names of the servers, or a mapping from names to weights.
+        zones: The zone of each server. The `nodes` method spreads replicas across zones.
+    """
 
     _hash = staticmethod(first_word)
     _hash_bits = 32
@@ -195,7 +272,7 @@ class Ketama(HashRing):
     def _count_points(self, weights: Mapping[str, float]) -> dict[str, int]:
         # libketama computes a share in 32-bit floats and rounds the product to 32 bits again. Each of 61 equal servers gets 39 digests.
         total = fsum(weights.values())
-        is_integral = total < 2**64 and all(weight % 1 == 0 for weight in weights.values())  # libketama has no other weights
+        is_integral = total < 2**64 and all(weight % 1 == 0 for weight in weights.values())  # libketama supports only integer weights.
         shares = {name: float32(weight) / float32(total) if is_integral else weight / total for name, weight in weights.items()}
         digests = {name: int(float32(float32(share) * (POINTS / 4) * len(weights))) for name, share in shares.items()}
         return {name: count * 4 for name, count in digests.items() if count}

@@ -1,14 +1,14 @@
-"""What stands behind the names of a domain.
+"""Resolves the names of a domain to DNS records.
 
     billing.internal            a service: A, AAAA, SRV, TXT
-    v2.billing.internal         its instances with a tag
-    _billing._tcp.internal      SRV, as RFC 2782 writes it
+    v2.billing.internal         the instances of the service that have a tag
+    _billing._tcp.internal      SRV, in the notation of RFC 2782
     n1.node.internal            a node of the cluster
-    10-0-0-7.node.internal      where an instance runs: SRV records lead there
+    10-0-0-7.node.internal      the host of an instance, which is the target of SRV records
     internal, ns.internal       SOA and NS; this server
 
-The rules: an instance that is not healthy is never in an answer; a name that is known, but not with the type that was asked for, gives an
-empty answer and no NXDOMAIN.
+An unhealthy instance never appears in an answer. A name that exists, but has no record of the queried type, gets an empty answer rather
+than NXDOMAIN.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -27,31 +27,31 @@ from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.directory import Services
 
 NEGATIVE_TTL_S = 1
-"""So long resolvers remember that there is nothing: a service that begins should be found soon."""
+"""The TTL of negative answers. It is short so that a newly started service is found soon."""
 SRV_WEIGHT = 100
-"""Of an instance of weight 1: SRV has whole numbers only."""
+"""The SRV weight of an instance of weight 1. SRV weights are integers."""
 SRV_WEIGHT_MAX = 65_535
 TXT_BYTES_MAX = 255
-"""Of one string."""
+"""The maximum length of one string in a TXT record."""
 
 Records = Mapping[RdataType, Sequence[Rdata]]
 
 
 class Domain:
-    """One domain, at one moment. Records are made when they are first asked for."""
+    """A snapshot of one domain. Records are built when they are first queried."""
 
     def __init__(self, origin: Name, services: Services, nodes: Mapping[str, str], *, server: str, serial: int) -> None:
-        """`nodes`: the host of each. `server`: the IP address of the DNS server."""
+        """`nodes` maps each node to its host. `server` is the IP address of the DNS server."""
         self.services, self.nodes = services, nodes
         self._origin, self._server, self._serial = origin, server, serial
         healthy = (record.instance for records in services.values() for record in records if record.is_healthy)
         hosts = {label_of(host): host for host in set(map(host_of, healthy))} | dict(nodes)
         self._hosts = {label: host for label, host in hosts.items() if label}
         self._found: dict[tuple[str, str], Records] = {}
-        """Of names that are known: there are no more than tags."""
+        """The cached records by service and tag. Only existing names are cached, so the number of tags bounds the size."""
 
     def find(self, name: Name) -> Records | None:
-        """Of a name of this domain. None if it is not known."""
+        """Returns the records of a name in this domain, or None if the name does not exist."""
         labels = [label.decode("ascii", "backslashreplace").lower() for label in name.relativize(self._origin).labels]
         match labels:
             case []:
@@ -59,7 +59,7 @@ class Domain:
             case ["ns"]:
                 return addresses([self._server])
             case ["node"] | ["_tcp"]:
-                return {}  # there are names below it
+                return {}  # The name has no records, but names exist below it.
             case [*parts, "node"]:
                 node = ".".join(parts)
                 return addresses([self._hosts[node]]) if node in self._hosts else None
@@ -92,7 +92,7 @@ class Domain:
         return found
 
     def _srv(self, instance: Instance) -> Rdata | None:
-        """None if its host cannot be a name in DNS."""
+        """Returns the SRV record of an instance, or None if its host is not a valid DNS name."""
         host, port = split_address(instance.address)
         label = label_of(host)
         try:
@@ -103,12 +103,12 @@ class Domain:
 
 
 def data(kind: RdataType, *parts: object) -> Rdata:
-    """As a zone file has it."""
+    """Builds a record from its fields in zone file notation."""
     return dns.rdata.from_text(IN, kind, " ".join(map(str, parts)))
 
 
 def addresses(hosts: Iterable[str]) -> dict[RdataType, Sequence[Rdata]]:
-    """Each once. Hosts that are names have none here."""
+    """Returns the A and AAAA records of the hosts, without duplicates. Hosts that are not IP addresses are skipped."""
     found = [ip for host in dict.fromkeys(hosts) if (ip := ip_of(host)) is not None]
     return {
         A: [data(A, ip) for ip in found if ip.version == 4],
@@ -117,7 +117,7 @@ def addresses(hosts: Iterable[str]) -> dict[RdataType, Sequence[Rdata]]:
 
 
 def ip_of(host: str) -> IPv4Address | IPv6Address | None:
-    """Without a zone, as in fe80::1%eth0: DNS has none."""
+    """Parses an IP address, or returns None. A zone index, as in fe80::1%eth0, is dropped because DNS cannot represent it."""
     try:
         return ip_address(host.partition("%")[0])
     except ValueError:
@@ -125,7 +125,7 @@ def ip_of(host: str) -> IPv4Address | IPv6Address | None:
 
 
 def label_of(host: str) -> str:
-    """An IP address as a part of a name; empty for a host that is a name."""
+    """Returns an IP address as a DNS label, or an empty string if the host is not an IP address."""
     ip = ip_of(host)
     return "" if ip is None else ip.exploded.replace(".", "-").replace(":", "-")
 

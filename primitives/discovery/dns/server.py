@@ -1,10 +1,8 @@
-"""A DNS server that answers with the instances that are registered, for programs that know nothing else. RFC 1035, 2782, 6891, 7766.
+"""A DNS server for the registered instances, for programs that only support DNS. See RFC 1035, 2782, 6891 and 7766.
 
-    async with DnsServer("internal", listen="127.0.0.1:5353", on=client): ...
-
-The rules:
-- It answers from memory, and says how old that is (RFC 8914) when the cluster does not confirm it. What is too old gets SERVFAIL.
-- What is too large for the asker is cut, with the TC bit.
+- The server responds from memory. If the cluster has not confirmed the data recently, the response states its age (RFC 8914). If the data
+  is too old, the response is SERVFAIL.
+- A response that is too large for the client is truncated, and has the TC bit set.
 """
 
 import asyncio
@@ -23,7 +21,7 @@ from dns.rcode import BADVERS, FORMERR, NOTIMP, NXDOMAIN, REFUSED, SERVFAIL
 from dns.rdataclass import ANY as ANY_CLASS
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, ANY, SRV, A
-from dns.rdtypes.IN.SRV import SRV as Srv  # noqa: N811  # the class of what the type SRV has
+from dns.rdtypes.IN.SRV import SRV as Srv  # noqa: N811  # This is the record class, whereas SRV is the record type.
 from dns.rrset import RRset, from_rdata_list
 
 from quorate.clock import LoopTiming, Timing, sleep
@@ -38,30 +36,47 @@ from quorate.primitives.discovery.dns.names import NEGATIVE_TTL_S, Domain, Recor
 from quorate.primitives.gossip.gossip import Gossip
 
 CONFIRM_MS = 2_000
-"""So often the cluster is asked whether what is known is still so."""
+"""The interval at which the cluster is queried to confirm that the data is current."""
 STALE_S = 5.0
-"""With an answer that is older goes its age."""
+"""The age from which a response is marked as stale."""
 UDP_BYTES = 512
-"""For askers without EDNS."""
+"""The maximum datagram size for clients without EDNS."""
 UDP_BYTES_MAX = 1_232
-"""Larger datagrams are cut into fragments on the way, which get lost."""
+"""The maximum datagram size with EDNS. Larger datagrams are fragmented in transit, and fragments are often lost."""
 TCP_BYTES_MAX = 65_535
 TARGETS_MAX = 32
-"""Of SRV records, whose addresses are sent along. More hardly fit into a datagram."""
+"""The maximum number of SRV targets whose addresses are added to a response. More would rarely fit into a datagram."""
 RECORD_BYTES_MIN = 16
-"""Of an answer: so more than a part of them cannot fit, and need not be tried."""
+"""The minimum size of an answer record, which bounds the number of records that can fit into a response."""
 LENGTH_BYTES = 2
 IDLE_S_MAX = 10.0
-"""So long a TCP connection may say nothing."""
+"""The idle timeout of a TCP connection."""
 CONNECTIONS_MAX = 1_000
-"""More are closed at once: UDP is how one asks."""
+"""The maximum number of TCP connections. Further ones are closed immediately; most queries use UDP."""
 
 
 class DnsServer:
-    """Serves a domain while its block runs, over UDP and TCP.
+    """A DNS server that resolves service names to their healthy instances. It listens on UDP and TCP while its `async with` block runs.
 
-    `ttl`: seconds for which others may remember an answer, also after an instance has died; `ttls`: for single services.
-    `stale_max`, `stale_nodes_max`: seconds for which services, and nodes, are answered without the cluster confirming them."""
+    Args:
+        domain: The domain to serve, such as "internal".
+        listen: The IP address and port to listen on. Port 0 chooses a free port.
+        on: The source of the instances: a `Client`, an `InMemoryBackend` or a `Gossip`.
+        ttl: The time in seconds for which resolvers may cache a response, even if an instance dies in the meantime.
+        ttls: The TTLs of individual services, which override `ttl`.
+        stale_max: The time in seconds for which services are resolved without confirmation from the cluster. The minimum is 5.
+        stale_nodes_max: The same limit for the names of nodes.
+        rng: The random number generator that shuffles records, for tests.
+
+    Raises:
+        BadRequest: An argument is invalid.
+
+    Example:
+        ```python
+        async with DnsServer("internal", listen="127.0.0.1:5353", on=client):
+            await asyncio.Event().wait()
+        ```
+    """
 
     def __init__(
         self,
@@ -79,11 +94,14 @@ class DnsServer:
             self._host, self._port = split_address(listen)
             self._origin = from_text(domain.lower())
         except (ValueError, DNSException) as error:
-            raise BadRequest(f"a DNS server has a domain and an IP address to listen on: {error}") from None
+            raise BadRequest(f"domain must be a DNS name and listen must be IP:PORT: {error}") from None
         if ip_of(self._host) is None:
-            raise BadRequest(f"a DNS server listens on an IP address, not on {listen}")
+            raise BadRequest(f"listen must be an IP address and a port, got {listen}")
         if min([ttl, *(ttls or {}).values()]) < 0 or min(stale_max, stale_nodes_max) < STALE_S:
-            raise BadRequest(f"no TTL is below 0, and no answer too old before {STALE_S:g} s: the cluster is asked only now and then")
+            raise BadRequest(
+                f"ttl and ttls must be at least 0, and stale_max and stale_nodes_max must be at least {STALE_S:g} s; got ttl={ttl}, "
+                f"ttls={ttls!r:.80}, stale_max={stale_max}, stale_nodes_max={stale_nodes_max}"
+            )
         self._ttl, self._ttls = ttl, ttls or {}
         self._stale_max, self._stale_nodes_max = stale_max, stale_nodes_max
         self._on = on
@@ -97,6 +115,7 @@ class DnsServer:
 
     @property
     def address(self) -> str:
+        """The address that the server listens on. Inside the block it has the actual port, even if port 0 was requested."""
         return join_address(self._host, self._port)
 
     async def __aenter__(self) -> "DnsServer":
@@ -121,7 +140,10 @@ class DnsServer:
             connection.close()
 
     def answer(self, data: bytes, *, is_datagram: bool) -> bytes | None:
-        """None for what is no question."""
+        """Returns the response to a DNS message, or None if the message is not a query.
+
+        :meta private:
+        """
         if len(data) < 12 or data[2] & QR >> 8:
             return None
         try:
@@ -154,7 +176,7 @@ class DnsServer:
         is_over = age_s > (self._stale_nodes_max if asks_for_node else self._stale_max)
         if age_s > STALE_S and response.edns >= 0:
             code = EDECode.NETWORK_ERROR if is_over else EDECode.STALE_ANSWER
-            options: list[Option] = [EDEOption(code, f"the cluster has not confirmed it for {age_s:.0f} s")]
+            options: list[Option] = [EDEOption(code, f"not confirmed by the cluster for {age_s:.0f} s")]
             response.use_edns(0, 0, UDP_BYTES_MAX, response.request_payload, options)
         if is_over:
             response.set_rcode(SERVFAIL)
@@ -165,7 +187,7 @@ class DnsServer:
         if found is None:
             response.set_rcode(NXDOMAIN)
         kind = question.rdtype
-        if kind == ANY:  # one of them is enough: RFC 8482
+        if kind == ANY:  # RFC 8482 allows a single record type in response to ANY.
             kind = next((each for each, records in (found or {}).items() if records), ANY)
         records = (found or {}).get(kind, ())
         if not records:
@@ -173,7 +195,8 @@ class DnsServer:
             return
         if len(records) > records_max:
             response.flags |= TC
-        records = self._rng.sample(records, min(len(records), records_max))  # in any order: many programs take the first one
+        # The records are shuffled, because many programs use the first one.
+        records = self._rng.sample(records, min(len(records), records_max))
         ttl = self._ttl_of(name)
         response.answer.append(from_rdata_list(name, ttl, records))
         if kind == SRV:
@@ -182,7 +205,7 @@ class DnsServer:
                 response.additional += [from_rdata_list(target, ttl, of_target[each]) for each in (A, AAAA) if of_target.get(each)]
 
     def _present(self) -> "Domain":
-        """Another one after each change."""
+        """Returns the current snapshot of the domain, which is rebuilt after each change."""
         services, nodes = self._directory.services, self._nodes
         if self._domain is None or self._domain.services is not services or self._domain.nodes != nodes:
             self._domain = Domain(self._origin, services, nodes, server=self._host, serial=self._directory.revision)
@@ -202,8 +225,8 @@ class DnsServer:
                 await self._confirm()
                 is_confirmed = True
             except QuorateError as error:
-                if is_confirmed:  # once for each outage
-                    program_logger().warning("names are not confirmed", reason=str(error))
+                if is_confirmed:  # The warning is logged once for each outage.
+                    program_logger().warning("cannot confirm DNS records with the cluster", reason=str(error))
                 is_confirmed = False
 
     async def _confirm(self) -> None:
@@ -228,7 +251,7 @@ class DnsServer:
                     writer.write(len(answer).to_bytes(LENGTH_BYTES, "big") + answer)
                     await writer.drain()
         except (OSError, EOFError, TimeoutError):
-            pass  # the asker has gone
+            pass  # The client has disconnected or timed out.
         finally:
             self._connections.remove(writer)
             writer.close()
@@ -238,7 +261,8 @@ class Datagrams(asyncio.DatagramProtocol):
     def __init__(self, server: DnsServer) -> None:
         self._server = server
 
-    def connection_made(self, transport: asyncio.DatagramTransport) -> None:  # type: ignore[override]  # as asyncio documents it
+    # The signature follows the asyncio documentation.
+    def connection_made(self, transport: asyncio.DatagramTransport) -> None:  # type: ignore[override]
         self._transport = transport
 
     def datagram_received(self, data: bytes, address: tuple[str, int]) -> None:
@@ -248,7 +272,7 @@ class Datagrams(asyncio.DatagramProtocol):
 
 
 def fitted(response: "Message", size: int) -> bytes:
-    """Without the additional records if it is too large; then with as many answers as there is room for, and the TC bit."""
+    """Encodes a response within `size` bytes. It drops the additional records first, and then truncates the answers and sets the TC bit."""
     with suppress(TooBig):
         return response.to_wire(max_size=size)
     response.additional.clear()
