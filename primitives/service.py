@@ -1,5 +1,8 @@
-"""What the primitives add to the nodes. The leader decides rate limits in memory and notifies the next
-holder of a lock. All other state is stored in the keys of the key-value service."""
+"""The server side of the primitives.
+
+The leader decides rate limits in memory and notifies the next holder of a lock. All other state is stored in the keys of the key-value
+service.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
@@ -36,7 +39,7 @@ class PrimitivesService(Service):
         return [route(self.node)]
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """The page checks the right to read the keys of each lock that it shows."""
+        """Admits any user, because the page checks the read permission for each lock that it shows."""
         return ANY_USER
 
     def facts(self) -> Iterable[Fact]:

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 STATE_LOCK = RLock()
 
-# A forked child must inherit neither a change that is half done nor a lock whose owner does not exist there.
+# A forked child must inherit neither a half-finished change nor a lock whose owner does not exist in the child.
 os.register_at_fork(before=STATE_LOCK.acquire, after_in_parent=STATE_LOCK.release, after_in_child=STATE_LOCK.release)
 
 

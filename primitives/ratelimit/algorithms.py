@@ -1,9 +1,11 @@
-"""What of a stream of requests is let through: the algorithms, as functions of integer time.
+"""The rate limiting algorithms, as functions of integer time.
 
-The rules: a refusal uses nothing up; `wait` is exact, so that what is refused a tick before is let through then; a state is small, except
-for a sliding log's, and says nothing any more `memory` ticks after it was made.
+- A rejected request consumes nothing.
+- `wait` is exact: a request is admitted after that many ticks, and rejected one tick earlier.
+- A state is small, except for that of a sliding log, and can be discarded `memory` ticks after it was created.
 
-Most of them count in units of a tick divided by `count`, in which a request costs `period`: all numbers are whole, and nothing is rounded.
+Most algorithms count in units of one tick divided by `count`, in which a request costs `period`. All numbers are then integers, and nothing
+is rounded.
 """
 
 from abc import ABC, abstractmethod
@@ -16,45 +18,47 @@ from typing import Generic, TypeVar
 S = TypeVar("S")
 
 COLD_FACTOR = 3
-"""A limit that warms up begins at its rate divided by this, as in Guava."""
+"""The factor by which a cold warm-up limiter is slower than its full rate, as in Guava."""
 
 
 class Algorithm(ABC, Generic[S]):
-    """`count` in a `period` of so many ticks. The state of a key that nobody has used, or not for long, is None."""
+    """An algorithm that admits `count` units per `period` ticks. The state of an unused or long-idle key is None."""
 
     def __init__(self, count: int, period: int, burst: int) -> None:
         self.count = count
         self.period = period
         self.burst = burst
-        """The largest cost that is ever let through."""
+        """The largest cost that can ever be admitted."""
         self.memory = period
         self.worst = 2 * count - 1
-        """The most that gets through in one period, wherever it begins."""
+        """The maximum number of units that are admitted in any interval of one period."""
 
     @abstractmethod
     def take(self, state: S | None, now: int, cost: int) -> S | None:
-        """The state after it, or None if it is refused."""
+        """Returns the state after the request, or None if the request is rejected."""
 
     @abstractmethod
     def remaining(self, state: S | None, now: int) -> int:
-        """The largest cost that would be let through."""
+        """Returns the largest cost that would be admitted now."""
 
     @abstractmethod
     def wait(self, state: S | None, now: int, cost: int) -> int:
-        """Ticks until so much is let through, if nobody else comes. `cost` is at most `burst`."""
+        """Returns the number of ticks until `cost` can be admitted, if no other request arrives. `cost` is at most `burst`."""
 
     @abstractmethod
     def reset(self, state: S | None, now: int) -> int:
-        """Ticks until it is as if nobody had used it."""
+        """Returns the number of ticks until the limit is fully replenished."""
 
 
 class Meter(Algorithm[S]):
-    """What is used runs off evenly. The three ways to keep the books on it let the same through."""
+    """An algorithm in which usage drains at a constant rate. The three subclasses admit the same requests, and differ only in
+    their state.
+    """
 
     def __init__(self, count: int, period: int, burst: int) -> None:
         super().__init__(count, period, burst)
         self.worst = count + burst - 1
-        # In lowest terms the count is nearly always 1, and then there is nothing to multiply.
+        # In lowest terms the count is nearly always 1, which saves a multiplication.
         shared = gcd(count, period)
         self.count, self.period = count // shared, period // shared
         self.full = burst * self.period
@@ -62,7 +66,7 @@ class Meter(Algorithm[S]):
 
     @abstractmethod
     def used(self, state: S | None, now: int) -> int:
-        """Up to `full`."""
+        """Returns the current usage, from 0 to `full`."""
 
     def remaining(self, state: S | None, now: int) -> int:
         return (self.full - self.used(state, now)) // self.period
@@ -75,7 +79,7 @@ class Meter(Algorithm[S]):
 
 
 class Gcra(Meter[int]):
-    """The generic cell rate algorithm (ITU-T I.371): one number, the time at which all that is used will have run off."""
+    """The generic cell rate algorithm (ITU-T I.371). Its state is one number: the time at which all usage will have drained."""
 
     def take(self, state: int | None, now: int, cost: int) -> int | None:
         if self.count != 1:
@@ -98,7 +102,7 @@ class Gcra(Meter[int]):
 
 
 class LeakyBucket(Meter[tuple[int, int]]):
-    """As a meter: how full the bucket was, and when."""
+    """The leaky bucket as a meter. Its state is the level of the bucket and the time of the last update."""
 
     def take(self, state: tuple[int, int] | None, now: int, cost: int) -> tuple[int, int] | None:
         level = self.used(state, now) + cost * self.period
@@ -109,7 +113,7 @@ class LeakyBucket(Meter[tuple[int, int]]):
 
 
 class TokenBucket(Meter[tuple[int, int]]):
-    """How many tokens there were, and when."""
+    """The token bucket. Its state is the number of tokens and the time of the last update."""
 
     def take(self, state: tuple[int, int] | None, now: int, cost: int) -> tuple[int, int] | None:
         tokens = self.tokens(state, now) - cost * self.period
@@ -123,7 +127,7 @@ class TokenBucket(Meter[tuple[int, int]]):
 
 
 class FixedWindow(Algorithm[tuple[int, int]]):
-    """How much was used in which window. Twice as much gets through around the boundary of two."""
+    """A fixed window counter. Its state is a window and its usage. Twice the limit can be admitted around a window boundary."""
 
     def __init__(self, count: int, period: int, burst: int) -> None:
         super().__init__(count, period, burst)
@@ -145,7 +149,10 @@ class FixedWindow(Algorithm[tuple[int, int]]):
 
 
 class SlidingCounter(Algorithm[tuple[int, int, int]]):
-    """How much was used in a window and in the one before it, which counts for the part that the last period still covers."""
+    """A sliding window counter. Its state is the usage of the current and the previous window.
+
+    The previous window is weighted by the fraction of it that lies within the last period.
+    """
 
     def __init__(self, count: int, period: int, burst: int) -> None:
         super().__init__(count, period, burst)
@@ -174,7 +181,7 @@ class SlidingCounter(Algorithm[tuple[int, int, int]]):
         return self.period - now % self.period + (self.period if used else 0) if used or before else 0
 
     def _covered(self, before: int, room: int) -> int:
-        """The most ticks of the window before that may count, so that they leave room for others."""
+        """Returns how many ticks of the previous window may still count without their weighted usage exceeding `room`."""
         return min(self.period, room * self.period // before) if before else self.period
 
     def _at(self, state: tuple[int, int, int] | None, now: int) -> tuple[int, int, int]:
@@ -185,14 +192,14 @@ class SlidingCounter(Algorithm[tuple[int, int, int]]):
 
 
 class SlidingLog(Algorithm[deque[int]]):
-    """When each of the last `count` was let through: never more than that in any period. One number for each, instead of one for all."""
+    """A sliding window log. It stores a timestamp for each admitted unit, and never admits more than `count` in any period."""
 
     def __init__(self, count: int, period: int, burst: int) -> None:
         super().__init__(count, period, burst)
         self.worst = count
 
     def take(self, state: deque[int] | None, now: int, cost: int) -> deque[int] | None:
-        """Changes the state instead of copying it."""
+        """Updates the state in place instead of copying it."""
         state = deque() if state is None else state
         outdated = self._outdated(state, now)
         if len(state) - outdated + cost > self.count:
@@ -213,15 +220,16 @@ class SlidingLog(Algorithm[deque[int]]):
         return max(0, state[-1] + self.period - now) if state else 0
 
     def _outdated(self, state: deque[int], now: int) -> int:
-        """So many were let through a period ago or earlier."""
+        """Returns the number of entries that are at least one period old."""
         return sum(1 for _ in takewhile(lambda time: time <= now - self.period, state))
 
 
 class WarmUp(Algorithm[tuple[int, int]]):
-    """One after another, evenly; after a pause slowly at first, for what has to fill its caches (Guava's SmoothWarmingUp).
+    """Spaces requests evenly, and starts slowly after an idle time so that caches can fill (Guava's SmoothWarmingUp).
 
-    The state is when the next one is free, and how cold it will be then: from 0 to `cold`, which it reaches after a pause of that length.
-    Above the half of it requests are further apart, up to COLD_FACTOR times as far."""
+    The state is the time at which the next request can be admitted, and the coldness at that time. Coldness ranges from 0 to `cold`, which
+    it reaches after an idle time of that length. Above half of `cold`, requests are spaced further apart, by up to COLD_FACTOR.
+    """
 
     def __init__(self, count: int, period: int, burst: int, cold: int | None = None) -> None:
         super().__init__(count, period, burst)
@@ -238,7 +246,7 @@ class WarmUp(Algorithm[tuple[int, int]]):
         return now + cost * self.period + self._extra(coldness) - self._extra(warmer), warmer
 
     def _extra(self, coldness: int) -> int:
-        """What it takes longer to get warm than to do the same work warm: the area under a line that rises from the half on."""
+        """Returns the extra time that warming up from this coldness takes: the area under a line that rises from half of `cold`."""
         above = max(0, 2 * coldness - self.cold)
         return (COLD_FACTOR - 1) * above * above // (4 * self.cold)
 

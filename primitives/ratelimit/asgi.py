@@ -1,9 +1,4 @@
-"""A limit before any ASGI application: FastAPI, Starlette, Quart, Litestar.
-
-    app.add_middleware(RateLimit, limiter=Limiter("api", rate="100/min"), key=client_host)
-
-A refused HTTP request or WebSocket handshake gets 429 with Retry-After and never reaches the application.
-"""
+"""Rate limiting middleware for any ASGI application, such as FastAPI, Starlette, Quart or Litestar."""
 
 from collections.abc import Awaitable, Callable, MutableMapping
 from inspect import isawaitable
@@ -23,16 +18,24 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 NAT64 = IPv6Network("64:ff9b::/96")
-"""RFC 6052: a translator presents every IPv4 caller under this one prefix."""
+"""The NAT64 prefix (RFC 6052), under which a translator presents every IPv4 client."""
 RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
 """The ASGI messages that carry response headers."""
 
 
 def client_host(scope: Scope) -> str:
-    """Returns the caller of an ASGI request as a rate limit key: its IPv4 address, or the /64 network of its IPv6 address.
+    """Returns the client address of an ASGI request as a rate limit key.
 
-    A subscriber can use any address of its /64. An IPv4 address in IPv6 form (::ffff:192.0.2.7) counts as that IPv4 address. Requests
-    without an address, as on a Unix socket, share the key "". Behind a proxy the address is the proxy's, unless the server trusts it."""
+    An IPv6 address is reduced to its /64 network, because a subscriber can use any address in it. An IPv4 address in IPv6 form
+    (::ffff:192.0.2.7) counts as that IPv4 address. Behind a proxy the address is the proxy's, unless the ASGI server trusts the proxy's
+    headers.
+
+    Args:
+        scope: The ASGI scope of the request.
+
+    Returns:
+        The IPv4 address or IPv6 network. Requests without an address, as on a Unix socket, share the key "".
+    """
     client = scope.get("client")
     host = str(client[0] or "") if client else ""
     if ":" not in host:
@@ -47,9 +50,21 @@ def client_host(scope: Scope) -> str:
 
 
 class RateLimitMiddleware:
-    """ASGI middleware that takes one unit from `limiter` for each HTTP request and each WebSocket handshake.
+    """ASGI middleware that applies a rate limit to each HTTP request and WebSocket handshake.
 
-    `key` returns the rate limit key for an ASGI scope, or None to exempt the request."""
+    A rejected request gets status 429 with a Retry-After header, and never reaches the application.
+
+    Args:
+        app: The ASGI application to wrap.
+        limiter: The rate limiter. Each request costs one unit.
+        key: A function that returns the rate limit key for an ASGI scope, or None to exempt the request.
+        draft_headers: Whether to add the RateLimit and RateLimit-Policy headers of draft-ietf-httpapi-ratelimit-headers to each response.
+
+    Example:
+        ```python
+        app.add_middleware(RateLimitMiddleware, limiter=RateLimiter("api", rate="100/min"), key=client_host)
+        ```
+    """
 
     def __init__(
         self,
@@ -59,7 +74,6 @@ class RateLimitMiddleware:
         key: Callable[[Scope], str | None] = client_host,
         draft_headers: bool = False,
     ) -> None:
-        """`draft_headers`: add RateLimit and RateLimit-Policy to each answer, as draft-ietf-httpapi-ratelimit-headers has them."""
         self._app = app
         self._limiter = limiter
         self._key = key
@@ -95,10 +109,10 @@ class RateLimitMiddleware:
         response = "http.response"
         if scope["type"] == "websocket":
             if (await receive())["type"] != "websocket.connect":
-                return  # the caller has already disconnected
+                return  # The client has already disconnected.
             response = "websocket.http.response"
             if response not in (scope.get("extensions") or ()):
-                # Without the denial response extension, the server answers a close before the handshake with 403.
+                # Without the denial response extension, the server turns a close before the handshake into a 403 response.
                 await send({"type": "websocket.close", "code": 1013, "reason": "rate limit exceeded"})
                 return
         error = refusal(self._limiter.name, self._limiter.rate, "", 1, decision.retry_after)

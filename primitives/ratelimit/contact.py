@@ -1,7 +1,8 @@
-"""Tells a cluster that is unreachable from one that is busy or that refuses, on behalf of a SharedLimiter.
+"""Distinguishes an unreachable cluster from one that is busy or rejects requests, on behalf of a DistributedRateLimiter.
 
 Only an outage justifies the fallback, which can exceed the limit. An outage is silence: for the whole timeout, the cluster has neither
-answered nor refused any request of the limiter. Time that a request spends behind others, or in a blocked event loop, is not silence.
+responded to nor rejected any request of the limiter. Time that a request spends in a queue, or in a blocked event loop, does not count as
+silence.
 """
 
 import asyncio
@@ -21,13 +22,13 @@ from quorate.primitives.backends.silence import CHECK_COUNT, Watchdog
 T = TypeVar("T")
 
 REFUSALS = Refused, LimitReached
-"""The errors of a cluster that is reachable."""
+"""The errors that show that the cluster is reachable."""
 IN_FLIGHT_MAX = 512
-"""Decisions that wait for the cluster at once. Others wait in this process, where they delay no keep-alive and reach no deadline."""
+"""The maximum number of decisions in flight. Others wait in this process, where they neither delay keep-alives nor hit deadlines."""
 PENDING_MAX = 100_000
-"""Decisions in flight or waiting to be. Each is a task of a few kilobytes."""
+"""The maximum number of decisions that are in flight or queued. Each is a task of a few kilobytes."""
 BACKLOG_MS = 30_000
-"""The longest wait behind other decisions, unless the timeout is longer. Few callers still want an answer after that."""
+"""The longest wait behind other decisions, unless the timeout is longer. Few callers still need a result after that."""
 
 
 class Locks:
@@ -41,7 +42,7 @@ class Locks:
 
 
 class Contact:
-    """Records the cluster's answers to one limiter, and ends the attempts that wait in vain."""
+    """Records the cluster's responses to one limiter, and aborts the attempts that get no response."""
 
     def __init__(self, timing: Timing, timeout: float, clients: Sequence[Client]) -> None:
         self.answer_count = 0
@@ -53,10 +54,10 @@ class Contact:
         self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
         self._pending_count = 0
         self._verdict: QuorateError | None = None
-        """The error of the last attempt that waited in vain, unless the cluster has answered since."""
+        """The error of the last attempt that got no response, unless the cluster has responded since."""
 
     async def answer(self, request: Awaitable[T]) -> T:
-        """Awaits a request to the cluster, and records that it was answered."""
+        """Awaits a request to the cluster, and records that a response arrived."""
         answer = await request
         self.answer_count += 1
         self._verdict = None
@@ -65,9 +66,10 @@ class Contact:
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T:
         """Runs the requests for one decision.
 
-        Raises Unavailable after silence, and Overloaded if there were only refusals or if the backlog has lasted too long."""
+        Raises Unavailable after silence, and Overloaded if there were only rejections or if the backlog has lasted too long.
+        """
         if self._pending_count >= PENDING_MAX:
-            raise Overloaded(f"{PENDING_MAX:,} decisions of this limiter already wait for the cluster")
+            raise Overloaded(f"{PENDING_MAX:,} requests of this rate limiter are already waiting for the cluster")
         in_flight, verdict, due_ms = self._in_flight.get(), self._verdict, self._timing.now_ms() + self._backlog_ms
         self._pending_count += 1
         try:
@@ -93,33 +95,33 @@ class Contact:
             self._pending_count -= 1
 
     def _failure(self, watchdog: "AttemptWatchdog", error: BaseException) -> QuorateError | None:
-        """The error to raise for an attempt that has waited in vain, or None if `error` is to propagate."""
+        """Returns the error to raise for an attempt that got no response, or None if `error` should propagate."""
         if watchdog.end(error):
             if not watchdog.is_silent:
                 return self._overdue()
-            error = Unavailable(f"no answer within {self._timeout:g} s")
+            error = Unavailable(f"no response within {self._timeout:g} s")
         if not isinstance(error, Unavailable | Uncertain):
             return None
         self._verdict = next((now for before, now in zip(watchdog.overloads, self._overloads()) if now and now is not before), error)
         return copy(self._verdict)
 
     def _overdue(self) -> Overloaded:
-        return Overloaded(f"this decision has waited behind others of this limiter for {self._backlog_ms / 1000:g} s")
+        return Overloaded(f"this request was queued behind other requests of the rate limiter for {self._backlog_ms / 1000:g} s")
 
     def _overloads(self) -> list[Overloaded | None]:
-        """A client retries a request that was refused as Overloaded, which from the outside looks like silence."""
+        """Returns each client's last Overloaded error. A client retries such requests, which looks like silence from the outside."""
         return [internals.last_overload() for internals in self._internals]
 
 
 class AttemptWatchdog(Watchdog):
-    """Cancels one attempt after a whole timeout of silence, or at `due_ms` if the cluster answers only other attempts."""
+    """Cancels one attempt after a whole timeout of silence, or at `due_ms` if the cluster responds only to other attempts."""
 
     def __init__(self, contact: Contact, due_ms: int) -> None:
         Watchdog.__init__(self, contact._timing, contact._step_ms, lambda: contact.answer_count)
         self._contact = contact
         self._due_ms = due_ms
         self.overloads = contact._overloads()
-        """The clients' last refusals when the silence began."""
+        """The clients' last Overloaded errors when the silence began."""
 
     def _on_answered(self) -> bool:
         self.overloads = self._contact._overloads()

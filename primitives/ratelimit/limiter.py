@@ -1,6 +1,6 @@
-"""Rate limits within one process, for each key.
+"""Per-key rate limits within one process.
 
-`allow` and `take` answer immediately. Waiters are admitted in order of arrival, and a cancelled waiter has used nothing. A key is forgotten
+`allow` and `take` return immediately. Waiters are admitted in order of arrival, and a cancelled waiter consumes nothing. A key is evicted
 only after its usage has expired, never to make room for another. One lock guards all state, so threads and event loops can share a limiter.
 """
 
@@ -45,7 +45,7 @@ ALGORITHMS: dict[str, type[Algorithm[Any]]] = {
     "sliding-log": SlidingLog,
     "warm-up": WarmUp,
 }
-"""Each meets only the states that it has made."""
+"""The class of each algorithm. The state type is Any because an algorithm receives only the states that it has created."""
 WITH_BURST = ("gcra", "leaky-bucket", "token-bucket")
 
 LOG = logging.getLogger("quorate")
@@ -54,46 +54,53 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 WAITERS_MAX = 100_000
-"""Each is a task. Who comes later would wait for longer than anybody wants."""
+"""The maximum number of waiters for one key. Each is a task, and a further one would wait for an impractically long time."""
 KEYS_MAX = 1_000_000
 """The default for `max_keys`: about 130 MB with short keys."""
 UNKNOWN_REFUSED_MAX = 100
 """Events are reported for at most this many keys that were never admitted, since `max_keys` does not count those."""
 KEY_LENGTH_MAX = 200
-"""A shared limiter remembers the hash of a longer key."""
+"""The maximum length of a key in a distributed limiter. A longer key is replaced by its hash."""
 
 
 class RateLimitDecision(NamedTuple):
-    """The answer to one request, and what is left then."""
+    """A rate limiter's decision on one request, and the state of the limit afterwards."""
 
     allowed: bool
+    """True if the request was admitted."""
     remaining: int
-    """So much more would be let through at once."""
+    """The number of further units that would be admitted immediately."""
     retry_after: float | None
-    """Seconds until the same request is let through if nobody else comes; 0 if it was, None if it asks for more than there ever is."""
+    """The time in seconds until the same request can be admitted, if no other request arrives.
+
+    It is 0 if the request was admitted, and None if its cost exceeds what the limiter can ever admit at once.
+    """
     reset: float
-    """Seconds until all of the limit is free again."""
+    """The time in seconds until the limit is fully replenished."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimitingStarted:
-    """The first request that was refused after one that was not."""
+    """The `RateLimiter` event that reports that requests for a key have started to be rejected."""
 
     key: str
+    """The rate limit key."""
     retry_after: float | None
+    """The `retry_after` of the first rejected request. See `RateLimitDecision`."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimitingEnded:
-    """One was let through again without having to wait, or nobody has asked for long."""
+    """The `RateLimiter` event that reports that a request for a key was admitted without waiting again, or that the key has become idle."""
 
     key: str
+    """The rate limit key."""
     refused_count: int
-    """In the meantime."""
+    """The number of requests that were rejected since the matching `LimitingStarted`."""
 
 
 class Observer(Protocol):
-    """See metrics.py."""
+    """Receives the rejections and wait times of rate limiters. metrics.py implements it."""
 
     def refused(self, name: str) -> None: ...
 
@@ -101,15 +108,15 @@ class Observer(Protocol):
 
 
 observer: Observer | None = None
-"""Told of what the limiters of this process refuse, and of who waits."""
+"""The observer that is notified of the rejections and waits of all rate limiters in this process."""
 
 
 Turn = asyncio.Future[None]
-"""A waiter's place in the queue of a key. It is resolved when the waiter becomes first, or when its timeout expires."""
+"""A waiter's entry in the queue of a key. It is resolved when the waiter reaches the head, or when its timeout expires."""
 
 
 class WaitingLimiter(Protection):
-    """A limiter whose `async with` blocks and decorated coroutine functions wait for their turn. Leaving a block does nothing."""
+    """A limiter whose `async with` blocks and decorated coroutine functions wait until they are admitted. Leaving a block does nothing."""
 
     @abstractmethod
     async def wait(self) -> None: ...
@@ -133,10 +140,34 @@ class WaitingLimiter(Protection):
 
 
 class RateLimiter(WaitingLimiter):
-    """A rate limiter for one process, which allows `rate` for each key. Any number of threads and event loops can share it.
+    """An in-process rate limiter, which applies a rate to each key separately.
 
-    `allow`, `take` and `require` answer immediately. `wait`, `async with limiter` and a decorated `async def` wait for their turn. A
-    decorated plain function raises RateLimited instead. SharedLimiter enforces one limit across processes."""
+    `allow`, `take` and `require` return immediately. `wait`, `async with limiter` and a decorated `async def` wait until the request is
+    admitted. A decorated synchronous function raises `RateLimited` instead. Threads and event loops can share a limiter. To enforce one
+    limit across processes, use `DistributedRateLimiter`.
+
+    Args:
+        name: The name of the limiter, for errors, logs and metrics.
+        rate: The rate, as a `Rate` or a string such as "100/min".
+        burst: The number of units that can be admitted at once after an idle time. The default is the count of one period. It applies only
+            to "gcra", "leaky-bucket" and "token-bucket".
+        exact: Whether to guarantee that no interval of one period exceeds the rate. This selects "sliding-log", which stores a timestamp
+            for each request.
+        algorithm: "gcra" (the default), "leaky-bucket", "token-bucket", "fixed-window", "sliding-counter", "sliding-log" or "warm-up".
+        warm_up: The idle time in seconds after which the limiter starts slowly. This selects "warm-up".
+        max_keys: The maximum number of keys to track, which bounds memory. While that many are in use, new keys are rejected.
+        clock: The clock to use, for tests.
+
+    Raises:
+        BadRequest: An argument is invalid, or the arguments conflict.
+
+    Example:
+        ```python
+        limiter = RateLimiter("api", rate="100/min")
+        if limiter.allow(user_id):
+            await handle(request)
+        ```
+    """
 
     _charges_on_entry = True
 
@@ -152,9 +183,6 @@ class RateLimiter(WaitingLimiter):
         max_keys: int = KEYS_MAX,
         clock: Timing | None = None,
     ) -> None:
-        """`burst` is how many requests may pass at once after a pause, by default one period's. `exact` never exceeds the rate in any
-        period, and stores a timestamp for each request. `warm_up` is the idle time in seconds after which the limiter starts slowly.
-        `max_keys` bounds memory: while that many keys are remembered, new keys are refused. Raises BadRequest for invalid settings."""
         self.name = name
         self.rate = parse_rate(rate)
         if max_keys < 1:
@@ -163,14 +191,18 @@ class RateLimiter(WaitingLimiter):
             algorithm = "sliding-log" if exact else "gcra" if warm_up is None else "warm-up"
         self.algorithm = algorithm
         if algorithm not in ALGORITHMS:
-            raise BadRequest(f"an algorithm is one of {', '.join(ALGORITHMS)}, not {algorithm!r}")
+            raise BadRequest(f"algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r}")
         if exact and algorithm != "sliding-log":
-            raise BadRequest(f"only a sliding log is exact, not {algorithm}: leave one of the two out")
+            raise BadRequest(f"exact=True requires the algorithm sliding-log, got {algorithm}; omit one of the two arguments")
         if burst is not None and (algorithm not in WITH_BURST or burst < 1):
-            raise BadRequest(f"a burst is at least 1, and goes with {', '.join(WITH_BURST)}: not {burst} with {algorithm}")
+            raise BadRequest(
+                f"burst must be at least 1 and requires one of the algorithms {', '.join(WITH_BURST)}, got {burst} with {algorithm}"
+            )
         if (warm_up is None) == (algorithm == "warm-up") or (warm_up is not None and warm_up <= 0):
-            raise BadRequest(f"warm_up, in seconds above 0, belongs to the algorithm warm-up: not {warm_up} with {algorithm}")
-        # A clock of the caller's ticks in milliseconds: what is told in its ticks is exact by it.
+            raise BadRequest(
+                f"warm_up must be greater than 0 with the algorithm warm-up and omitted otherwise, got {warm_up} with {algorithm}"
+            )
+        # A supplied clock ticks in milliseconds. Counting in its ticks keeps the reported times exact by that clock.
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
         self._timing = clock or LoopTiming()
         period, burst = self.rate.period_s * self._second, burst or self.rate.count
@@ -179,7 +211,7 @@ class RateLimiter(WaitingLimiter):
         else:
             self._use(WarmUp(self.rate.count, period, burst, round(warm_up * self._second)))
         self._max_keys = max_keys
-        self._lock = RLock()  # reentrant, because the garbage collector may finalize an abandoned waiter while the lock is held
+        self._lock = RLock()  # The lock is reentrant, because the garbage collector may finalize an abandoned waiter while it is held.
         self._recent: dict[str, Any] = {}
         self._older: dict[str, Any] = {}
         """The keys that were last used before `_recent` was started. They are dropped together at `_drop_at`."""
@@ -189,7 +221,7 @@ class RateLimiter(WaitingLimiter):
         self._refused: dict[str, int] = {}
         self._events: Events[LimitingStarted | LimitingEnded] = Events()
         self._unlogged: list[tuple[int, object]] = []
-        """Log levels and messages. They are logged after the lock is released, because a log handler may itself use a limiter."""
+        """The pending log levels and messages. They are logged after the lock is released, because a log handler may use a limiter."""
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
@@ -198,7 +230,9 @@ class RateLimiter(WaitingLimiter):
         return f"<Limiter {self.name} {self.rate}{burst} {self.algorithm}: {worst}, in this process>"
 
     def __getstate__(self) -> dict[str, object]:
-        """A copy, made by `pickle` or `copy.deepcopy`, has the usage of the original, but neither its lock nor its waiters."""
+        """Returns the state for `pickle` and `copy.deepcopy`. A copy has the usage of the original, but neither its lock nor
+        its waiters.
+        """
         return {name: value for name, value in vars(self).items() if name not in ("_lock", "_lines")}
 
     def __setstate__(self, state: dict[str, object]) -> None:
@@ -206,15 +240,24 @@ class RateLimiter(WaitingLimiter):
         call_in_forked_child(self)
 
     def allow(self, key: str = "", cost: int = 1) -> bool:
-        """Uses `cost` units of the limit for `key` and returns True, or uses nothing and returns False. This is the fastest way to ask.
+        """Admits the request if the limit allows it now. This is the fastest way to query the limiter.
 
-        Raises BadRequest if `cost` is negative."""
+        Args:
+            key: The rate limit key, such as a user ID.
+            cost: The number of units to consume.
+
+        Returns:
+            True if the units were consumed, and False if the request was rejected. A rejected request consumes nothing.
+
+        Raises:
+            BadRequest: `cost` is negative.
+        """
         if cost == 1 and self._gcra is not None:
             # Gcra.take and the two common outcomes of _decide, inlined, which saves most of the time that the lock takes.
             count, period, room = self._gcra
             if key not in self._refused:
                 try:
-                    self._lock.acquire()  # faster than `with`; inside `try`, so that a signal cannot leave it locked
+                    self._lock.acquire()  # This is faster than `with`. It is inside `try`, so that a signal cannot leave the lock held.
                     now, state = self._now(), self._recent.get(key)
                     if state is not None and now < self._drop_at and not (self._lines and key in self._lines):
                         if count != 1:
@@ -228,7 +271,7 @@ class RateLimiter(WaitingLimiter):
                 finally:
                     self._lock.release()
             elif observer is None and self._recent.get(key, 0) - self._now() * count > room:
-                # This refusal needs no lock: the state was read before the clock, and other threads can only have raised it.
+                # This rejection needs no lock: the state was read before the clock, and other threads can only have raised it.
                 try:
                     self._refused[key] += 1
                     return False
@@ -239,7 +282,7 @@ class RateLimiter(WaitingLimiter):
         try:
             self._lock.acquire()
             now, state = self._now(), self._recent.get(key)
-            # The common outcome of _decide for any algorithm and cost. A refusal changes no usage, so _decide can repeat it.
+            # The common outcome of _decide for any algorithm and cost. A rejection changes no usage, so _decide can repeat it.
             is_routine = state is not None and now < self._drop_at and key not in self._lines and key not in self._refused
             if is_routine and (state := self._algorithm.take(state, now, cost)) is not None:
                 self._recent[key] = state
@@ -252,7 +295,15 @@ class RateLimiter(WaitingLimiter):
         return allowed
 
     def take(self, key: str = "", *, cost: int = 1) -> RateLimitDecision:
-        """Like `allow`, but returns a Decision, which also says what remains and when to retry. Waiters for the key have priority."""
+        """Like `allow`, but also reports what remains of the limit and when to retry. Waiters for the key have priority.
+
+        Args:
+            key: The rate limit key.
+            cost: The number of units to consume.
+
+        Raises:
+            BadRequest: `cost` is negative.
+        """
         if cost < 0:
             raise negative(cost)
         with self._lock:
@@ -267,12 +318,30 @@ class RateLimiter(WaitingLimiter):
         return RateLimitDecision(allowed, remaining, retry_after, reset / self._second)
 
     def require(self, key: str = "", *, cost: int = 1) -> None:
-        """RateLimited unless it may happen now."""
+        """Like `allow`, but raises an exception if the request is rejected.
+
+        Args:
+            key: The rate limit key.
+            cost: The number of units to consume.
+
+        Raises:
+            RateLimited: The limit does not allow the request now.
+        """
         if not self.allow(key, cost):
             raise self._refusal(key, cost)
 
     async def wait(self, key: str = "", *, cost: int = 1, timeout: float | None = None) -> None:
-        """Until it may happen. RateLimited if that is not within `timeout` seconds, at once where that is clear."""
+        """Waits until the request is admitted. Waiters for the same key are admitted in order of arrival.
+
+        Args:
+            key: The rate limit key.
+            cost: The number of units to consume.
+            timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
+
+        Raises:
+            RateLimited: The request cannot be admitted within the timeout. The error is raised as soon as that is certain.
+            Overloaded: 100,000 tasks are already waiting for this key.
+        """
         if self.allow(key, cost):
             return
         if cost > self._algorithm.burst or timeout == 0:
@@ -285,7 +354,7 @@ class RateLimiter(WaitingLimiter):
         return self
 
     def events(self) -> AsyncIterator[LimitingStarted | LimitingEnded]:
-        """When a key begins to be refused, and when that is over."""
+        """Returns an async iterator over the `LimitingStarted` and `LimitingEnded` events of this limiter."""
         return self._events.read()
 
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
@@ -300,12 +369,12 @@ class RateLimiter(WaitingLimiter):
         return len(self._recent) + len(self._older)
 
     def _forget_expired(self) -> None:
-        """Frees memory without a request, which otherwise does it."""
+        """Frees the memory of expired keys, which otherwise happens only during a request."""
         with self._lock:
             self._drop_unused(self._now())
 
     def _on_forked(self) -> None:
-        """The child has none of the threads that may hold the lock, and none of the event loops that run the waiters."""
+        """Resets the lock and the waiters, because the child has none of the parent's threads and event loops."""
         self._lock = RLock()
         self._lines = {}
 
@@ -320,13 +389,13 @@ class RateLimiter(WaitingLimiter):
             return refusal(self.name, self.rate, key, cost, self._retry_after(key, cost, self._now()))
 
     async def _wait_in_line(self, key: str, cost: int, timeout: float | None) -> None:
-        """Only the first waiter of a line asks the algorithm. Each waiter that leaves wakes the first."""
+        """Waits in the queue of a key. Only the first waiter consults the algorithm, and each waiter that leaves wakes the first."""
         turn: Turn = asyncio.get_running_loop().create_future()
         began, give_up_at, timer = self._now(), None, None
         with self._lock:
             line = self._lines.setdefault(key, OrderedDict())
             if len(line) >= WAITERS_MAX:
-                raise Overloaded(f"{self.name}: {WAITERS_MAX:,} tasks wait for it already{f' for {key}' if key else ''}")
+                raise Overloaded(f"{self.name}: {WAITERS_MAX:,} tasks are already waiting{f' for {key}' if key else ''}")
             if not line:
                 wake(turn)
             line[turn] = None
@@ -365,7 +434,7 @@ class RateLimiter(WaitingLimiter):
         self._gcra = (algorithm.count, algorithm.period, algorithm.full - algorithm.period) if isinstance(algorithm, Gcra) else None
 
     def _decide(self, key: str, cost: int, now: int) -> bool:
-        """Admits or refuses a request that does not wait, and reports the outcome."""
+        """Admits or rejects a request that does not wait, and reports the outcome."""
         if now >= self._drop_at:
             self._drop_unused(now)
         if key in self._lines:
@@ -389,7 +458,9 @@ class RateLimiter(WaitingLimiter):
             if not self._has_room(key):
                 if self._warned_of_drop_at != self._drop_at:
                     self._warned_of_drop_at = self._drop_at
-                    self._unlogged.append((logging.WARNING, f"refusing new keys, because max_keys={self._max_keys} are in use"))
+                    self._unlogged.append(
+                        (logging.WARNING, f"rejecting new keys because the limit of max_keys={self._max_keys} is reached")
+                    )
                 return False
             state = self._older.get(key)
         state = self._algorithm.take(state, now, cost)
@@ -407,12 +478,15 @@ class RateLimiter(WaitingLimiter):
         return key in self._recent or key in self._older or self._key_count < self._max_keys
 
     def _drop_unused(self, now: int) -> None:
-        """Every key in `_older` has been unused for `memory` ticks at `_drop_at`, and every key in `_recent` that much later."""
+        """Drops the expired generation of keys.
+
+        At `_drop_at`, every key in `_older` has been unused for `memory` ticks. The keys in `_recent` reach that age `memory` ticks later.
+        """
         if now < self._drop_at:
             return
         memory = self._algorithm.memory
         older = self._recent if now < self._drop_at + memory else {}
-        self._drop_at = now + memory  # first, so that a child forked in between cannot drop two generations
+        self._drop_at = now + memory  # This comes first, so that a child forked in between cannot drop two generations.
         self._older, self._recent = older, {}
         for key in [key for key in list(self._refused) if key not in older]:
             self._tell(LimitingEnded(key, self._refused.pop(key)))
@@ -422,7 +496,9 @@ class RateLimiter(WaitingLimiter):
         self._events.tell(event)
 
     def _wait(self, key: str, cost: int, now: int) -> int:
-        """Ticks until a refused request may be admitted. At least 1, because the room that exists may belong to a waiter."""
+        """Returns the ticks until a rejected request may be admitted. The result is at least 1, because free capacity may belong to a
+        waiter.
+        """
         state = self._state(key)
         return max(1, self._algorithm.wait(state, now, cost) if state is not None or self._has_room(key) else self._drop_at - now)
 
@@ -430,7 +506,7 @@ class RateLimiter(WaitingLimiter):
         return None if cost > self._algorithm.burst else self._wait(key, cost, now) / self._second
 
     def _advance_line(self, key: str) -> None:
-        """Wakes the first waiter for the key. Waiters whose event loop was closed are removed, since they would block the line forever."""
+        """Wakes the first waiter for the key. Waiters whose event loop was closed are removed, since they would block the queue forever."""
         line = self._lines.get(key)
         while line:
             first = next(iter(line))
@@ -447,20 +523,20 @@ def wake(turn: Turn) -> None:
 
 
 def short_key(key: str) -> str:
-    """Returns the key, or its hash if it is long. A key may be whatever a caller has sent."""
-    if isinstance(key, str) and len(key) > KEY_LENGTH_MAX:  # the mode local also accepts other keys, such as user ids
+    """Returns the key, or its hash if it is long. Keys may come from untrusted input."""
+    if isinstance(key, str) and len(key) > KEY_LENGTH_MAX:  # The local mode also accepts other types of keys, such as user IDs.
         return blake2b(key.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
     return key
 
 
 def negative(cost: int) -> BadRequest:
-    return BadRequest(f"a cost is 0 or more, not {cost}: what was let through is not taken back")
+    return BadRequest(f"cost must be at least 0, got {cost}; consumed units cannot be returned")
 
 
 def refusal(name: str, rate: Rate, key: str, cost: int, retry_after: float | None) -> RateLimited:
     whose = f" for {key}" if key else ""
     if retry_after is None:
-        return RateLimited(f"{name} allows {rate}{whose}, and never {cost} at once")
-    what = "the next is" if cost == 1 else f"{cost} are"
+        return RateLimited(f"{name} allows {rate}{whose}, so a cost of {cost} can never be admitted")
+    what = "retry" if cost == 1 else f"retry the cost of {cost}"
     seconds = round(retry_after, 1 if retry_after >= 0.1 else 3)
-    return RateLimited(f"{name} allows {rate}{whose}; {what} free in {seconds:g} s", retry_after=retry_after)
+    return RateLimited(f"{name} allows {rate}{whose}; {what} in {seconds:g} s", retry_after=retry_after)

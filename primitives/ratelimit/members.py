@@ -1,7 +1,7 @@
-"""The processes that share a limit, and the share that each may use without asking the others.
+"""Tracks the processes that share a limit, and the share that each may use without coordination.
 
-Each process has a key on its lease and counts the keys of all. A few processes watch for changes. Many processes poll the count instead,
-because with watches every join would cost one notification for each process.
+Each process has a key on its lease and counts the keys of all processes. If there are few processes, they watch for changes. If there are
+many, they poll the count instead, because with watches every join would cost one notification for each process.
 """
 
 import asyncio
@@ -23,17 +23,17 @@ from quorate.primitives.ratelimit.limiter import RateLimiter
 from quorate.primitives.ratelimit.rate import Rate
 
 TTL_S = 10.0
-"""After that the part of a dead process goes to the others."""
+"""The time after which the share of a dead process is redistributed."""
 AGAIN_MS = 500
-"""After an error of the cluster."""
+"""The backoff after an error from the cluster."""
 WATCHING_MAX = 16
 """Up to this many processes watch each other. Beyond it, one more process changes a share by less than 6%."""
 POLL_MS = 3_000
-"""About as often as a lease is renewed, so polling at most doubles the requests of an idle process."""
+"""The polling interval. It is about that of lease renewals, so polling at most doubles the requests of an idle process."""
 
 
 class Share(RateLimiter):
-    """One part of `parts` equal ones."""
+    """A local rate limiter that enforces one of `parts` equal shares of a limit."""
 
     parts = 1
 
@@ -42,7 +42,7 @@ class Share(RateLimiter):
         self._whole = Gcra(rate.count, rate.period_s * self._second, burst)
 
     def divide(self, parts: int) -> None:
-        """Makes this one of `parts` equal shares. What was used stays used."""
+        """Makes this limiter one of `parts` equal shares. Existing usage is preserved."""
         with self._lock:
             self.parts = parts
             self._use(self._whole.divided(parts))
@@ -59,7 +59,7 @@ class Members:
         self._following: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
         self._refusal: QuorateError | None = None
-        """Why the cluster does not let this process join."""
+        """The error with which the cluster refuses to let this process join."""
         call_in_forked_child(self)
 
     @property
@@ -67,7 +67,7 @@ class Members:
         return self._following is not None and not self._following.done() and self._answered.is_set() and self._refusal is None
 
     async def join(self) -> None:
-        """Returns once the number of processes is known. Raises the error with which the cluster refuses this one."""
+        """Returns once the number of processes is known. Raises the cluster's error if this process is refused."""
         if not is_running(self._following):
             self._answered, self._refusal = asyncio.Event(), None
             self._following = self._place.store.background.start(self._follow())
@@ -79,12 +79,13 @@ class Members:
         """Does nothing: `_count` notices that the lease is lost."""
 
     def _on_forked(self) -> None:
-        """The child is another process, and has to join."""
+        """Makes a forked child join as a separate process."""
         self._following = None
 
     async def _follow(self) -> None:
         store = self._place.store
-        key = self._prefix + f"{store.rng.getrandbits(64):016x}".encode()  # drawn here, so that forked workers count separately
+        # The ID is generated here, so that forked workers count separately.
+        key = self._prefix + f"{store.rng.getrandbits(64):016x}".encode()
         while True:
             try:
                 session = await self._place.sessions.get(TTL_S)
@@ -99,7 +100,7 @@ class Members:
                 if isinstance(error, Forbidden) or (isinstance(error, REFUSALS) and not self.are_known):
                     self._refusal = error
                     self._answered.set()
-                elif self._refusal is not None:  # an outage has followed the refusal
+                elif self._refusal is not None:  # An outage has followed the refusal.
                     self._refusal = None
                     self._answered.clear()
                 await sleep(store.timing, AGAIN_MS)

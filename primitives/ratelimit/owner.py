@@ -1,7 +1,7 @@
-"""Limits that one process decides about: the node that leads, in its memory, without the log.
+"""The owner mode of distributed rate limits, in which the leader decides in memory without writing to the log.
 
-The rule: only a node that has just confirmed that it leads lets anything through. A new leader begins with nothing used. A node
-that has no room for another key refuses it, and never forgets usage to make room.
+Invariant: a node admits a request only after it has just confirmed its leadership. A new leader starts with zero usage. A node that has no
+room for another key rejects it, and never evicts usage to make room.
 """
 
 from collections import OrderedDict
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 METHOD = "limit_take"
 LIMITS_MAX = 10_000
-"""Limits that a node tracks at once. A limit is dropped once the usage of all its keys has expired."""
+"""The maximum number of limits that a node tracks. A limit is dropped once the usage of all its keys has expired."""
 KEYS_MAX = 1_000_000
-"""Keys of all limits on one node: about 130 MB with short keys."""
+"""The maximum number of keys across all limits on one node, which take about 130 MB with short keys."""
 FULL_RETRY_S = 1.0
 """The `retry_after` of a request that the node has no room for."""
 WARNING_MS = 60_000
-"""The time between two log lines about such requests."""
+"""The minimum interval between two warnings about requests that the node has no room for."""
 
 
 class Definition(NamedTuple):
@@ -43,7 +43,7 @@ class Definition(NamedTuple):
 
 
 class OwnedLimits:
-    """The limits that this node decides while it leads."""
+    """The rate limits that this node enforces while it is the leader."""
 
     def __init__(self, node: HostingNode) -> None:
         self._node = node
@@ -76,9 +76,9 @@ class OwnedLimits:
         key = short_key(key)
         limiter = self._limiters.get(limit)
         if limiter is None and len(self._limiters) >= LIMITS_MAX:
-            return self._refuse(limit, f"this node tracks {LIMITS_MAX:,} limits already: use keys of one limit instead of many names")
+            return self._refuse(limit, f"this node already tracks {LIMITS_MAX:,} limits; use keys of one limit instead of many names")
         if self._key_count >= KEYS_MAX and (limiter is None or limiter._state(key) is None):
-            return self._refuse(limit, f"this node tracks {KEYS_MAX:,} keys already: spread them over groups, or shorten the period")
+            return self._refuse(limit, f"this node already tracks {KEYS_MAX:,} keys; spread them over groups, or shorten the period")
         if limiter is None:
             limiter = RateLimiter(limit.name, rate=limit.rate, burst=limit.burst, max_keys=KEYS_MAX, clock=self._timing)
             self._limiters[limit] = limiter
@@ -89,7 +89,7 @@ class OwnedLimits:
             self._key_count += limiter._key_count - before
 
     def _sweep_one(self) -> None:
-        """Frees the expired keys of one limit, each in turn, so that limits which nobody uses any more make room."""
+        """Frees the expired keys of one limit, in round-robin order, so that unused limits make room."""
         if not self._limiters:
             return
         limit, limiter = self._limiters.popitem(last=False)
@@ -100,24 +100,24 @@ class OwnedLimits:
             self._key_count += limiter._key_count
 
     def _refuse(self, limit: Definition, reason: str) -> RateLimitDecision:
-        """Answers with a decision and not an error, which older clients would take for an outage."""
+        """Returns a rejection rather than an error, which older clients would mistake for an outage."""
         if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
             self._warning_due_ms = now_ms + WARNING_MS
-            logger().warning("rate limit refuses new keys", name=limit.name, reason=reason)
+            logger().warning("rate limiter is rejecting new keys", name=limit.name, reason=reason)
         return RateLimitDecision(False, 0, FULL_RETRY_S, limit.rate.period_s)
 
 
 def _needs(group: str, name: str, *_: object) -> tuple[Permission, ...]:
-    """As if it were kept in keys, like the limits of the other modes."""
+    """Returns the permissions that the limit would need if it were stored in keys, like the limits of the other modes."""
     return (Permission.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
 
 
 async def ask(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> RateLimitDecision:
-    """The leader, whoever that is."""
+    """Requests a decision from the current leader."""
     answer = await client.call(
         METHOD, client.group_name, name, rate.count, rate.period_s, burst, key, cost, repeatable=True
-    )  # repeated, it is at worst counted twice
+    )  # At worst, a retried request is counted twice.
     match answer:
         case [bool(allowed), int(remaining), int() | float() | None as retry_after, int() | float() as reset]:
             return RateLimitDecision(allowed, remaining, retry_after, reset)
-    raise ProtocolError(f"the answer of a limit is [allowed, remaining, retry_after, reset], not {answer!r:.100}")
+    raise ProtocolError(f"a rate limit response must be [allowed, remaining, retry_after, reset], got {answer!r:.100}")

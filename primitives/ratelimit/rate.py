@@ -14,7 +14,7 @@ from quorate.units import SECONDS
 PERIODS_S = {unit: int(SECONDS[unit]) for unit in ("day", "h", "min", "s")}
 WORDS = {"h": "hour", "min": "minute", "s": "second"}
 CALENDAR_DAYS = {**dict.fromkeys(("mo", "mon", "month", "months"), 30), **dict.fromkeys(("y", "yr", "yrs", "year", "years"), 365)}
-"""Units without a fixed length. Django REST framework even reads "month" as a minute."""
+"""The approximate length in days of the calendar units, which are refused. Django REST framework even reads "month" as a minute."""
 NOTATION = re.compile(
     r"""(?P<count> \d{1,3}(?:[,_]\d{3}){1,3} | \d{1,10} | \d{0,10}\.\d{1,9} )
     (?: (?:r|reqs?|requests?|calls?|times)? (?:/|per|every) (?P<multiple> \d{1,10} | \d{0,10}\.\d{1,9} )? | rp(?=[smhd]$) )
@@ -23,23 +23,29 @@ NOTATION = re.compile(
 )
 """Matches a rate from which all white space has been removed."""
 COUNT_MAX = 1_000_000_000
-"""What is above it is a mistake, or no limit."""
+"""The largest count. A larger one is either a mistake or effectively unlimited."""
 PERIOD_S_MAX = 300 * 86_400
-"""Uses that processes share are on leases, which live for a tenth longer than a period, and for a year at most."""
+"""The longest period. Shared usage is stored on leases, which last a tenth longer than a period and at most a year."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """So many in each period."""
+    """A rate limit of `count` units per `period_s` seconds. Wherever a `Rate` is accepted, a string such as "100/min" also works.
+
+    Raises:
+        BadRequest: A field is not an integer or is out of range.
+    """
 
     count: int
+    """The number of units per period, from 1 to 1,000,000,000."""
     period_s: int
+    """The length of the period in whole seconds, from 1 second to 300 days."""
 
     def __post_init__(self) -> None:
         is_whole = isinstance(self.count, int) and isinstance(self.period_s, int)
         if not (is_whole and 0 < self.count <= COUNT_MAX and 0 < self.period_s <= PERIOD_S_MAX):
-            most = f"{COUNT_MAX:,} in a period of 1 s to {PERIOD_S_MAX // 86_400} days"
-            raise BadRequest(f"a rate is 1 to {most}, in whole numbers, not {self.count} in {self.period_s} s")
+            most = f"1 to {COUNT_MAX:,} and a period of 1 s to {PERIOD_S_MAX // 86_400} days"
+            raise BadRequest(f"a rate must have a count of {most}, both as integers, got {self.count} in {self.period_s} s")
 
     def __str__(self) -> str:
         number, unit = self._period()
@@ -47,7 +53,7 @@ class Rate:
 
     @property
     def period(self) -> str:
-        """ "minute" or "15 min"."""
+        """The period in words, such as "minute" or "15 min"."""
         number, unit = self._period()
         return WORDS.get(unit, unit) if number == 1 else f"{number} {unit}"
 
@@ -67,20 +73,22 @@ def parse_rate(text: str | Rate) -> Rate:
     if match is None or compact.startswith("0,"):
         if sum(bool(NOTATION.fullmatch(part)) for part in re.split("[;,|]", compact)) > 1:
             raise _not_a_rate(text, "use one limiter for each of these rates")
-        raise _not_a_rate(text, 'write a count and a period, such as "100/min", "5 per second" or "1000/15min"')
+        raise _not_a_rate(text, 'specify a count and a period, such as "100/min", "5 per second" or "1000/15min"')
     count, multiple = Fraction(match["count"].replace(",", "")), Fraction(match["multiple"] or 1)
     unit = match["unit"].lower()
     if match["unit"] == "M" and not compact.endswith("RPM"):
         raise _not_a_rate(text, f'M can mean minutes or months, so write "{count}/min" or "{count}/30days"')
     if unit in CALENDAR_DAYS:
         days = multiple * CALENDAR_DAYS[unit]
-        advice = f'write "{count}/{days}days"' if days * 86_400 <= PERIOD_S_MAX else f"give up to {PERIOD_S_MAX // 86_400} days"
+        advice = (
+            f'write "{count}/{days}days"' if days * 86_400 <= PERIOD_S_MAX else f"use a period of at most {PERIOD_S_MAX // 86_400} days"
+        )
         raise _not_a_rate(text, f"months and years vary in length, so {advice}")
     if unit not in SECONDS:
         raise _not_a_rate(text, "the unit must be second, minute, hour, day or week")
     period_s = multiple * SECONDS[unit]
     if period_s.denominator != 1:
-        # Converting it silently would let a whole second's requests through at once.
+        # Converting the rate silently would admit a whole second's requests at once.
         per_s = count / period_s
         same = f"{per_s.numerator}/{per_s.denominator if per_s.denominator > 1 else ''}s"
         raise _not_a_rate(text, f'the period must be whole seconds, so write "{same}", with a burst of {count}')
@@ -88,4 +96,4 @@ def parse_rate(text: str | Rate) -> Rate:
 
 
 def _not_a_rate(text: object, advice: str) -> BadRequest:
-    return BadRequest(f"a rate is expected, got {text!r:.80}: {advice}")
+    return BadRequest(f"invalid rate {text!r:.80}: {advice}")

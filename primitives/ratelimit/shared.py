@@ -1,7 +1,7 @@
-"""Rate limits that all processes of a cluster share.
+"""Distributed rate limits, which all processes of a cluster share.
 
-While the cluster is reachable, no more is admitted than `most` says, and a request that the cluster cannot account for is refused. Only
-during an outage (see contact.py) does each process fall back to its equal share of the rate.
+While the cluster is reachable, at most `max_per_period` units are admitted, and a request that the cluster cannot account for is rejected.
+Only during an outage (see contact.py) does each process fall back to its equal share of the rate.
 """
 
 from collections import OrderedDict
@@ -32,53 +32,84 @@ from quorate.primitives.ratelimit.uses import Uses
 Mode = Literal["local", "owner", "quota", "strict"]
 
 ANSWER_S = 1.0
-"""An election takes a third of it."""
+"""The default timeout. A leader election takes about a third of it."""
 AGAIN_MS = 1_000
-"""So long a cluster that has not answered is not asked again."""
+"""The time for which an unresponsive cluster is not queried again."""
 CHUNKS = 20
-"""Of a period's rate, in the mode quota. What a process has left of one when it stops asking is lost to the others for a period."""
+"""The number of chunks into which the quota mode divides the rate.
+
+If a process stops making requests, the rest of its chunk is unavailable to the others for one period.
+"""
 CHUNKS_MAX = 100_000
-"""Keys of which a process keeps unused quota, about 25 MB. Beyond that the oldest quota is discarded, and stays counted as used."""
+"""The maximum number of keys for which a process keeps unused quota (about 25 MB).
+
+Beyond that, the oldest quota is discarded and stays counted as used.
+"""
 WARNING_MS = 60_000
-"""The time between two log lines about requests that the cluster has no capacity for."""
+"""The minimum interval between two warnings about requests that the cluster has no capacity for."""
 STRICT_COUNT_MAX = 10_000
-"""Where so much happens in a period, nobody can tell it from a quota."""
+"""The largest count in strict mode. At higher rates, the difference from quota mode is negligible."""
 STRICT_COST_MAX = 500
-"""Keys that one transaction writes."""
+"""The largest cost in strict mode, which is the number of keys that one transaction writes."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimiterDisconnected:
-    """The cluster has not answered: this process uses its part of the rate."""
+    """The `DistributedRateLimiter` event that reports that the cluster is not responding. This process falls back to its share
+    of the rate.
+    """
 
     why: str
+    """The message of the error that indicated the outage."""
     parts: int
-    """Into which the rate is divided."""
+    """The number of equal shares into which the rate is divided."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimiterReconnected:
-    """The cluster answers again."""
+    """The `DistributedRateLimiter` event that reports that the cluster is responding again."""
 
 
 @dataclass(slots=True)
 class Chunk:
-    """Taken from the log, to be used here."""
+    """Quota that this process has reserved in the log and can use locally."""
 
     left: int
     until_ms: int
 
 
 class DistributedRateLimiter(WaitingLimiter):
-    """A rate limiter that allows `rate` for each key to all processes that use this name on the same cluster.
+    """A rate limiter that is shared by all processes that use the same name on a cluster. It applies the rate to each key separately.
 
-    `take` and `require` return as soon as the decision is known. `wait`, `async with limiter` and a decorated `async def` wait for their
-    turn. The mode says who decides:
+    `take` and `require` return as soon as the decision is known. `wait`, `async with limiter` and a decorated `async def` wait until the
+    request is admitted. Creating a limiter needs neither an event loop nor a connection. There are four modes:
 
-    - local: each process uses its equal share.
-    - owner: the leader decides in its memory.
-    - quota: processes reserve a twentieth of the rate at a time in the log.
-    - strict: each use is recorded in the log."""
+    - "local": each process enforces an equal share of the rate.
+    - "owner": the leader decides each request in memory.
+    - "quota": each process reserves a twentieth of the rate at a time in the log.
+    - "strict": each use is recorded in the log.
+
+    Args:
+        name: The name of the limit.
+        rate: The rate, as a `Rate` or a string such as "100/min".
+        on: A `Client`, or an `InMemoryBackend` in any mode except "owner".
+        mode: The way in which requests are counted, as described above.
+        burst: The number of units that can be admitted at once after an idle time, in the modes "local" and "owner". The default is the
+            count of one period.
+        groups: The groups across whose leaders the keys are spread, in the mode "owner".
+        timeout: The time in seconds without any response after which the cluster counts as unreachable.
+        fallback: Whether this process uses its share of the rate while the cluster is unreachable. If False, requests raise `Unavailable`.
+
+    Raises:
+        BadRequest: An argument is invalid, or does not apply to the mode.
+
+    Example:
+        ```python
+        limiter = DistributedRateLimiter("partner-api", rate="50/s", on=client)
+        async with limiter:
+            await call_partner()
+        ```
+    """
 
     def __init__(
         self,
@@ -92,11 +123,6 @@ class DistributedRateLimiter(WaitingLimiter):
         timeout: float = ANSWER_S,
         fallback: bool = True,
     ) -> None:
-        """`burst` (modes local and owner) is how many requests may pass at once after a pause, by default one period's. `groups` (mode
-        owner) spreads the keys over the leaders of these groups. After `timeout` seconds without any answer the cluster counts as
-        unreachable: with `fallback` this process then uses its share of the rate, and without it requests raise Unavailable.
-
-        Needs no event loop and no connection. Raises BadRequest for invalid settings."""
         self.name = name
         self.rate = parse_rate(rate)
         self.mode = mode
@@ -104,37 +130,39 @@ class DistributedRateLimiter(WaitingLimiter):
         self._timing = self._place.store.timing
         self._fallback = fallback
         if mode not in get_args(Mode):
-            raise BadRequest(f"a mode is one of {', '.join(get_args(Mode))}, not {mode!r}")
+            raise BadRequest(f"mode must be one of {', '.join(get_args(Mode))}, got {mode!r}")
         if burst is not None and (mode in ("quota", "strict") or not 1 <= burst <= COUNT_MAX):
-            raise BadRequest(f"a burst is 1 to {COUNT_MAX:,}, and goes with the modes local and owner: not {burst} with {mode}")
+            raise BadRequest(f"burst must be from 1 to {COUNT_MAX:,} and requires local or owner mode, got {burst} in {mode} mode")
         if mode == "strict" and self.rate.count > STRICT_COUNT_MAX:
-            raise BadRequest(f"the mode strict counts up to {STRICT_COUNT_MAX:,} in a period, not {self.rate.count:,}: use quota")
+            raise BadRequest(
+                f"rate must be at most {STRICT_COUNT_MAX:,} per period in strict mode, got {self.rate.count:,}; use quota mode"
+            )
         if groups and mode != "owner":
-            raise BadRequest(f"groups go with the mode owner, not with {mode}")
+            raise BadRequest(f"groups requires owner mode, got {mode} mode")
         store = self._place.store
         client = store.client if isinstance(store, ClientStore) else None
         if mode == "owner" and client is None:
-            raise BadRequest("in the mode owner the leader of a cluster decides, and there is none here: use another mode in tests")
+            raise BadRequest("owner mode requires a cluster; use another mode with an InMemoryBackend")
         self._owners = {group: client.group(group) for group in groups or [client.group_name]} if client else {}
-        """The clients that the mode owner asks, by the name of their group."""
+        """The clients that owner mode queries, by the name of their group."""
         self._hashing = Rendezvous(list(self._owners))
         self._burst = burst or self.rate.count
         self._share = Share(name, self.rate, self._burst, self._timing)
         self._contact = Contact(self._timing, timeout, [client] if client else [])
         self._group_contacts = {group: Contact(self._timing, timeout, [self._owners[group]]) for group in groups}
-        """One for each group, because the answers of one leader say nothing about another."""
+        """One monitor for each group, because the responses of one leader say nothing about another."""
         self._members = Members(self._place, name, self._share, self._contact)
         self._uses = Uses(store, prefix_of("limit", name) + b"use/", self.rate.period_s * 1000, self._contact)
         self._chunk_size = max(1, self.rate.count // CHUNKS)
         self._chunks: OrderedDict[str, Chunk] = OrderedDict()
-        """Unused quota by key, oldest first."""
+        """The unused quota by key, oldest first."""
         self._turns = Locks()
-        """Orders the waiters for each key."""
+        """The locks that order the waiters for each key."""
         self._taking = Locks()
-        """Lets one request for each key take a chunk on behalf of all."""
+        """The locks that let one request for each key reserve a chunk on behalf of all."""
         self._warning_due_ms = 0
         self._outages: dict[Contact, int] = {}
-        """The contacts that are cut off, each with the time at which to try it again."""
+        """The monitors that have detected an outage, each with the time of the next attempt."""
         self._events: Events[LimiterDisconnected | LimiterReconnected] = Events()
         call_in_forked_child(self)
 
@@ -143,7 +171,10 @@ class DistributedRateLimiter(WaitingLimiter):
 
     @property
     def most(self) -> int:
-        """So many get through in any period, in all processes together, while the cluster answers and the same processes use it."""
+        """The maximum number of units that all processes together can admit for one key in any interval of one period.
+
+        The bound holds while the cluster is reachable and the set of processes does not change.
+        """
         count, parts = self.rate.count, self._share.parts
         return {
             "local": count + max(self._burst, parts) - 1,
@@ -153,11 +184,23 @@ class DistributedRateLimiter(WaitingLimiter):
         }[self.mode]
 
     async def take(self, key: str = "", *, cost: int = 1) -> RateLimitDecision:
-        """Uses `cost` units of the limit for `key` if they are free, and returns the Decision. In the modes quota and strict,
-        `retry_after` is when to ask again. While the cluster answers earlier requests, it waits for up to 30 s longer than `timeout`.
+        """Admits the request if the limit allows it now.
 
-        Raises BadRequest for an invalid cost, and Forbidden if the user lacks the rights. Without `fallback`, it also raises Unavailable
-        during an outage, and Overloaded or LimitReached if the cluster has no capacity."""
+        While the cluster is responding to earlier requests, the call can take up to 30 s longer than the limiter's `timeout`.
+
+        Args:
+            key: The rate limit key, such as a user ID.
+            cost: The number of units to consume.
+
+        Returns:
+            The decision. In the modes "quota" and "strict", its `retry_after` is only a suggestion of when to try again.
+
+        Raises:
+            BadRequest: `cost` is invalid.
+            Forbidden: The user lacks permission for the limit.
+            Unavailable: The cluster is unreachable, and `fallback` is False.
+            Overloaded: The cluster has no capacity, and `fallback` is False. `LimitReached` is also possible in this case.
+        """
         if cost < 0:
             raise negative(cost)
         if self._chunks and (left := self._use_chunk(key, cost)) is not None:
@@ -166,7 +209,7 @@ class DistributedRateLimiter(WaitingLimiter):
             return self._share.take(short_key(key), cost=cost)
         group = ""
         if self.mode == "owner":
-            key = key.encode("utf-8", "backslashreplace").decode()  # a lone surrogate cannot be sent
+            key = key.encode("utf-8", "backslashreplace").decode()  # A lone surrogate cannot be encoded.
             group = self._hashing.node(key) if len(self._owners) > 1 else next(iter(self._owners))
         contact = self._group_contacts.get(group, self._contact)
         if contact in self._outages and self._timing.now_ms() < self._outages[contact]:
@@ -187,13 +230,30 @@ class DistributedRateLimiter(WaitingLimiter):
         return decision
 
     async def require(self, key: str = "", *, cost: int = 1) -> None:
-        """RateLimited unless it may happen now."""
+        """Like `take`, but raises an exception if the request is rejected.
+
+        Args:
+            key: The rate limit key.
+            cost: The number of units to consume.
+
+        Raises:
+            RateLimited: The limit does not allow the request now.
+        """
         decision = await self.take(key, cost=cost)
         if not decision.allowed:
             raise refusal(self.name, self.rate, key, cost, decision.retry_after)
 
     async def wait(self, key: str = "", *, cost: int = 1, timeout: float | None = None) -> None:
-        """Until it may happen: in the order of arrival in this process, in none among processes. RateLimited after `timeout` seconds."""
+        """Waits until the request is admitted. Waiters in one process are admitted in order of arrival, but processes are not ordered.
+
+        Args:
+            key: The rate limit key.
+            cost: The number of units to consume.
+            timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
+
+        Raises:
+            RateLimited: The timeout expired, or the cost can never be admitted.
+        """
         turn = self._turns.of(key)
         decision = self._refused() if turn.locked() else await self.take(key, cost=cost)
         if decision.allowed:
@@ -207,14 +267,16 @@ class DistributedRateLimiter(WaitingLimiter):
                 await sleep(self._timing, max(1, ceil(decision.retry_after * 1000)))
 
     def events(self) -> AsyncIterator[LimiterDisconnected | LimiterReconnected]:
-        """When this process has to do without the cluster, and when that is over."""
+        """Returns an async iterator over the `LimiterDisconnected` and `LimiterReconnected` events of this limiter."""
         return self._events.read()
 
     def _around_sync(self, function: Function) -> Function:
-        raise BadRequest(f"{name_of(function)} is no `async def`, and cannot wait for a cluster: use a Limiter")
+        raise BadRequest(
+            f"{name_of(function)} is synchronous, so it cannot wait for the cluster; declare it with `async def`, or use a RateLimiter"
+        )
 
     def _on_forked(self) -> None:
-        """The unused quota belongs to the parent."""
+        """Discards the unused quota, which belongs to the parent."""
         self._chunks.clear()
 
     @property
@@ -223,24 +285,29 @@ class DistributedRateLimiter(WaitingLimiter):
 
     def _on_outage(self, contact: Contact, error: QuorateError) -> None:
         if not self._is_alone:
-            program_logger().warning("limiter is cut off", name=self.name, reason=str(error), parts=self._share.parts)
+            program_logger().warning(
+                "rate limiter disconnected from the cluster", name=self.name, reason=str(error), parts=self._share.parts
+            )
             self._events.tell(LimiterDisconnected(str(error), self._share.parts))
         self._outages[contact] = self._timing.now_ms() + AGAIN_MS
 
     def _on_answer(self, contact: Contact) -> None:
         if self._outages.pop(contact, None) is not None and not self._is_alone:
-            program_logger().info("limiter is reconnected", name=self.name)
+            program_logger().info("rate limiter reconnected to the cluster", name=self.name)
             self._events.tell(LimiterReconnected())
 
     def _refuse_for_capacity(self, error: QuorateError) -> RateLimitDecision:
         if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
             self._warning_due_ms = now_ms + WARNING_MS
-            program_logger().warning("limiter refuses requests that the cluster has no capacity for", name=self.name, reason=str(error))
+            program_logger().warning(
+                "rate limiter is rejecting requests because the cluster has no capacity", name=self.name, reason=str(error)
+            )
         return RateLimitDecision(False, 0, AGAIN_MS / 1000, self.rate.period_s)
 
     async def _ask(self, contact: Contact, group: str, key: str, cost: int) -> RateLimitDecision:
         answer_count = contact.answer_count
-        if not self._members.are_known and (self._fallback or self.mode in ("local", "quota")):  # otherwise their number is not needed
+        # Otherwise the number of processes is not needed.
+        if not self._members.are_known and (self._fallback or self.mode in ("local", "quota")):
             await self._contact.attempt(self._members.join)
         if self.mode == "local":
             self._on_answer(contact)
@@ -250,7 +317,7 @@ class DistributedRateLimiter(WaitingLimiter):
             decision = await contact.attempt(lambda: contact.answer(owner.ask(client, self.name, self.rate, self._burst, key, cost)))
         else:
             decision = await contact.attempt(lambda: self._ask_log(key, cost))
-        if contact.answer_count > answer_count:  # a refusal from memory does not show that the cluster is back
+        if contact.answer_count > answer_count:  # A rejection from the local cache does not show that the cluster is back.
             self._on_answer(contact)
         return decision
 
@@ -261,14 +328,14 @@ class DistributedRateLimiter(WaitingLimiter):
             return self._let_through(self._left_of(key))
         if self.mode == "strict":
             if cost > STRICT_COST_MAX:
-                raise BadRequest(f"in the mode strict a cost is at most {STRICT_COST_MAX}, not {cost}: use quota")
+                raise BadRequest(f"cost must be at most {STRICT_COST_MAX} in strict mode, got {cost}; use quota mode")
             left = await self._uses.add(key, cost, self.rate.count)
             return self._refused() if left is None else self._let_through(left)
         async with self._taking.of(key):
             return await self._take_chunks(key, cost)
 
     async def _take_chunks(self, key: str, cost: int) -> RateLimitDecision:
-        """One for all that ask for the key. Meanwhile others may use what is left of the last one."""
+        """Reserves chunks on behalf of all requests for the key. Meanwhile other requests may use the rest of the previous chunk."""
         while (left := self._use_chunk(key, cost)) is None:
             number, chunks = ceil((cost - self._left_of(key)) / self._chunk_size), ceil(self.rate.count / self._chunk_size)
             free = await self._uses.add(key, number, chunks)
@@ -276,7 +343,7 @@ class DistributedRateLimiter(WaitingLimiter):
                 return self._refused()
             taken = number * self._chunk_size
             if not free:
-                taken -= chunks * self._chunk_size - self.rate.count  # the last chunk is what the others leave
+                taken -= chunks * self._chunk_size - self.rate.count  # The last chunk is only the remainder of the rate.
             self._keep_chunk(key, taken)
         return self._let_through(left)
 

@@ -1,8 +1,8 @@
 """The uses of a limit by all processes in the last period, stored in the cluster as one key for each use.
 
-A key exists from before its use until a period after it, whatever happens to the process, so a period never has more uses than there may
-be keys. The process that made a use measures that time, and if it dies, the lease of the key does. Keys that are written close together
-form a batch, which shares a lease and expires with it.
+A key exists from before its use until a period after it, whatever happens to the process, so a period never has more uses than the allowed
+number of keys. The process that made a use deletes the key on time. If that process dies, the key expires with its lease. Keys that are
+written close together form a batch, which shares a lease and expires with it.
 """
 
 import asyncio
@@ -21,21 +21,21 @@ from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.ratelimit.contact import Contact, Locks
 
 BATCHES = 20
-"""Of one period. By half a batch, a fortieth of the period, a key is there for longer than it need be."""
+"""The number of batches per period. On average a key exists for half a batch, a fortieth of the period, longer than necessary."""
 BATCH_KEYS_MAX = 5_000
-"""Half of what a lease may hold. Every node deletes these keys in one step, in about 15 ms."""
+"""The maximum size of a batch, which is half of what a lease may hold. Every node deletes these keys in one step, in about 15 ms."""
 USES_MAX = 1_000_000
-"""Keys of one limit in the cluster. It is checked once for each batch, so each process may exceed it by one batch."""
+"""The maximum number of keys of one limit. It is checked once for each batch, so each process may exceed it by one batch."""
 SPARE_MS = 2_000
-"""A lease lives for so much longer than a period, so that a use may take a while, and a failover does not end it."""
+"""The time by which a lease outlasts a period, so that a slow write or a failover does not make it expire early."""
 WRITES_MAX = 3
-"""Attempts at one use. A write is repeated if its lease has ended, or is too close to its end when the answer arrives."""
+"""The maximum number of attempts to record one use. A write is retried if its lease has expired, or expires too soon after the reply."""
 FULL_MAX = 10_000
-"""Exhausted keys that a process remembers. Forgetting one loses no usage: its next refusal merely costs a write."""
+"""The maximum number of exhausted keys that a process caches. Evicting one loses no usage: its next rejection merely costs a write."""
 LOOKS = 4
-"""In the time of a batch, while nothing is left: however many ask, the cluster is not asked more often."""
+"""The number of times per batch that an exhausted key is rechecked, regardless of the number of requests."""
 KEY_BYTES_MAX = 200
-"""Of a longer key its hash is kept: it may be whatever a caller has sent."""
+"""The maximum length of a rate limit key. A longer key is replaced by its hash, because keys may come from untrusted input."""
 
 
 @dataclass(slots=True)
@@ -43,10 +43,10 @@ class Batch:
     lease: StoreLease
     open_until_ms: int
     last_ms: int = 0
-    """The last use on it."""
+    """The time of the last use in this batch."""
     key_count: int = 0
     pending_count: int = 0
-    """Keys that are being written."""
+    """The number of writes in flight."""
 
 
 class Uses:
@@ -60,20 +60,20 @@ class Uses:
         self._contact = contact
         self.batch_ms = max(1, period_ms // BATCHES)
         self._batches: deque[Batch] = deque()
-        """Oldest first. New keys go into the last."""
+        """The live batches, oldest first. New keys go into the last one."""
         self._granting = Locks()
         self._expiring: asyncio.Task[None] | None = None
         self._numbers = count()
         self._full: OrderedDict[bytes, int] = OrderedDict()
-        """The prefixes that had no room, each with the time to look again. Looking is a read, which is cheaper than a refused write."""
+        """The exhausted prefixes, each with the time to recheck it. A recheck is a read, which is cheaper than a rejected write."""
         self._crowded_until_ms: int | None = None
-        """Set while the limit has USES_MAX keys: the time to count them again."""
+        """The time at which to count the keys again. It is set only while the limit has USES_MAX keys."""
 
     async def add(self, key: str, number: int, most: int) -> int | None:
         """Records `number` uses if the key then has at most `most`. Returns how many more fit, or None if these did not.
 
         Raises Overloaded if the cluster cannot store them."""
-        if self._batches and not is_running(self._expiring):  # the client was restarted, or this is a forked child
+        if self._batches and not is_running(self._expiring):  # The client was restarted, or this is a forked child.
             self._expiring = self._store.background.start(self._keep_expiring())
             await self._expire()
         prefix = self._prefix + name_of(key) + b"\0"
@@ -92,7 +92,7 @@ class Uses:
                 return None
             if left is not None:
                 return left
-        raise Overloaded(f"the cluster answered {WRITES_MAX} writes too late for their leases")
+        raise Overloaded(f"{WRITES_MAX} writes to the cluster completed too late for their leases")
 
     async def _count(self, prefix: bytes) -> int:
         return (await self._contact.answer(self._store.range(prefix=prefix, limit=1, keys_only=True))).total
@@ -106,13 +106,13 @@ class Uses:
         if self._crowded_until_ms is not None and self._crowded_until_ms <= self._timing.now_ms():
             self._note_total(await self._count(self._prefix))
         if self._crowded_until_ms is not None:
-            raise Overloaded(f"the cluster stores {USES_MAX:,} uses of this limit, which is the maximum: shorten the period")
+            raise Overloaded(f"the cluster already stores the maximum of {USES_MAX:,} uses for this limit; shorten the period")
 
     def _note_total(self, total: int) -> None:
         self._crowded_until_ms = self._timing.now_ms() + self.batch_ms // LOOKS if total >= USES_MAX else None
 
     async def _write(self, prefix: bytes, number: int, most: int) -> int | None:
-        """Returns how many more uses fit, which is negative if these did not, or None if the write has to be repeated."""
+        """Records the uses. Returns how many more fit, which is negative if these did not, or None if the write has to be retried."""
         batch = await self._open_batch(number)
         own = [prefix + f"{batch.lease.id:x}/{next(self._numbers)}".encode() for _ in range(number)]
         operations = [commands.range(prefix=prefix, count_only=True), *(commands.put(each, b"", lease=batch.lease.id) for each in own)]
@@ -136,13 +136,13 @@ class Uses:
         left = most - before.total - number
         if left < 0:
             self._store.background.start(self._take_back(own))
-        elif batch.lease.left_ms < self._period_ms:  # if this process died now, the others would forget the use too early
+        elif batch.lease.left_ms < self._period_ms:  # If this process died now, the use would expire too early.
             await self._take_back(own)
             return None
         return left
 
     async def _take_back(self, keys: list[bytes]) -> None:
-        with suppress(QuorateError):  # they end with their lease
+        with suppress(QuorateError):  # If the deletion fails, the keys expire with their lease.
             await self._store.transaction([], [commands.delete(key) for key in keys])
 
     def _has_open_batch(self, number: int) -> bool:
@@ -175,12 +175,12 @@ class Uses:
         batches = self._batches
         while batches and not batches[0].pending_count and batches[0].last_ms + self._period_ms <= self._timing.now_ms():
             lease = batches.popleft().lease
-            if not lease.lost.is_set():  # in a forked child it is lost, and may hold later uses of the parent
-                with suppress(QuorateError):  # the lease is no longer renewed, and expires by itself
+            if not lease.lost.is_set():  # In a forked child the lease is lost, and may hold later uses of the parent.
+                with suppress(QuorateError):  # The lease is no longer renewed, so it expires anyway.
                     await lease.revoke()
 
 
 def name_of(key: str) -> bytes:
-    """As a part of a key in the cluster, of which none is the beginning of another."""
+    """Encodes a rate limit key for use in a cluster key. The result contains no NUL, so no key's prefix overlaps with another's."""
     name = key.encode("utf-8", "surrogatepass")
     return name if len(name) <= KEY_BYTES_MAX and b"\0" not in name else blake2b(name, digest_size=16).hexdigest().encode()

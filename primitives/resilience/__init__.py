@@ -1,3 +1,4 @@
-"""Circuit breakers, bulkheads, adaptive concurrency limits, retries and time limits. Guard nests them. See
-docs/guides/circuit-breakers.md.
+"""Circuit breakers, bulkheads, adaptive concurrency limits, retries and timeouts.
+
+Guard combines them. See docs/guides/circuit-breakers.md.
 """

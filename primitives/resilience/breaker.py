@@ -1,16 +1,10 @@
-"""A circuit breaker: while most calls fail, no more are made, and now and then one is let through to see whether that is over.
+"""A circuit breaker, which rejects calls while too many fail, and periodically admits trial calls to detect recovery.
 
-    breaker = Breaker("billing")
-
-    @breaker
-    async def price(item: str) -> int: ...
-
-The rules:
-- The window is judged when a call fails or is slow. A success is only counted, and never opens the breaker.
-- Half-open, exactly `trials` calls are let through, the one that found it half-open among them. A trial without an outcome (its caller
-  cancelled it, or this process refused it) frees its slot for another trial.
-- The timeout of a Guard or a Service is a failure. Any other cancellation is a slow call if the call had run for `slow` seconds.
-- A call counts in the state in which it began. One that ends in a later one changes nothing.
+- The window is evaluated when a call fails or is slow. A success is only counted, and never opens the breaker.
+- In the half-open state exactly `trials` calls are admitted, including the one that caused the transition. A trial without an outcome,
+  because its caller cancelled it or this process rejected it, frees its slot for another trial.
+- The timeout of a Guard or a ServiceClient is a failure. Any other cancellation is a slow call if the call had run for `slow` seconds.
+- A call counts towards the state in which it began. A call that ends in a later state has no effect.
 """
 
 import asyncio
@@ -36,27 +30,31 @@ R = TypeVar("R")
 
 State = Literal["closed", "open", "half-open", "forced-open", "disabled", "metrics-only"]
 IMPOSSIBLE = {("closed", "half-open"), ("metrics-only", "open"), ("metrics-only", "half-open")}
-"""Trials follow a time of being open; who only watches never opens."""
+"""The forbidden transitions. Trials only follow the open state, and a breaker that only collects metrics never opens."""
 LETTING_THROUGH = ("closed", "disabled", "metrics-only")
 OPEN_S_MIN = 0.001
-"""With no time at all each call would be a trial."""
+"""The minimum time in the open state. With a duration of zero, every call would be a trial."""
 Begun = tuple[Window, int]
-"""What a call that has begun needs at its end: the window in which it counts, and since when it runs, if that matters."""
+"""The state of a call in progress: the window in which it counts, and its start time if slow calls are tracked."""
 LOG = logging.getLogger("quorate")
 
 
 @dataclass(frozen=True, slots=True)
 class CircuitBreakerStateChanged:
-    """A breaker went from one state to another."""
+    """The `CircuitBreaker` event that reports a state transition."""
 
     name: str
+    """The name of the circuit breaker."""
     before: State
+    """The previous state."""
     after: State
+    """The new state."""
     reason: str
+    """A human-readable reason for the transition."""
 
 
 class Observer(Protocol):
-    """See metrics.py."""
+    """Receives the rejections and state changes of circuit breakers. metrics.py implements it."""
 
     def refused(self, name: str) -> None: ...
 
@@ -64,20 +62,45 @@ class Observer(Protocol):
 
 
 observer: Observer | None = None
-"""Told of all breakers of this process."""
+"""The observer that is notified about all circuit breakers in this process."""
 
 
 class CircuitBreaker(BlockProtection):
-    """Opens when half of the last 100 calls have failed, and tries again after 30 s; a decorator, or `async with breaker`.
+    """A circuit breaker, which rejects calls while too many recent calls have failed or were slow.
 
-    `failure_rate`, of `window` calls, or of those in `period` seconds, once there are `minimum`.
-    `slow`: a call of so many seconds is a slow one; the breaker opens by `slow_rate` too, which is `failure_rate` unless given.
-    `open_for`: seconds, or a function that gives them for the first time in a row, the second, and so on.
-    `trials`: calls that decide whether it closes. If they hang, it opens again after `half_open_for`, which is as long as it was open.
-    `failures`: the exceptions that count as failures; any other counts as a success. `ignored`: exceptions that do not count at all.
-    The timeout of a Guard or a Service is always a failure, unless `ignored` includes TimeoutError.
+    By default it opens when half of the last 100 calls have failed, and admits a trial call after 30 s. Use it as a decorator, or in an
+    `async with` or `with` statement. Threads and event loops can share a breaker. A timeout of a `Guard` or a `ServiceClient` is always a
+    failure, unless `ignored` includes `TimeoutError`.
 
-    Raises BreakerOpen in place of a call that it refuses. Threads and event loops may share it."""
+    Args:
+        name: The name of the breaker, for errors, logs and metrics. The default is the name of the first decorated function.
+        failure_rate: The fraction of failed calls in the sliding window at which the breaker opens.
+        window: The size of the sliding window, as a number of calls.
+        period: The size of the sliding window in seconds. If given, it replaces `window`.
+        minimum: The minimum number of calls in the window before the breaker can open.
+        slow: The duration in seconds from which a call counts as slow. None disables slow call detection.
+        slow_rate: The fraction of slow calls at which the breaker opens. The default is `failure_rate`.
+        open_for: The time in seconds that the breaker stays open, or a function that computes it from the number of consecutive openings,
+            starting at 1.
+        trials: The number of trial calls in the half-open state. Their outcomes decide whether the breaker closes.
+        half_open_for: The time in seconds after which unfinished trial calls reopen the breaker. The default is the duration of the
+            previous open state.
+        failures: The exceptions that count as failures. Other exceptions count as successes.
+        ignored: The exceptions that count as neither failures nor successes.
+        clock: The clock to use, for tests.
+
+    Raises:
+        BadRequest: An argument is invalid.
+        BreakerOpen: A protected call is rejected.
+
+    Example:
+        ```python
+        breaker = CircuitBreaker("billing")
+
+        @breaker
+        async def price(item: str) -> int: ...
+        ```
+    """
 
     def __init__(
         self,
@@ -100,12 +123,15 @@ class CircuitBreaker(BlockProtection):
         slow_rate = failure_rate if slow_rate is None else slow_rate
         for what, rate in (("failure_rate", failure_rate), ("slow_rate", slow_rate)):
             if not 0 < rate <= 1:
-                raise BadRequest(f"{what} is a part of all calls, above 0 and up to 1, not {rate!r}")
+                raise BadRequest(f"{what} must be greater than 0 and at most 1, got {rate!r}")
         for what, seconds in (("period", period), ("slow", slow), ("half_open_for", half_open_for)):
             if seconds is not None and seconds <= 0:
-                raise BadRequest(f"{what} is in seconds, above 0, not {seconds!r}")
+                raise BadRequest(f"{what} must be greater than 0 seconds, got {seconds!r}")
         if trials < 1 or minimum < 1 or (period is None and window < minimum):
-            raise BadRequest(f"there is at least one trial, and a window holds the minimum of {minimum} calls, not {window}")
+            raise BadRequest(
+                f"trials and minimum must be at least 1, and window must be at least minimum, got trials={trials}, "
+                f"minimum={minimum}, window={window}"
+            )
         self.name = name
         self._failure_rate, self._slow_rate = failure_rate, slow_rate
         self._size, self._period, self._minimum = window, period, minimum
@@ -117,27 +143,27 @@ class CircuitBreaker(BlockProtection):
         self._now = ns_reader(clock)
         self._state: State = "closed"
         self._reason = ""
-        """Why it is open."""
+        """The reason why the breaker is open."""
         self._open_count = 0
-        """Since it was closed."""
+        """The number of times that the breaker has opened since it was last closed."""
         self._open_s = self._open_time(1)
         self._until_ns = 0
-        """Open: of the next trial. Half-open: when trials are given up on."""
+        """In the open state, the time of the next trial. In the half-open state, the time at which the trials time out."""
         self._free_trials = 0
         self._events: Events[CircuitBreakerStateChanged] = Events()
         self._unreported = deque[CircuitBreakerStateChanged]()
-        """Changes that are logged once the state lock is released."""
+        """The state changes that are logged once the state lock is released."""
         self._blocks: Blocks[Begun] = Blocks()
         self._begin("closed")
 
     def _begin(self, state: State) -> None:
-        """Each state has a window of its own, by which a call knows that it is a late one."""
+        """Enters a state with a new window. A call whose window has been replaced belongs to an earlier state."""
         self._state = state
         self._window: Window = CallWindow(self._trials if state == "half-open" else self._size)
         if self._period is not None and state != "half-open":
             self._window = TimeWindow(round(self._period * 1e9), self._now)
         self._counting = self._window if state in ("closed", "metrics-only") else None
-        """The window, while all calls are let through and a success only has to be counted."""
+        """The current window if all calls are admitted and a success only has to be counted, and otherwise None."""
 
     def __repr__(self) -> str:
         calls, failed, slow = self._window.count()
@@ -146,12 +172,15 @@ class CircuitBreaker(BlockProtection):
 
     @property
     def state(self) -> State:
-        """An open breaker whose time is over stays open until the next call, which is the trial."""
+        """The current state: "closed", "open", "half-open", "forced-open", "disabled" or "metrics-only".
+
+        After its open time has elapsed, a breaker remains "open" until the next call, which becomes a trial call.
+        """
         return self._state
 
     @property
     def retry_after(self) -> float | None:
-        """Seconds until a call is let through: 0 if it would be now, None if nobody knows."""
+        """The time in seconds until a call is admitted. It is 0 if a call would be admitted now, and None if the time is unknown."""
         with STATE_LOCK:
             return self._retry_after()
 
@@ -161,32 +190,46 @@ class CircuitBreaker(BlockProtection):
             case "open":
                 return max(0.0, left_s)
             case "half-open" if not self._free_trials:
-                # Trials that hang for too long open it again, since the time when they were given up on.
+                # Trials that time out reopen the breaker, and the open time counts from that timeout.
                 return None if left_s > 0 else max(0.0, left_s + self._open_time(self._open_count + 1))
             case "forced-open":
                 return None
         return 0.0
 
     def events(self) -> AsyncIterator[CircuitBreakerStateChanged]:
+        """Returns an async iterator over the `CircuitBreakerStateChanged` events of this breaker."""
         return self._events.read()
 
     def switch(self, state: State) -> None:
-        """By hand. "forced-open" lets nothing through and "disabled" everything, until the next switch; "metrics-only" counts besides.
-        "closed" begins anew."""
+        """Changes the state manually.
+
+        Until the next switch, "forced-open" rejects all calls, "disabled" admits all calls, and "metrics-only" admits and counts all calls.
+        "closed" resets the breaker.
+
+        Args:
+            state: The new state.
+
+        Raises:
+            BadRequest: The state is unknown, or the transition is not allowed.
+        """
         if state not in get_args(State):
-            raise BadRequest(f"a breaker is {', '.join(get_args(State))}, not {state!r}")
+            raise BadRequest(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
         with STATE_LOCK:
             if (self._state, state) in IMPOSSIBLE:
-                raise BadRequest(f"a breaker that is {self._state} does not become {state}")
+                raise BadRequest(f"a circuit breaker cannot switch from {self._state} to {state}")
             if state == "open":
-                self._open("was opened by hand", self._now())
+                self._open("was opened manually", self._now())
             else:
-                self._reason = f"was switched to {state} by hand"
+                self._reason = f"was switched to {state} manually"
                 self._change(state, self._reason)
         self._report()
 
     def call(self) -> "CircuitBreakerCall":
-        """The block of one call, `async with` or `with`. BreakerOpen if it is not to be made."""
+        """Returns a context manager for one call, for `async with` or `with`. Its `fail` method records a failure without an exception.
+
+        Raises:
+            BreakerOpen: On entering the block, the breaker rejects the call.
+        """
         return CircuitBreakerCall(self)
 
     def __enter__(self) -> "CircuitBreaker":
@@ -265,9 +308,9 @@ class CircuitBreaker(BlockProtection):
     def _admit_trial(self) -> None:
         now = self._now()
         if self._state == "half-open" and not self._free_trials and now >= self._until_ns:
-            self._open("did not answer in time when it was tried", self._until_ns)
+            self._open("did not respond to a trial call in time", self._until_ns)
         if self._state == "open" and now >= self._until_ns:
-            self._change("half-open", "its time is over")
+            self._change("half-open", "the open time has elapsed")
         if self._state == "half-open" and self._free_trials:
             self._free_trials -= 1
             self._until_ns = now + round((self._half_open_for or self._open_s) * 1e9)
@@ -278,9 +321,9 @@ class CircuitBreaker(BlockProtection):
         if self._state == "forced-open":
             return BreakerOpen(f"{self.name} {self._reason}")
         if self._state == "half-open":
-            return BreakerOpen(f"{self.name} {self._reason}; it is being tried")
+            return BreakerOpen(f"{self.name} {self._reason}; a trial call is in progress")
         wait = (self._until_ns - now) / 1e9
-        return BreakerOpen(f"{self.name} {self._reason}; it is tried again in {round(wait, 1):g} s", retry_after=wait)
+        return BreakerOpen(f"{self.name} {self._reason}; the next trial call is in {round(wait, 1):g} s", retry_after=wait)
 
     def _end_call(self, begun: Begun, error: BaseException | None) -> None:
         window, began_ns = begun
@@ -293,8 +336,8 @@ class CircuitBreaker(BlockProtection):
         self._report()
 
     def _outcome(self, began_ns: int, error: BaseException | None) -> tuple[bool | None, bool]:
-        """Whether the call failed (None if it does not count), and whether it was slow."""
-        if isinstance(error, GeneratorExit):  # The stream was delivering, and its consumer stopped reading at some unknown time.
+        """Returns whether the call failed (None if it does not count), and whether it was slow."""
+        if isinstance(error, GeneratorExit):  # The stream was working, and its consumer stopped reading at an unknown time.
             return False, False
         if issubclass(TimeoutError if is_timeout(error) else type(error), self._ignored):
             return None, False
@@ -326,13 +369,13 @@ class CircuitBreaker(BlockProtection):
             self._open(self._explain(error), self._now())
 
     def _judge_trials(self, error: BaseException | None) -> None:
-        """As soon as those that have not ended cannot change it."""
+        """Opens or closes the breaker as soon as the unfinished trials can no longer change the outcome."""
         ended, failed, slow = self._window.count()
         missing = self._trials - ended
         if self._is_too_much(self._trials, failed, slow):
             self._open(self._explain(error), self._now())
         elif not self._is_too_much(self._trials, failed + missing, slow + missing):
-            self._change("closed", "it works again")
+            self._change("closed", "the trial calls succeeded")
 
     def _is_too_much(self, calls: int, failed: int, slow: int) -> bool:
         return failed / calls >= self._failure_rate or slow / calls >= self._slow_rate
@@ -369,13 +412,13 @@ class CircuitBreaker(BlockProtection):
     def _report(self) -> None:
         for event in drained(self._unreported) if self._unreported else ():
             level = logging.WARNING if event.after == "open" else logging.INFO
-            LOG.log(level, "breaker %s is %s: %s", self.name, event.after, event.reason)
+            LOG.log(level, "circuit breaker %s is %s: %s", self.name, event.after, event.reason)
             if observer is not None:
                 observer.changed(self.name, event.after)
 
 
 class CircuitBreakerCall:
-    """One call under a breaker."""
+    """The context manager for one call that `CircuitBreaker.call` returns. It records the outcome of the call on exit."""
 
     __slots__ = ("_begun", "_breaker", "_failure")
 
@@ -384,7 +427,11 @@ class CircuitBreakerCall:
         self._failure: Exception | None = None
 
     def fail(self, error: Exception) -> None:
-        """The other side has failed though the block raises nothing: it answered with an error, such as HTTP 503."""
+        """Records the call as a failure even though the block raises no exception, for example after an HTTP 503 response.
+
+        Args:
+            error: An exception that describes the failure. It is classified as if the block had raised it.
+        """
         self._failure = error
 
     def __enter__(self) -> "CircuitBreakerCall":

@@ -20,9 +20,9 @@ from quorate.primitives.resilience.timeouts import mark_never_sent
 from quorate.primitives.threads import STATE_LOCK
 
 COLLECTION_SHARE_MAX = 0.02
-"""The share of the time that all bulkheads and concurrency limiters together may spend in garbage collections."""
+"""The maximum fraction of time that all bulkheads and concurrency limiters together may spend in garbage collection."""
 CLOSING_TURN_COUNT = 3
-"""The turns of the event loop that asyncio needs to close a collected async generator: to schedule a task, to start it and to run it."""
+"""The event loop iterations that asyncio needs to close a collected async generator: one each to schedule, start and run a task."""
 
 _collect_at_ns = 0
 
@@ -54,10 +54,26 @@ class Waiter:
 
 
 class Bulkhead(BlockProtection):
-    """Admits `concurrency` calls at once, as a decorator, with `async with` or with `with`. Threads and event loops may share it.
+    """A bulkhead, which limits the number of concurrent calls so that one slow dependency cannot exhaust a process's resources.
 
-    Up to `queue` further calls (by default `concurrency`) wait in arrival order, and the others raise BulkheadFull. Synchronous callers
-    never wait: they raise BulkheadFull if no slot is free."""
+    Use it as a decorator, or in an `async with` or `with` statement. Threads and event loops can share a bulkhead.
+
+    Args:
+        name: The name of the bulkhead, for errors. The default is the name of the first decorated function.
+        concurrency: The maximum number of concurrent calls.
+        queue: The maximum number of further calls that wait for a slot, in order of arrival. The default is `concurrency`. Synchronous
+            callers never wait.
+
+    Raises:
+        BadRequest: An argument is out of range.
+        BulkheadFull: A protected call finds no free slot and cannot be queued.
+
+    Example:
+        ```python
+        @Bulkhead("billing", concurrency=10)
+        async def price(item: str) -> int: ...
+        ```
+    """
 
     def __init__(self, name: str = "", *, concurrency: int, queue: int | None = None) -> None:
         if concurrency < 1 or (queue or 0) < 0:
@@ -72,7 +88,7 @@ class Bulkhead(BlockProtection):
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
-        return f"<Bulkhead {self.name} {self._in_flight} of {self._concurrency} calls, {len(self._waiting)} of {self._queue} wait>"
+        return f"<Bulkhead {self.name} {self._in_flight} of {self._concurrency} calls, {len(self._waiting)} of {self._queue} waiting>"
 
     def __enter__(self) -> "Bulkhead":
         if not self._has_streams:
@@ -130,9 +146,9 @@ class Bulkhead(BlockProtection):
                 self._in_flight -= 1
 
     def _full(self) -> BulkheadFull:
-        return BulkheadFull(f"{self.name} has {self._in_flight} calls under way, and {len(self._waiting)} wait")
+        return BulkheadFull(f"{self.name} is full: {self._in_flight} in flight, {len(self._waiting)} waiting")
 
     def _on_forked(self) -> None:
-        """The parent's calls never end in the child."""
+        """Resets the counts, because the parent's calls never end in the child."""
         self._in_flight = 0
         self._waiting.clear()

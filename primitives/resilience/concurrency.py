@@ -1,6 +1,6 @@
-"""How much may be under way at once, found out while it runs: more as long as answers stay quick, less when they slow down or fail.
+"""An adaptive concurrency limit, which rises while responses stay fast and falls when they slow down or fail.
 
-The rules: what the other side has dropped lowers the limit, whatever the algorithm; nothing raises it while less than half of it is used.
+With every algorithm, a dropped request lowers the limit, and the limit does not rise while less than half of it is in use.
 """
 
 from abc import ABC, abstractmethod
@@ -21,29 +21,29 @@ from quorate.primitives.resilience.timeouts import is_timeout
 from quorate.primitives.threads import STATE_LOCK
 
 AFTER_DROP = 0.9
-"""Of the limit is left after a request that was dropped."""
+"""The factor by which the limit is multiplied after a dropped request."""
 
 
 class Adaptation(ABC):
-    """From the limit and one request to the next limit."""
+    """An algorithm that computes the next limit from the current limit and one latency sample."""
 
     @abstractmethod
     def next(self, limit: float, took: float) -> float:
-        """After a request that was answered in `took` seconds while at least half of the limit was used."""
+        """Returns the limit after a request that completed in `took` seconds while at least half of the limit was in use."""
 
 
 class Aimd(Adaptation):
-    """Additive increase, multiplicative decrease, as TCP Reno: only drops lower it."""
+    """Additive increase, multiplicative decrease, as in TCP Reno. Only dropped requests lower the limit."""
 
     def next(self, limit: float, took: float) -> float:
-        return limit + 1 / limit  # one more for each round of requests
+        return limit + 1 / limit  # The limit grows by one for each round of requests.
 
 
 class Vegas(Adaptation):
-    """As TCP Vegas: what takes longer than the quickest waits in a queue, and that shall be short."""
+    """Estimates the server's queue from the latency above the minimum, and keeps that queue short, as in TCP Vegas."""
 
     PROBE_ROUNDS = 30
-    """Of requests, after which the quickest is looked for anew: the way may have changed."""
+    """The number of rounds of requests after which the minimum latency is measured again, because the route may have changed."""
 
     def __init__(self) -> None:
         self._quickest = 0.0
@@ -66,11 +66,11 @@ class Vegas(Adaptation):
 
 
 class Gradient2(Adaptation):
-    """As Netflix's: the time of one request beside the average of many, with a little room for a queue."""
+    """Netflix's Gradient2 algorithm, which compares each latency with the long-term average and allows a small queue."""
 
     REMEMBERED = 600
     TOLERANCE = 1.5
-    """An answer may take so many times as long as the average before the limit falls."""
+    """The factor by which a latency may exceed the average before the limit falls."""
     QUEUE = 4
     SMOOTHING = 0.2
 
@@ -82,7 +82,7 @@ class Gradient2(Adaptation):
         self._count = min(self._count + 1, self.REMEMBERED)
         self._average += (took - self._average) / self._count
         if self._average > 2 * took:
-            self._average *= 0.95  # it was slow for long, and is not any more
+            self._average *= 0.95  # Latency has recovered after a long slow period, so the average decays faster.
         gradient = max(0.5, min(1.0, self.TOLERANCE * self._average / took))
         return limit + self.SMOOTHING * (limit * gradient + self.QUEUE - limit)
 
@@ -91,18 +91,21 @@ ADAPTATIONS: dict[str, type[Adaptation]] = {"aimd": Aimd, "vegas": Vegas, "gradi
 
 
 class LimitedRequest:
-    """One that is under way."""
+    """A request in flight under a `ConcurrencyLimiter`. Entering the block of `ConcurrencyLimiter.request` returns it."""
 
     def __init__(self) -> None:
         self.is_dropped = False
 
     def drop(self) -> None:
-        """The answer says that the other side is too busy: 429 or 503, for example."""
+        """Marks the request as dropped, which lowers the limit. Call it when the response indicates overload, such as HTTP 429 or 503."""
         self.is_dropped = True
 
 
 class RequestBlock(BlockProtection):
-    """The block of one request, for `with` or `async with`. As a decorator, it stands for its limiter."""
+    """The context manager for one request that `ConcurrencyLimiter.request` returns.
+
+    Entering it, with `with` or `async with`, returns a `LimitedRequest`. As a decorator, it is equivalent to its limiter.
+    """
 
     def __init__(self, limiter: "ConcurrencyLimiter") -> None:
         self._limiter = limiter
@@ -130,10 +133,33 @@ class RequestBlock(BlockProtection):
 
 
 class ConcurrencyLimiter(BlockProtection):
-    """`with limiter.request():` refuses what is more at once than can be answered quickly, and finds out by itself how much that is.
+    """An adaptive concurrency limiter, which adjusts its limit to the observed latency and rejects requests above the limit.
 
-    It is also a decorator. A TimeoutError or a Refused in the block, the timeout of an enclosing Guard, or `request.drop()` lowers the
-    limit. Other errors and cancellations do not change it. Any number of threads and event loops can share one limiter."""
+    Use it as a decorator, or through `request`. A request lowers the limit if it raises `TimeoutError` or `Refused`, if an enclosing
+    `Guard` times out, or if `LimitedRequest.drop` is called. Other errors and cancellations do not change the limit. Threads and event
+    loops can share a limiter.
+
+    Args:
+        name: The name of the limiter, for errors.
+        algorithm: The algorithm that adjusts the limit: "aimd", "vegas" or "gradient2".
+        initial: The initial limit.
+        minimum: The lower bound of the limit.
+        maximum: The upper bound of the limit.
+        clock: The clock to use, for tests.
+
+    Raises:
+        BadRequest: An argument is invalid.
+        BulkheadFull: A protected request exceeds the current limit.
+
+    Example:
+        ```python
+        limiter = ConcurrencyLimiter("search")
+        async with limiter.request() as request:
+            response = await http.get(url)
+            if response.status_code == 503:
+                request.drop()
+        ```
+    """
 
     def __init__(
         self,
@@ -146,9 +172,11 @@ class ConcurrencyLimiter(BlockProtection):
         clock: Timing | None = None,
     ) -> None:
         if algorithm not in ADAPTATIONS:
-            raise BadRequest(f"an algorithm is one of {', '.join(ADAPTATIONS)}, not {algorithm!r}")
+            raise BadRequest(f"algorithm must be one of {', '.join(ADAPTATIONS)}, got {algorithm!r}")
         if not 1 <= least <= initial <= most:
-            raise BadRequest(f"the limit is at least 1, and begins between its bounds: not {initial} in {least} to {most}")
+            raise BadRequest(
+                f"the limits must satisfy 1 <= minimum <= initial <= maximum, got minimum={least}, initial={initial}, maximum={most}"
+            )
         self.name = name
         self._adaptation = ADAPTATIONS[algorithm]()
         self._limit = float(initial)
@@ -160,15 +188,19 @@ class ConcurrencyLimiter(BlockProtection):
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
-        return f"<ConcurrencyLimiter {self.name} {len(self._under_way)} of {self.limit} under way, in this process>"
+        return f"<ConcurrencyLimiter {self.name} {len(self._under_way)} of {self.limit} in flight, in this process>"
 
     @property
     def limit(self) -> int:
-        """So many at once, at the time."""
+        """The current maximum number of concurrent requests."""
         return int(self._limit)
 
     def request(self) -> RequestBlock:
-        """Counts the block as one request in progress. Raises BulkheadFull if the limit is reached."""
+        """Returns a context manager that counts its block as one request in flight.
+
+        Raises:
+            BulkheadFull: On entering the block, the limit is reached.
+        """
         return RequestBlock(self)
 
     def _block(self) -> RequestBlock:
@@ -182,7 +214,7 @@ class ConcurrencyLimiter(BlockProtection):
         request, began = LimitedRequest(), self._now()
         with STATE_LOCK:
             if (count := len(self._under_way)) >= self.limit:
-                raise BulkheadFull(f"{self.name} has as many requests under way as it answers quickly at the time: {count}")
+                raise BulkheadFull(f"{self.name} has reached its current concurrency limit, with {count} in flight")
             self._under_way.add(request)
         is_answered = False
         try:
@@ -203,7 +235,7 @@ class ConcurrencyLimiter(BlockProtection):
                     self._set(self._adaptation.next(self._limit, took))
 
     def _on_forked(self) -> None:
-        """The parent's requests never end in the child."""
+        """Forgets the requests in flight, because the parent's requests never end in the child."""
         self._under_way = set()
 
     def _set(self, limit: float) -> None:

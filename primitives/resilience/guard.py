@@ -1,6 +1,6 @@
-"""All protections of a call, always nested in the same order: fallback > timeout > retry > rate > breaker > bulkhead > attempt timeout.
+"""Combines the resilience policies of a call in a fixed order: fallback > timeout > retry > rate > breaker > bulkhead > attempt timeout.
 
-The callee counts every attempt, so the rate limit is inside the retries. A refusal by this process says nothing about the callee, so the
+The callee counts every attempt, so the rate limit is inside the retries. A rejection by this process says nothing about the callee, so the
 circuit breaker ignores it. Both timeouts are failures for the circuit breaker: see timeouts.py.
 """
 
@@ -26,7 +26,10 @@ R = TypeVar("R")
 
 
 class InTurn(Protection):
-    """Waits for its turn under a limit. RateLimited at once if that cannot come within `timeout`, or if nothing can wait."""
+    """Waits until a rate limiter admits the call.
+
+    Raises RateLimited immediately if the call cannot be admitted within `timeout`, or if it is synchronous and would have to wait.
+    """
 
     _charges_on_entry = True
 
@@ -69,7 +72,7 @@ class Fallback(Protection):
         return f"<Fallback {name_of(self._other)}>"
 
     def _block(self) -> AbstractAsyncContextManager[object]:
-        raise BadRequest("a block has no result that a fallback could replace: put it into a function")
+        raise BadRequest("a fallback cannot replace the result of a `with` block; move the code into a function and decorate that")
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         async def replaced(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -83,7 +86,7 @@ class Fallback(Protection):
 
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
         if kind_of(self._other) is Kind.COROUTINE:
-            raise BadRequest(f"{name_of(function)} is no `async def`, so its fallback can be none either")
+            raise BadRequest(f"{name_of(function)} is synchronous, so its fallback must be synchronous")
 
         def replaced(*args: P.args, **kwargs: P.kwargs) -> R:
             try:
@@ -94,20 +97,43 @@ class Fallback(Protection):
         return replaced
 
     def _around_generator(self, function: Function) -> Function:
-        raise BadRequest(f"{name_of(function)} yields, so it has no result that a fallback could replace: guard the function that uses it")
+        raise BadRequest(
+            f"{name_of(function)} is a generator, so a fallback cannot replace its result; guard the function that consumes it"
+        )
 
     _around_async_generator = _around_generator
 
 
 class Guard(BlockProtection):
-    """Combines protections in a fixed order, as a decorator or with `async with guard`. Only those that are given apply.
+    """Combines a fallback, timeouts, retries, a rate limit, a circuit breaker and a bulkhead. Only the policies that are given apply.
 
-    `timeout`: seconds for all attempts together. `attempt_timeout`: seconds for each attempt. Both raise TimeoutError, and count as a
-    failure for `breaker`. `attempts`: the most calls, or a Retry. `retry_on`: the exceptions to retry, like `on` of `retry`.
-    `rate`: "50/s" or a Limiter; calls wait for their turn. `concurrency`: the most calls at once, or a Bulkhead.
-    `fallback`: a function that is called with the same arguments when everything else has failed.
+    From the outermost to the innermost, the order is: fallback, `timeout`, retry, rate limit, circuit breaker, bulkhead, `attempt_timeout`.
+    Use a guard as a decorator, or in an `async with` statement if it has neither retries nor a fallback. Threads and event loops can share
+    a guard.
 
-    Raises BadRequest for an invalid argument, or if none is given. Threads and event loops may share it."""
+    Args:
+        name: The name of the guard, for errors, logs and metrics.
+        timeout: The timeout in seconds for all attempts together.
+        attempts: The maximum number of attempts including the first, or a `Retry`.
+        retry_on: The exceptions to retry, like the `on` argument of `retry`. It requires `attempts` to be a number.
+        rate: A rate such as "50/s", or a `RateLimiter`. Asynchronous calls wait until they are admitted.
+        breaker: A `CircuitBreaker`. Both timeouts count as failures for it.
+        concurrency: The maximum number of concurrent calls, or a `Bulkhead`.
+        attempt_timeout: The timeout in seconds for each attempt.
+        fallback: A function that is called with the same arguments if the call finally fails. Its result is returned instead.
+        clock: The clock to use, for tests.
+        rng: The random number generator to use, for tests.
+
+    Raises:
+        BadRequest: An argument is invalid, or no policy is given.
+        TimeoutError: A guarded call exceeds `timeout`, or its last attempt exceeds `attempt_timeout`.
+
+    Example:
+        ```python
+        @Guard("billing", timeout=2, attempts=3, rate="50/s", breaker=CircuitBreaker())
+        async def price(item: str) -> int: ...
+        ```
+    """
 
     def __init__(
         self,
@@ -130,7 +156,9 @@ class Guard(BlockProtection):
             on, pause_max = Exception if retry_on is None else retry_on, min(PAUSE_S_MAX, timeout or PAUSE_S_MAX)
             attempts = Retry(on=on, attempts=attempts, pause_max=pause_max, clock=clock, rng=rng)
         elif retry_on is not None:
-            raise BadRequest(f"retry_on needs a number of attempts, got attempts={attempts!r}; a Retry takes on= itself")
+            raise BadRequest(
+                f"retry_on requires attempts to be a number, got attempts={attempts!r}; with a Retry, pass on= to the Retry instead"
+            )
         if isinstance(rate, str | Rate | int | float):
             rate = RateLimiter(name, rate=rate, clock=clock)
         if isinstance(concurrency, int):
@@ -148,10 +176,12 @@ class Guard(BlockProtection):
             TimeLimit(f"an attempt of {name}", attempt_timeout, timing) if attempt_timeout is not None else None,
         )
         self._parts = [part for part in parts if part is not None]
-        """From the outermost to the innermost."""
+        """The policies, from the outermost to the innermost."""
         self._blocks: Blocks[AsyncExitStack] = Blocks()
         if not self._parts:
-            raise BadRequest(f"{name}: nothing is guarded yet; give a timeout, attempts, a rate, a breaker, a concurrency or a fallback")
+            raise BadRequest(
+                f"{name}: a Guard requires at least one of timeout, attempts, rate, breaker, concurrency, attempt_timeout and fallback"
+            )
 
     def __repr__(self) -> str:
         return f"<Guard {self.name}: {' > '.join(map(repr, self._parts))}>"

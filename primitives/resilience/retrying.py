@@ -1,9 +1,9 @@
-"""Repeating what has failed, within a budget.
+"""Retries with exponential backoff and a retry budget.
 
-The rules:
-- A cancellation is never repeated, nor what says that it may have happened (`definite` is False), unless the call is idempotent.
-- The exception is raised as it was, with a note that says which attempt it was.
-- Retries are at most a fifth of the calls, so that they do not keep down a service that is overloaded.
+- A cancellation is never retried. An error after which the call may have taken effect (`definite` is False) is retried only if the call is
+  idempotent.
+- The last exception is raised unchanged, with a note that gives the number of the attempt.
+- By default, retries are limited to a fifth of the calls, so that they do not prevent an overloaded service from recovering.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine
@@ -24,11 +24,18 @@ RetryOn = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], 
 """Selects the exceptions to retry: a class, a tuple of classes, or a predicate."""
 
 PAUSE_S_MAX = 5.0
-"""Who waits for longer should not do so in a call."""
+"""The default upper bound of the backoff. A longer wait does not belong inside a call."""
 
 
 class RetryBudget:
-    """One retry for every `1 / share` calls, and `free` ones that can be saved up: over any time, no more than both together."""
+    """A retry budget, which limits retries to a fraction of all calls so that they cannot overwhelm a struggling service.
+
+    Over any interval, the number of retries is at most `free` plus `share` times the number of calls. Several functions can share a budget.
+
+    Args:
+        share: The number of retries that each call adds to the budget.
+        free: The initial number of retries in the budget, which is also the most that can accumulate.
+    """
 
     def __init__(self, *, share: float = 0.2, free: int = 10) -> None:
         self._share = share
@@ -45,7 +52,7 @@ class RetryBudget:
                 self._left = min(self._most, self._left + self._share)
 
     def spend(self) -> bool:
-        """Takes one retry from the budget, and returns whether there was one."""
+        """Takes one retry from the budget. Returns False if the budget is exhausted."""
         with STATE_LOCK:
             if self._left < 1:
                 return False
@@ -54,7 +61,7 @@ class RetryBudget:
 
 
 def is_definite(error: Exception) -> bool:
-    """Errors of other libraries do not say: they are taken for such."""
+    """Returns whether the error means that the call had no effect. Errors without a `definite` attribute are assumed to mean that."""
     return bool(getattr(error, "definite", True))
 
 
@@ -64,7 +71,7 @@ def predicate_of(on: RetryOn) -> Callable[[Exception], bool]:
     classes = on if isinstance(on, tuple) else (on,)
     if not classes or not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
         raise BadRequest(f"on must be a subclass of Exception, a tuple of them, or a plain function that returns a bool, got {on!r}")
-    return partial(_is_one_of, cast("tuple[type, ...]", classes))  # unlike a lambda, this can be pickled
+    return partial(_is_one_of, cast("tuple[type, ...]", classes))  # Unlike a lambda, a partial can be pickled.
 
 
 def _is_one_of(classes: tuple[type, ...], error: Exception) -> bool:
@@ -72,7 +79,25 @@ def _is_one_of(classes: tuple[type, ...], error: Exception) -> bool:
 
 
 class Retry(Protection):
-    """The decorator that `retry` returns. Threads and event loops may share it."""
+    """The retry policy that `retry` returns. Use it as a decorator, or as the `attempts` of a `Guard`.
+
+    Threads and event loops can share it.
+
+    Args:
+        on: The exceptions to retry, as a class, a tuple of classes, or a function that takes the exception and returns a bool.
+        attempts: The maximum number of attempts, including the first.
+        backoff: The maximum delay in seconds before the second attempt. It doubles for each further attempt, and the actual delay is
+            random.
+        backoff_max: The upper bound of the backoff in seconds. An error whose `retry_after` exceeds it is not retried.
+        idempotent: Whether to also retry errors after which the call may have taken effect.
+        budget: The retry budget. By default the policy has its own `RetryBudget`.
+        is_definite: A function that returns whether an exception means that the call had no effect.
+        clock: The clock to use, for tests.
+        rng: The random number generator to use, for tests.
+
+    Raises:
+        BadRequest: An argument is invalid.
+    """
 
     def __init__(
         self,
@@ -87,10 +112,8 @@ class Retry(Protection):
         clock: Timing | None = None,
         rng: Random | None = None,
     ) -> None:
-        """Takes the arguments of `retry`, and two more. `pause_max`: the longest backoff in seconds. `is_definite`: returns whether an
-        exception means that the call had no effect."""
         if attempts < 1 or pause < 0:
-            raise BadRequest(f"there is at least one attempt, and no pause below 0 seconds, not {attempts} and {pause}")
+            raise BadRequest(f"attempts must be at least 1 and backoff at least 0, got {attempts} and {pause}")
         self._is_selected = predicate_of(on)
         self._attempts = attempts
         self._backoff = Backoff(pause, pause_max, jitter=1)
@@ -104,7 +127,7 @@ class Retry(Protection):
         return f"<Retry {self._attempts} attempts>"
 
     def _block(self) -> AbstractAsyncContextManager[object]:
-        raise BadRequest("a block cannot be repeated: put it into a function")
+        raise BadRequest("a `with` block cannot be retried; move the code into a function and decorate that")
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         async def repeated(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -142,7 +165,7 @@ class Retry(Protection):
         return repeated
 
     def _pause_ms(self, error: Exception, attempt: int) -> int | None:
-        """The backoff before the next attempt, or None if there is none. A selected error then gets a note that says why."""
+        """Returns the backoff before the next attempt, or None to stop. A retryable error then gets a note with the reason."""
         if not self._is_selected(error):
             return None
         pause_s = self._backoff.jittered(self._backoff.delay(attempt - 1), self._rng)
@@ -151,13 +174,13 @@ class Retry(Protection):
         why = ""
         if attempt < self._attempts:
             if not self._is_idempotent and not self._is_definite(error):
-                why = ": it may have happened"
+                why = ": not retried because the call may have taken effect"
             elif pause_s > self._backoff.longest:
-                why = ": it would have to wait for too long"
+                why = ": not retried because retry_after exceeds the maximum backoff"
             elif self._budget.spend():
                 return round(pause_s * 1000)
             else:
-                why = ": too many calls are repeated already"
+                why = ": not retried because the retry budget is exhausted"
         error.add_note(f"attempt {attempt} of {self._attempts}{why}")
         return None
 
@@ -191,15 +214,35 @@ def retry(
     clock: Timing | None = None,
     rng: Random | None = None,
 ) -> Callable[P, R] | Retry:
-    """`@retry` or `@retry(attempts=5)` calls the function again when it raises an exception, and finally raises the last exception.
+    """Decorates a function so that it is retried with exponential backoff when it raises an exception.
 
-    `on`: the exceptions to retry, as a class, a tuple of classes, or a function that takes the exception and returns a bool.
-    `attempts`: the most calls, including the first. `pause`: the longest backoff in seconds before the second attempt; it doubles for
-    each further attempt. `budget`: a RetryBudget that several functions share.
-    `idempotent`: also retry an error whose `definite` is False. Errors of other libraries do not say whether the call took effect, so
-    retry only functions that may do their work twice.
+    Write `@retry`, or `@retry(...)` with arguments. If no attempt succeeds, the last exception is raised. A generator is retried until it
+    yields its first item, and a context manager until it is entered.
 
-    A generator is retried until it yields its first item, and a context manager until it is entered. Raises BadRequest for an invalid
-    argument."""
+    Errors of other libraries do not say whether the call took effect, and are retried. Only decorate functions that are safe to run twice.
+
+    Args:
+        function: The function to decorate, when the decorator is used without parentheses.
+        on: The exceptions to retry, as a class, a tuple of classes, or a function that takes the exception and returns a bool.
+        attempts: The maximum number of attempts, including the first.
+        backoff: The maximum delay in seconds before the second attempt. It doubles for each further attempt, up to 5 s, and the actual
+            delay is random.
+        idempotent: Whether to also retry errors whose `definite` attribute is False.
+        budget: A `RetryBudget` that several functions share. By default the decorator has its own.
+        clock: The clock to use, for tests.
+        rng: The random number generator to use, for tests.
+
+    Returns:
+        The decorated function, or a `Retry` decorator if `function` is omitted.
+
+    Raises:
+        BadRequest: An argument is invalid.
+
+    Example:
+        ```python
+        @retry(on=ConnectionError, attempts=5)
+        async def fetch(url: str) -> bytes: ...
+        ```
+    """
     made = Retry(on=on, attempts=attempts, pause=pause, idempotent=idempotent, budget=budget, clock=clock, rng=rng)
     return made if function is None else made(function)

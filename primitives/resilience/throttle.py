@@ -1,7 +1,7 @@
-"""Adaptive throttling: a client that is refused much sends less, by itself. Beyer et al., "Site Reliability Engineering", chapter 21.
+"""Client-side adaptive throttling. Source: Beyer et al., "Site Reliability Engineering", chapter 21.
 
-A breaker lets all calls through or none. This lets through as many as the other side takes, and `surplus` times that, by which it notices
-when it takes more again.
+A circuit breaker admits either all calls or none. A throttle admits `surplus` times as many calls as the server accepts, and the surplus
+lets it detect when the server recovers.
 """
 
 from random import Random
@@ -16,10 +16,23 @@ from quorate.primitives.resilience.windows import TimeWindow
 
 
 class Throttle(BlockProtection):
-    """Refuses a call with the chance max(0, (requests - surplus * accepted) / (requests + 1)), of those in the last `period` seconds.
+    """A client-side adaptive throttle, which rejects a growing fraction of calls locally as the server rejects more of them.
 
-    `refusals`: exceptions that say that the other side did not accept it. The timeout of a Guard or a Service always does.
-    Raises Throttled in place of a call that it refuses. Threads and event loops may share it."""
+    A call is rejected with the probability `max(0, (requests - surplus * accepted) / (requests + 1))`. Use the throttle as a decorator, or
+    in an `async with` or `with` statement. Threads and event loops can share it.
+
+    Args:
+        name: The name of the throttle, for errors. The default is the name of the first decorated function.
+        surplus: The number of calls to send for each call that the server accepts. It must be at least 1.
+        period: The length in seconds of the sliding window in which calls are counted.
+        refusals: The exceptions that mean that the server did not accept a call. A timeout of a `Guard` or a `ServiceClient` always counts.
+        clock: The clock to use, for tests.
+        rng: The random number generator to use, for tests.
+
+    Raises:
+        BadRequest: An argument is out of range.
+        Throttled: A protected call is rejected.
+    """
 
     def __init__(
         self,
@@ -33,7 +46,7 @@ class Throttle(BlockProtection):
     ) -> None:
         check_name(name)
         if surplus < 1 or period <= 0:
-            raise BadRequest(f"surplus is at least 1, and a period above 0 seconds, not {surplus} and {period}")
+            raise BadRequest(f"surplus must be at least 1 and period greater than 0, got {surplus} and {period}")
         self.name = name
         self._surplus = surplus
         self._refusals = refusals
@@ -45,7 +58,7 @@ class Throttle(BlockProtection):
 
     @property
     def refused_share(self) -> float:
-        """The chance that the next call is refused."""
+        """The probability that the next call is rejected."""
         requests, not_accepted, _ = self._window.count()
         return max(0.0, (requests - self._surplus * (requests - not_accepted)) / (requests + 1))
 
@@ -53,7 +66,7 @@ class Throttle(BlockProtection):
         if self._rng.random() < self.refused_share:
             requests, not_accepted, _ = self._window.count()
             self._window.add(failed=True)
-            raise Throttled(f"{self.name} accepted only {requests - not_accepted} of {self._window}: this one was not made")
+            raise Throttled(f"{self.name} accepted only {requests - not_accepted} of {self._window}, so this call was not made")
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -1,4 +1,4 @@
-"""The timeouts of Guard and Service, and how the protections inside them tell such a timeout from any other cancellation.
+"""The timeouts of Guard and ServiceClient, and how the policies inside them distinguish such a timeout from other cancellations.
 
 Invariant: a call that one of these timeouts ends is a failure for every circuit breaker, throttle, load balancer and concurrency limiter
 inside the timeout, although they see only a CancelledError.
@@ -17,7 +17,7 @@ from quorate.primitives.decorators import BlockProtection, Function, name_of
 from quorate.primitives.errors import OWN_REFUSALS
 
 _innermost: ContextVar["TimedBlock | None"] = ContextVar("quorate_innermost_timeout", default=None)
-"""Lets child tasks find the timeout: TaskGroup and wait_for cancel them without passing the message on."""
+"""The innermost open timeout. Child tasks need it because TaskGroup and wait_for cancel them without passing the message on."""
 
 
 class Expired(str):
@@ -25,7 +25,7 @@ class Expired(str):
 
 
 def is_timeout(error: BaseException | None) -> bool:
-    """Whether a timeout of a Guard or a Service ended the call, after the call was made."""
+    """Returns whether a timeout of a Guard or a ServiceClient ended the call, after the call was made."""
     if not isinstance(error, asyncio.CancelledError | TimeoutError) or was_never_sent(error):
         return False
     if error.args and isinstance(error.args[0], Expired):
@@ -39,7 +39,7 @@ def is_timeout(error: BaseException | None) -> bool:
 
 
 def mark_never_sent(error: BaseException) -> None:
-    """Records that the error ended a call that was still queued in this process. Its `args` belong to whoever raised it."""
+    """Records that the error ended a call that was still queued in this process. The error's `args` are left unchanged."""
     vars(error)["_quorate_never_sent"] = True
 
 
@@ -48,7 +48,7 @@ def was_never_sent(error: BaseException) -> bool:
 
 
 def has_failed(error: BaseException | None, failures: type[Exception] | tuple[type[Exception], ...]) -> bool | None:
-    """Whether a call that ended with `error` is a failure of the callee. None if the error says nothing about the callee."""
+    """Returns whether a call that ended with `error` is a failure of the callee, or None if the error says nothing about the callee."""
     if error is None:
         return False
     if is_timeout(error):
@@ -63,7 +63,7 @@ class TimeLimit(BlockProtection):
 
     def __init__(self, what: str, seconds: float, timing: Timing) -> None:
         self._timeout_ms = to_ms(seconds)
-        self._message = Expired(f"{what} took longer than {seconds:g} s")
+        self._message = Expired(f"{what} timed out after {seconds:g} s")
         self._timing = timing
 
     def __repr__(self) -> str:
@@ -73,7 +73,9 @@ class TimeLimit(BlockProtection):
         return TimedBlock(self._timing, self._timeout_ms, self._message)
 
     def _sync_blocks(self, function: Function) -> Callable[[], AbstractContextManager[object]]:
-        raise BadRequest(f"{name_of(function)} is no `async def`, so nothing can interrupt it: a timeout is not possible")
+        raise BadRequest(
+            f"{name_of(function)} is synchronous, so a timeout cannot interrupt it; declare it with `async def`, or omit the timeout"
+        )
 
 
 class TimedBlock:
@@ -84,7 +86,7 @@ class TimedBlock:
         self._timeout_ms = timeout_ms
         self._message = message
         self.cancellation: BlockCancellation | None = None
-        """Set while the block is open."""
+        """The block's cancellation while the block is open, and otherwise None."""
         self.enclosing: TimedBlock | None = None
 
     async def __aenter__(self) -> None:
@@ -98,7 +100,7 @@ class TimedBlock:
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         cancellation, self.cancellation = self.cancellation, None
-        assert cancellation is not None, "the block is open"
+        assert cancellation is not None, "the block must be open"
         self._timer.cancel()
         if _innermost.get() is self:
             _innermost.set(self.enclosing)

@@ -1,6 +1,6 @@
-"""The last calls, by number or by time: how many there were, how many failed, how many were slow.
+"""Count-based and time-based sliding windows, which count recent calls, failures and slow calls.
 
-A success is added without the state lock: CPython does not switch threads within the increment of a counter.
+A success is added without the state lock, because CPython does not switch threads within the increment of a counter.
 """
 
 from collections import deque
@@ -10,11 +10,11 @@ from typing import NamedTuple
 from quorate.primitives.threads import STATE_LOCK
 
 SLICES = 10
-"""A window of time moves on by a tenth of itself."""
+"""The number of slices in a time window. The window advances by one slice at a time."""
 
 
 class Counts(NamedTuple):
-    """Of the calls in a window."""
+    """The numbers of all, failed and slow calls in a window."""
 
     calls: int
     failed: int
@@ -22,12 +22,12 @@ class Counts(NamedTuple):
 
 
 class CallWindow:
-    """The last `size` calls. Only those that failed or were slow are kept, by their numbers: a success is one addition to `made`."""
+    """A window of the last `size` calls. It stores only the numbers of failed and slow calls, so a success just increments `made`."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self.made = 0
-        """Calls since the window began."""
+        """The number of calls since the window was created."""
         self._failed = deque[int](maxlen=size)
         self._slow = deque[int](maxlen=size)
 
@@ -50,14 +50,14 @@ class CallWindow:
 
 
 class TimeWindow:
-    """The calls of the last `period_ns`, to a tenth of it."""
+    """A window of the calls in the last `period_ns`, with a resolution of a tenth of the period."""
 
     def __init__(self, period_ns: int, now: Callable[[], int]) -> None:
         self._period_ns = period_ns
         self._slice_ns = max(1, period_ns // SLICES)
         self._now = now
         self._slices = deque[tuple[int, list[int]]]()
-        """(end, [calls, failed, slow]) of each slice of time."""
+        """The end time and the counts [calls, failed, slow] of each slice."""
         self._last = [0, 0, 0]
         self._last_ends_ns = 0
 
@@ -87,14 +87,14 @@ class TimeWindow:
     def _begin_slice(self) -> None:
         with STATE_LOCK:
             ends_ns = (self._now() // self._slice_ns + 1) * self._slice_ns
-            if ends_ns > self._last_ends_ns:  # Otherwise another thread has begun it.
+            if ends_ns > self._last_ends_ns:  # Otherwise another thread has already started the slice.
                 self._last = [0, 0, 0]
                 self._last_ends_ns = ends_ns
                 self._slices.append((ends_ns, self._last))
                 self._forget()
 
     def _forget(self) -> None:
-        """What ended more than nine slices ago: with the last one, which has not ended yet, they make up the period."""
+        """Drops the slices that ended more than nine slices ago. The rest, including the current slice, make up the period."""
         oldest_ns = self._now() - (SLICES - 1) * self._slice_ns
         while self._slices and self._slices[0][0] <= oldest_ns:
             self._slices.popleft()
