@@ -53,7 +53,7 @@ _KINDS_BY_RESULT: dict[type, Kind] = {
 }
 
 
-class Protection(ABC):
+class Policy(ABC):
     """A decorator that applies a resilience policy, such as a retry or a rate limit. For a generator, a call lasts until the first item."""
 
     _charges_on_entry = False
@@ -73,7 +73,7 @@ class Protection(ABC):
         """
         return cast("Callable[P, R]", _decorate(self._layers(), function))
 
-    def _layers(self) -> Sequence["Protection"]:
+    def _layers(self) -> Sequence["Policy"]:
         """Returns the policies to apply, from the outermost to the innermost."""
         return (self,)
 
@@ -100,7 +100,7 @@ class Protection(ABC):
         return _forwarding_async(self._around_async(_starting_async(function)), nullcontext)
 
 
-class BlockProtection(Protection):
+class BlockPolicy(Policy):
     """A decorator that holds a block open, such as a lock or a bulkhead. For a generator, the block lasts until the generator ends."""
 
     def _block(self) -> AbstractAsyncContextManager[object]:
@@ -135,7 +135,7 @@ class BlockProtection(Protection):
         return _forwarding_async(_starting_async(function), self._block)
 
 
-class AsyncBlockFactory(BlockProtection, Generic[R]):
+class AsyncBlockFactory(BlockPolicy, Generic[R]):
     """An async context manager and decorator that calls `make` for each block."""
 
     def __init__(self, name: str, make: Callable[[], AbstractAsyncContextManager[R]]) -> None:
@@ -156,7 +156,7 @@ class AsyncBlockFactory(BlockProtection, Generic[R]):
         await self._blocks.end().__aexit__(kind, error, trace)
 
 
-def protecting_block(function: Callable[P, AsyncIterator[R]]) -> Callable[P, AsyncBlockFactory[R]]:
+def block_policy(function: Callable[P, AsyncIterator[R]]) -> Callable[P, AsyncBlockFactory[R]]:
     """Like `@asynccontextmanager`, but the result also protects generators and plain functions when it is used as a decorator."""
     manager = asynccontextmanager(function)
 
@@ -206,7 +206,7 @@ def _wrapped_kind(function: Any) -> Kind:
     return kind
 
 
-def _decorate(layers: Sequence[Protection], function: Any) -> object:
+def _decorate(layers: Sequence[Policy], function: Any) -> object:
     if isinstance(function, staticmethod | classmethod):
         return type(function)(cast(Function, _decorate(layers, function.__func__)))
     if isinstance(function, cached_property):
@@ -224,7 +224,7 @@ def _decorate(layers: Sequence[Protection], function: Any) -> object:
     return wraps(function)(_protect_plain(layers, function) if kind is Kind.PLAIN else _protect(layers, function, kind))
 
 
-def _protect(layers: Sequence[Protection], function: Function, kind: Kind) -> Function:
+def _protect(layers: Sequence[Policy], function: Function, kind: Kind) -> Function:
     if kind is Kind.CONTEXT_MANAGER:
         return contextmanager(_protect(layers, _entering(function), Kind.GENERATOR))
     if kind is Kind.ASYNC_CONTEXT_MANAGER:
@@ -254,7 +254,7 @@ class _Lazy(BaseException):
         self.result = result
 
 
-def _protect_plain(layers: Sequence[Protection], function: Function) -> Function:
+def _protect_plain(layers: Sequence[Policy], function: Function) -> Function:
     """Protects a plain function. Only its result shows whether it has done its work or returned a coroutine, generator or
     context manager.
     """

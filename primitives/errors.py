@@ -23,7 +23,7 @@ class Throttled(Refused):
     """The call was rejected locally by adaptive throttling, because the server is rejecting too many calls. The call was not made."""
 
 
-OWN_REFUSALS = RateLimited, BreakerOpen, BulkheadFull, Throttled
+LOCAL_REJECTIONS = RateLimited, BreakerOpen, BulkheadFull, Throttled
 """The errors with which this process rejects a call. They say nothing about the health of the callee."""
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
-def end(group: int, number: signal.Signals) -> None:
+def send_signal(group: int, number: signal.Signals) -> None:
     with suppress(ProcessLookupError, PermissionError):  # The group has exited, or now runs as another user.
         os.killpg(group, number)
         os.killpg(group, signal.SIGCONT)  # A stopped process would not handle the signal.
@@ -30,15 +30,15 @@ def main() -> None:
     while True:
         now = time.clock_gettime_ns(CLOCK) // 1_000_000
         if group and now >= kill_at:
-            return end(group, signal.SIGKILL)
+            return send_signal(group, signal.SIGKILL)
         if group and now >= term_at and not is_told:
             is_told = True
-            end(group, signal.SIGTERM)
+            send_signal(group, signal.SIGTERM)
         next_at = kill_at if is_told else term_at
         if not select.select([0], [], [], (next_at - now) / 1000 if group else None)[0]:
             continue
         if not (data := os.read(0, 4096)):
-            return end(group, signal.SIGKILL) if group else None
+            return send_signal(group, signal.SIGKILL) if group else None
         *lines, unread = (unread + data).split(b"\n")
         if lines:
             group, term_at, kill_at = map(int, lines[-1].split())

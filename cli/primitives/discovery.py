@@ -11,7 +11,7 @@ from quorate.cli.exits import ExitWith, HintedError, UsageError, explain, system
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
-from quorate.cli.primitives.locks import Ran
+from quorate.cli.primitives.locks import CommandExit
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.errors import BadRequest, QuorateError
 from quorate.text import visible
@@ -82,10 +82,10 @@ def register(
     """
 
     async def work(client: "Client") -> int:
-        from quorate.cli.primitives.held_command import Signals, run_bound
+        from quorate.cli.primitives.held_command import SignalForwarder, run_bound
         from quorate.primitives.discovery.registration import Registration
 
-        with Signals() as signals:
+        with SignalForwarder() as signals:
             async with Registration(name, address=address, on=client, tags=tag or (), zone=zone, weight=weight, check=check):
                 return await run_bound(command, environment=os.environ, signals=signals)
 
@@ -96,10 +96,10 @@ def register(
         if isinstance(error, BadRequest):
             raise
         output.error_line(explain(error, hint))
-        code = Ran.NO_LOCK
+        code = CommandExit.NO_LOCK
     except OSError as error:
         output.error_line(f"error: {system_error(error)}")
-        code = Ran.NOT_FOUND if isinstance(error, FileNotFoundError) else Ran.NOT_RUNNABLE
+        code = CommandExit.NOT_FOUND if isinstance(error, FileNotFoundError) else CommandExit.NOT_RUNNABLE
     raise ExitWith(code)
 
 
@@ -145,7 +145,7 @@ def watch_services(invocation: Invocation, name: ServiceArgument = "") -> None:
                 for record in sorted(changed, key=lambda record: (record.service, record.instance.address)):
                     invocation.report(
                         {"change": "added" if sign == "+" else "removed", **_record_json(record)},
-                        f"{sign} {record.service} {_shown(record.instance.address)} {_state(record)}",
+                        f"{sign} {record.service} {_printable(record.instance.address)} {_state(record)}",
                     )
             seen = found
 
@@ -223,15 +223,15 @@ def _show(services: "Services", *, json: bool) -> None:
 
 def _row(record: "Record") -> list[str]:
     instance = record.instance
-    tags = " ".join(map(_shown, instance.tags))
+    tags = " ".join(map(_printable, instance.tags))
     return [
         record.service,
-        _shown(instance.address),
+        _printable(instance.address),
         _state(record),
-        _shown(instance.zone),
+        _printable(instance.zone),
         f"{instance.weight:g}",
         tags,
-        _shown(record.who),
+        _printable(record.who),
     ]
 
 
@@ -252,7 +252,7 @@ def _state(record: "Record") -> str:
     return "healthy" if record.is_healthy else "unhealthy"
 
 
-def _shown(text: str) -> str:
+def _printable(text: str) -> str:
     """Escapes the control characters that a terminal would interpret."""
     return visible(text.encode("utf-8", "surrogatepass"))
 

@@ -17,7 +17,7 @@ from quorate.inputs.values import split_list
 from quorate.text import counted, visible
 
 if TYPE_CHECKING:
-    from quorate.primitives.gossip.observer import Observer
+    from quorate.primitives.gossip.inspector import GossipInspector
     from quorate.protocols.gossip import Claim, Event
 
 REFRESH_S = 1.0
@@ -53,7 +53,7 @@ def gossip(
     import asyncio
 
     from quorate.cluster.wire.tcp import join_address
-    from quorate.primitives.gossip.observer import Observer
+    from quorate.primitives.gossip.inspector import GossipInspector
 
     try:
         join = [join_address(*address(each)) for given in join for each in split_list(given) or [given]]
@@ -61,10 +61,10 @@ def gossip(
         raise UsageError(f"--join: {error}") from None
 
     async def work() -> None:
-        observer = Observer(join, key_file=key_file)
+        observer = GossipInspector(join, key_file=key_file)
         try:
             if json:
-                await _tell(observer)
+                await _print_events(observer)
             elif sys.stdout.isatty():
                 await _watch(observer)
             else:
@@ -76,7 +76,7 @@ def gossip(
         asyncio.run(work())
 
 
-async def _watch(observer: "Observer") -> None:
+async def _watch(observer: "GossipInspector") -> None:
     import asyncio
 
     from rich.console import Group
@@ -95,7 +95,7 @@ async def _watch(observer: "Observer") -> None:
             live.update(shown(await observer.look()), refresh=True)
 
 
-async def _tell(observer: "Observer") -> None:
+async def _print_events(observer: "GossipInspector") -> None:
     import asyncio
     from random import Random
 
@@ -112,7 +112,12 @@ async def _tell(observer: "Observer") -> None:
 
 def _rows(claims: "Sequence[Claim]") -> list[list[str]]:
     return [
-        [_shown(claim.name), claim.address, claim.status.name.lower(), " ".join(_shown(f"{name}={value}") for name, value in claim.tags)]
+        [
+            _printable(claim.name),
+            claim.address,
+            claim.status.name.lower(),
+            " ".join(_printable(f"{name}={value}") for name, value in claim.tags),
+        ]
         for claim in sorted(claims, key=lambda claim: claim.name)
     ]
 
@@ -126,7 +131,7 @@ def _event_json(event: "Event") -> dict[str, Json]:
     }
 
 
-def _shown(text: str) -> str:
+def _printable(text: str) -> str:
     """Escapes the control characters that a terminal would interpret."""
     return visible(text.encode("utf-8", "surrogatepass"))
 

@@ -18,12 +18,12 @@ from types import TracebackType
 from typing import NamedTuple
 
 from quorate.clock import BootClock
-from quorate.primitives.backends.keys.recipe import KeyHold
+from quorate.primitives.backends.keys.recipe import KeyHandle
 
-PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-TO_END_SHARE = 1 / 4
+FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+GRACE_SHARE = 1 / 4
 """The fraction of the TTL that remains when the command gets SIGTERM. By then two renewals have failed."""
-LOOK_SHARE = 1 / 20
+CHECK_SHARE = 1 / 20
 """The interval between two checks of the lease's remaining time, as a fraction of the TTL."""
 NEVER_MS = 1 << 38
 """A deadline on the boot clock that is years away. A much larger value would overflow select()."""
@@ -31,14 +31,14 @@ PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
 
 
-class Ended(NamedTuple):
+class CommandResult(NamedTuple):
     code: int
     """The exit code as a shell reports it. A code of 128 or more indicates a signal."""
     is_lost: bool
     """True if the guard signalled the command, or if the lock may have been lost before the command exited."""
 
 
-class Signals:
+class SignalForwarder:
     """A context manager that forwards signals to the running command's process group. If no command runs, a signal cancels the task."""
 
     def __init__(self) -> None:
@@ -46,11 +46,11 @@ class Signals:
         self.received = 0
         """The number of the signal that cancelled the task, or 0."""
 
-    def __enter__(self) -> "Signals":
+    def __enter__(self) -> "SignalForwarder":
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
         # A signal that nohup has set to be ignored stays ignored in the command too.
-        self._handled = [number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN]
+        self._handled = [number for number in FORWARDED_SIGNALS if signal.getsignal(number) != signal.SIG_IGN]
         for number in self._handled:
             self._loop.add_signal_handler(number, self._on_signal, number)
         return self
@@ -70,9 +70,9 @@ class Signals:
 class Deadlines:
     """Computes the times at which a command must get SIGTERM and SIGKILL, on the boot clock."""
 
-    def __init__(self, hold: KeyHold, ttl: float) -> None:
+    def __init__(self, hold: KeyHandle, ttl: float) -> None:
         self._hold = hold
-        self._to_end_ms = round(ttl * 1000 * TO_END_SHARE)
+        self._to_end_ms = round(ttl * 1000 * GRACE_SHARE)
         self._clock = BootClock()
         self._kill_at = 0
 
@@ -87,7 +87,9 @@ class Deadlines:
         return term_at, self._kill_at
 
 
-async def run_held(words: Sequence[str], hold: KeyHold, *, ttl: float, environment: Mapping[str, str], signals: Signals) -> Ended:
+async def run_held(
+    words: Sequence[str], hold: KeyHandle, *, ttl: float, environment: Mapping[str, str], signals: SignalForwarder
+) -> CommandResult:
     """Runs a command until it exits or the lock is lost. Raises OSError if the command cannot be started."""
     deadlines = Deadlines(hold, ttl)
     has_terminal = _has_terminal()
@@ -98,9 +100,9 @@ async def run_held(words: Sequence[str], hold: KeyHold, *, ttl: float, environme
         ending = asyncio.ensure_future(asyncio.to_thread(command.wait))
         try:
             while not ending.done():
-                await asyncio.wait([ending], timeout=ttl * LOOK_SHARE)
+                await asyncio.wait([ending], timeout=ttl * CHECK_SHARE)
                 if has_terminal:
-                    _wake(command.pid)
+                    _resume_if_stopped(command.pid)
                 with suppress(BrokenPipeError):  # The guard has killed the command and exited.
                     guard.stdin.write(b"%d %d %d\n" % (command.pid, *deadlines.now()))
         finally:
@@ -114,10 +116,10 @@ async def run_held(words: Sequence[str], hold: KeyHold, *, ttl: float, environme
     if said:
         _signal(command.pid, signal.SIGKILL)  # Kill any child processes that the command has left behind.
     code = ending.result()
-    return Ended(code if code >= 0 else 128 - code, is_lost=bool(said) or not is_certain)
+    return CommandResult(code if code >= 0 else 128 - code, is_lost=bool(said) or not is_certain)
 
 
-async def run_bound(words: Sequence[str], *, environment: Mapping[str, str], signals: Signals) -> int:
+async def run_bound(words: Sequence[str], *, environment: Mapping[str, str], signals: SignalForwarder) -> int:
     """Runs a command that needs no lease but dies with this process. Returns its exit code, or raises OSError if it cannot be started."""
     has_terminal = _has_terminal()
     with _guard() as guard:
@@ -140,7 +142,7 @@ def _signal(group: int, number: int) -> None:
         os.killpg(group, number)
 
 
-def _wake(command: int) -> None:
+def _resume_if_stopped(command: int) -> None:
     """Resumes a command that Ctrl-Z has stopped. The shell is unaware of the stop, so the terminal would otherwise hang."""
     with suppress(ChildProcessError):  # The command has exited.
         if os.waitid(os.P_PID, command, os.WSTOPPED | os.WNOHANG) is not None:

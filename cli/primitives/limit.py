@@ -11,7 +11,7 @@ from quorate.cli import output
 from quorate.cli.exits import ExitWith, HintedError, explain, system_error
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
-from quorate.cli.primitives.locks import NameArgument, Ran
+from quorate.cli.primitives.locks import CommandExit, NameArgument
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.errors import RateLimited
 
@@ -90,12 +90,12 @@ def limit(
         if isinstance(error, BadRequest):
             raise
         output.error_line(explain(error, hint))
-        raise ExitWith(Ran.NOT_OBTAINED if isinstance(error, RateLimited) else Ran.NO_LOCK) from None
+        raise ExitWith(CommandExit.NOT_OBTAINED if isinstance(error, RateLimited) else CommandExit.NO_LOCK) from None
     if command:
-        _become(command)
+        _exec(command)
 
 
-def _become(command: list[str]) -> None:
+def _exec(command: list[str]) -> None:
     """Replaces this process with the command, so that signals, the terminal and the exit code need no forwarding."""
     sys.stdout.flush()
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would inherit that.
@@ -103,7 +103,7 @@ def _become(command: list[str]) -> None:
         os.execvp(command[0], command)
     except OSError as error:
         output.error_line(f"error: {command[0]}: {system_error(error)}")
-        raise ExitWith(Ran.NOT_FOUND if isinstance(error, FileNotFoundError) else Ran.NOT_RUNNABLE) from None
+        raise ExitWith(CommandExit.NOT_FOUND if isinstance(error, FileNotFoundError) else CommandExit.NOT_RUNNABLE) from None
 
 
 def add_to(app: typer.Typer) -> None:

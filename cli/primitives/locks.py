@@ -23,26 +23,26 @@ from quorate.text import visible
 from quorate.units import format_duration
 
 if TYPE_CHECKING:
-    from quorate.cli.primitives.held_command import Signals
+    from quorate.cli.primitives.held_command import SignalForwarder
     from quorate.cluster.client import Client
     from quorate.primitives.backends.interface import Contender
-    from quorate.primitives.backends.keys.backend import KeyPlace
+    from quorate.primitives.backends.keys.backend import KeyBackend
+    from quorate.primitives.coordination.lock_status import WaitEdge, WaitQueue
     from quorate.primitives.coordination.locks import Grant
-    from quorate.primitives.coordination.survey import Line, Wait
 
 TTL_S = 10.0
 """The default TTL, which is the same as in the Python API."""
 TTL_S_MIN = 1.0
 """A shorter TTL would leave a command too little time to exit after SIGTERM."""
-TASK = "QUORATE_TASK"
+TASK_VARIABLE = "QUORATE_TASK"
 """The environment variable through which nested `quorate lock` commands inherit a task ID, so that deadlocks between scripts
 are detected.
 """
-NAMED_MAX = 3
+SHOWN_WAITERS_MAX = 3
 """The maximum number of waiters that the table names for each lock."""
 
 
-class Ran(IntEnum):
+class CommandExit(IntEnum):
     """The exit codes that replace the command's own exit code after a failure."""
 
     NOT_OBTAINED = 124
@@ -104,7 +104,7 @@ def lock(
     if shared and permits is not None:
         raise UsageError("--shared and --permits cannot be combined, because a semaphore has no shared holders")
 
-    def enter(place: "KeyPlace") -> "Awaitable[Grant]":
+    def enter(place: "KeyBackend") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.locks import BaseLock, Lock, ReadWriteLock, Semaphore
 
         admission: BaseLock = Lock(name, on=place, ttl=ttl, timeout=timeout)
@@ -144,7 +144,7 @@ def elect(
     if watch == bool(command):
         raise UsageError("specify either a command after -- or --watch")
 
-    def campaign(place: "KeyPlace") -> "Awaitable[Grant]":
+    def campaign(place: "KeyBackend") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.election import Election
 
         return Election(name, on=place, ttl=ttl).campaign()
@@ -158,7 +158,7 @@ def elect(
             elif leader is None:
                 output.line("no leader")
             else:
-                output.line(f"{leader.token:>8}  {_shown(leader.who)}{f'  {_shown(leader.note)}' if leader.note else ''}")
+                output.line(f"{leader.token:>8}  {_printable(leader.who)}{f'  {_printable(leader.note)}' if leader.note else ''}")
 
     if command:
         _run(invocation, campaign, command, ttl, repeats=True)
@@ -188,29 +188,29 @@ def locks(
     - `quorate locks --break deploy`
     """
     from quorate.primitives.backends.keys.store import ClientStore
-    from quorate.primitives.coordination.survey import KINDS, LISTED_MAX, circles, survey, take_away
+    from quorate.primitives.coordination.lock_status import KINDS, LISTED_MAX, deadlock_cycles, force_release, list_wait_queues
 
     if kind not in (None, *KINDS):
         raise UsageError(f"--kind must be one of {', '.join(KINDS)}, got {kind!r}")
 
-    async def work(client: "Client") -> "tuple[list[Line], bool]":
-        lines, has_more = await survey(ClientStore(client))
+    async def work(client: "Client") -> "tuple[list[WaitQueue], bool]":
+        lines, has_more = await list_wait_queues(ClientStore(client))
         lines = [line for line in lines if kind in (None, line.kind) and take in (None, line.name)]
         if take is not None:
             if len(lines) > 1:
                 raise UsageError(f"the name exists as {' and '.join(line.kind for line in lines)}; choose one with --kind")
             for line in lines:
-                await take_away(ClientStore(client), line)
+                await force_release(ClientStore(client), line)
         return lines, has_more
 
     lines, has_more = invocation.with_client(work)
     if take is not None:
-        _tell_taken(lines, take, json=invocation.json)
+        _report_force_release(lines, take, json=invocation.json)
         return
-    found = circles(lines)
+    found = deadlock_cycles(lines)
     if invocation.json:
         output.document(
-            {"locks": [_line_json(line) for line in lines], "deadlocks": [[_wait_json(wait) for wait in each] for each in found]}
+            {"locks": [_wait_queue_json(line) for line in lines], "deadlocks": [[_wait_json(wait) for wait in each] for each in found]}
         )
     elif lines:
         _show(lines)
@@ -225,7 +225,7 @@ def locks(
 
 def _run(
     invocation: Invocation,
-    enter: "Callable[[KeyPlace], Awaitable[Grant]]",
+    enter: "Callable[[KeyBackend], Awaitable[Grant]]",
     command: list[str],
     ttl: float,
     *,
@@ -236,20 +236,20 @@ def _run(
     async def working(client: "Client") -> int:
         import asyncio
 
-        from quorate.cli.primitives.held_command import Signals
-        from quorate.primitives.backends.keys.backend import KeyPlace
+        from quorate.cli.primitives.held_command import SignalForwarder
+        from quorate.primitives.backends.keys.backend import KeyBackend
         from quorate.primitives.backends.keys.store import ClientStore
 
-        place = KeyPlace(ClientStore(client))
-        if inherited := os.environ.get(TASK):
+        place = KeyBackend(ClientStore(client))
+        if inherited := os.environ.get(TASK_VARIABLE):
             place.id = inherited
         if task := asyncio.current_task():
             task.set_name("command")
-        with Signals() as signals:
+        with SignalForwarder() as signals:
             try:
-                while (code := await _run_under(await enter(place), command, ttl, place.id, signals)) is None:
+                while (code := await _run_with_grant(await enter(place), command, ttl, place.id, signals)) is None:
                     if not repeats:
-                        return Ran.NO_LOCK
+                        return CommandExit.NO_LOCK
                 return code
             except asyncio.CancelledError:
                 if not signals.received:
@@ -265,21 +265,21 @@ def _run(
         if isinstance(error, BadRequest):
             raise
         output.error_line(explain(error, hint))
-        code = Ran.NOT_OBTAINED if isinstance(error, Busy) else Ran.NO_LOCK
+        code = CommandExit.NOT_OBTAINED if isinstance(error, Busy) else CommandExit.NO_LOCK
     except OSError as error:
         output.error_line(f"error: {system_error(error)}")
-        code = Ran.NOT_FOUND if isinstance(error, FileNotFoundError) else Ran.NOT_RUNNABLE
+        code = CommandExit.NOT_FOUND if isinstance(error, FileNotFoundError) else CommandExit.NOT_RUNNABLE
     raise ExitWith(code)
 
 
-async def _run_under(grant: "Grant", command: list[str], ttl: float, task: str, signals: "Signals") -> int | None:
+async def _run_with_grant(grant: "Grant", command: list[str], ttl: float, task: str, signals: "SignalForwarder") -> int | None:
     """Returns the command's exit code, or None if the command was terminated because the lock was lost or about to expire."""
     from quorate.cli.primitives.held_command import run_held
-    from quorate.primitives.backends.keys.recipe import KeyHold
+    from quorate.primitives.backends.keys.recipe import KeyHandle
 
-    assert isinstance(grant.hold, KeyHold), grant
+    assert isinstance(grant.hold, KeyHandle), grant
     try:
-        environment = os.environ | {"QUORATE_FENCE": str(grant.hold.token), TASK: task}
+        environment = os.environ | {"QUORATE_FENCE": str(grant.hold.token), TASK_VARIABLE: task}
         ended = await run_held(command, grant.hold, ttl=ttl, environment=environment, signals=signals)
         if not ended.is_lost:
             return ended.code
@@ -290,7 +290,7 @@ async def _run_under(grant: "Grant", command: list[str], ttl: float, task: str, 
         await grant.release()
 
 
-def _show(lines: "list[Line]") -> None:
+def _show(lines: "list[WaitQueue]") -> None:
     columns = [
         Column("KIND"),
         Column("NAME"),
@@ -303,27 +303,29 @@ def _show(lines: "list[Line]") -> None:
     rows = []
     for line in lines:
         for place, holder in enumerate(line.holders):
-            who = f"{_shown(holder.who)}{', shared' if holder.is_shared else ''}"
-            row = [line.kind, _shown(line.name), who, str(holder.token), format_duration(max(0, unix_ms() - holder.since_ms))]
-            waiting = [_shown(each.who) for each in line.waiting]
-            named = ", ".join(waiting[:NAMED_MAX]) + (", ..." if len(waiting) > NAMED_MAX else "")
+            who = f"{_printable(holder.who)}{', shared' if holder.is_shared else ''}"
+            row = [line.kind, _printable(line.name), who, str(holder.token), format_duration(max(0, unix_ms() - holder.since_ms))]
+            waiting = [_printable(each.who) for each in line.waiting]
+            named = ", ".join(waiting[:SHOWN_WAITERS_MAX]) + (", ..." if len(waiting) > SHOWN_WAITERS_MAX else "")
             rows.append([*row, *((str(len(waiting)), named) if not place else ("", ""))])
     output.table(columns, rows)
 
 
-def _tell_taken(lines: "list[Line]", name: str, *, json: bool) -> None:
+def _report_force_release(lines: "list[WaitQueue]", name: str, *, json: bool) -> None:
     taken = [holder for line in lines for holder in line.holders]
     if json:
         output.document({"taken_from": [_contender_json(holder) for holder in taken]})
     else:
         output.line(
-            f"force-released from {' and '.join(_shown(holder.who) for holder in taken)}" if taken else f"{_shown(name)} is not held"
+            f"force-released from {' and '.join(_printable(holder.who) for holder in taken)}"
+            if taken
+            else f"{_printable(name)} is not held"
         )
     if not taken:
         raise ExitWith(Exit.NO)
 
 
-def _line_json(line: "Line") -> dict[str, Json]:
+def _wait_queue_json(line: "WaitQueue") -> dict[str, Json]:
     holders, waiting = ([_contender_json(each) for each in part] for part in (line.holders, line.waiting))
     return {"kind": line.kind, "name": line.name, "holders": holders, "waiting": waiting}
 
@@ -332,15 +334,15 @@ def _contender_json(who: "Contender") -> dict[str, Json]:
     return {"who": who.who, "token": who.token, "since_ms": who.since_ms, "shared": who.is_shared, "note": who.note}
 
 
-def _wait_json(wait: "Wait") -> dict[str, Json]:
+def _wait_json(wait: "WaitEdge") -> dict[str, Json]:
     return {"who": wait.who.who, "kind": wait.line.kind, "name": wait.line.name, "for": wait.blocker.who}
 
 
-def _wait_text(wait: "Wait") -> str:
-    return f"{_shown(wait.who.who)} waits for {wait.line.kind} {_shown(wait.line.name)} behind {_shown(wait.blocker.who)}"
+def _wait_text(wait: "WaitEdge") -> str:
+    return f"{_printable(wait.who.who)} waits for {wait.line.kind} {_printable(wait.line.name)} behind {_printable(wait.blocker.who)}"
 
 
-def _shown(text: str) -> str:
+def _printable(text: str) -> str:
     """Escapes the control characters that a terminal would interpret."""
     return visible(text.encode("utf-8", "surrogatepass"))
 

@@ -22,7 +22,7 @@ from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult,
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import DESCRIBE, SUBSCRIBE
-from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.protocols.core import Entry, Kind
 
@@ -213,7 +213,7 @@ class MemoryWatch(MemoryStream[WatchEvent]):
         raise AssertionError(f"an in-memory watch cannot fall behind: {error}")
 
 
-class InMemoryBackend(KeyPlace):
+class InMemoryBackend(KeyBackend):
     """A backend that keeps its state in the memory of this process, for tests.
 
     It supports the same primitives as a cluster. Each instance is independent, so primitives that should interact must share one instance.

@@ -21,7 +21,7 @@ LONG_WAIT_MS = 30_000
 """A wait that lasts this long is logged once."""
 SETTLED_MS = 1_000
 """After this time a holder records when it acquired the lock, and watches for a force-release. Shorter holds cost nothing more."""
-TAKEN_AWAY = "was force-released by an operator"
+FORCE_RELEASED = "was force-released by an operator"
 
 DESCRIPTION_START = b'{"who": '
 """Every description of a contender begins with this."""
@@ -29,13 +29,13 @@ DESCRIPTION_START = b'{"who": '
 quoted = json.JSONEncoder().encode
 
 
-class Observer(Protocol):
+class LockObserver(Protocol):
     """Receives the wait times of locks. metrics.py implements it."""
 
     def waited(self, wanted: LockRequest, seconds: float, hold: LockHandle | None) -> None: ...
 
 
-observer: Observer | None = None
+observer: LockObserver | None = None
 """The observer that is notified of every lock wait in this process."""
 
 
@@ -61,7 +61,7 @@ class Waiter(ABC):
         """Waits for the lock, and raises Busy after the timeout. A wait that fails or is cancelled leaves nothing behind."""
         return self._enter() if observer is None else self._enter_observed(observer)
 
-    async def _enter_observed(self, observer: Observer) -> LockHandle:
+    async def _enter_observed(self, observer: LockObserver) -> LockHandle:
         began_ms, hold = self._timing.now_ms(), None
         try:
             hold = await self._enter()
@@ -110,7 +110,7 @@ class Waiter(ABC):
             return LockLost(
                 f"{self.wanted}: this process was disconnected for {self.wanted.ttl:g} s and lost its position in the wait queue"
             )
-        return busy(self.wanted, self._first, self._ahead_count)
+        return busy_error(self.wanted, self._first, self._ahead_count)
 
     def _log_wait(self) -> None:
         if self.wanted.kind == "election" or self.wanted.is_idle:
@@ -154,7 +154,7 @@ def contender_of(description: str | bytes, token: int) -> Contender:
         return Contender("somebody", token)
 
 
-def busy(wanted: LockRequest, first: Contender | None, ahead_count: int) -> Busy:
+def busy_error(wanted: LockRequest, first: Contender | None, ahead_count: int) -> Busy:
     """Returns the Busy error for a timed-out acquisition, with the holder and the number of waiters ahead."""
     if first is None and not ahead_count:
         return Busy(f"{wanted}: timed out after {wanted.timeout or 0:g} s without a response")
@@ -164,7 +164,7 @@ def busy(wanted: LockRequest, first: Contender | None, ahead_count: int) -> Busy
     return Busy(f"{wanted} is held{holder}{others}")
 
 
-def refuse_what_only_clusters_have(wanted: LockRequest, place: str) -> None:
+def reject_cluster_only_features(wanted: LockRequest, place: str) -> None:
     if wanted.is_shared:
         raise BadRequest(f"{wanted}: the {place} backend does not support read-write locks; use a Quorate cluster")
     if wanted.delay:

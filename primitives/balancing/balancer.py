@@ -95,13 +95,13 @@ class PanicEnded:
 BalancerEvent = Ejected | Readmitted | Panicking | PanicEnded
 
 
-class Observer(Protocol):
+class BalancerObserver(Protocol):
     """Receives the events of load balancers. metrics.py implements it."""
 
     def told(self, name: str, event: BalancerEvent) -> None: ...
 
 
-observer: Observer | None = None
+observer: BalancerObserver | None = None
 """The observer that is notified of the events of all balancers in this process."""
 
 
@@ -263,7 +263,7 @@ class Balancer:
         Raises:
             BadRequest: The weight is not positive and finite.
         """
-        self._atomically(self._add, checked(instance))
+        self._atomically(self._add, checked_instance(instance))
 
     def remove(self, address: str) -> None:
         """Removes an instance, if it exists. Its calls in flight are allowed to finish.
@@ -284,7 +284,7 @@ class Balancer:
         """
         if isinstance(instances, str):
             raise BadRequest(f"instances must be a list of addresses, got a single string; write [{instances!r}]")
-        self._atomically(self._replace, {instance.address: instance for instance in map(checked, instances)})
+        self._atomically(self._replace, {instance.address: instance for instance in map(checked_instance, instances)})
 
     def mark(self, address: str, *, healthy: bool) -> None:
         """Records the result of a health check. An unhealthy instance receives no calls, except in panic mode.
@@ -503,7 +503,7 @@ class Balancer:
         self._leaving.clear()
 
 
-def checked(given: str | Instance) -> Instance:
+def checked_instance(given: str | Instance) -> Instance:
     instance = given if isinstance(given, Instance) else Instance(given)
     check_weight(instance.address, instance.weight)
     return instance

@@ -19,7 +19,7 @@ PolicyName = Literal[
 
 DECAY_NS = 10 * 10**9
 """The decay time of peak EWMA. A latency sample of this age has a weight of 1/e, as in Finagle."""
-UNKNOWN_NS = 10**9
+UNKNOWN_LATENCY_NS = 10**9
 """The assumed latency of an instance that has not responded yet. It receives one call, and further calls once that one has ended."""
 EPSILON = 0.25
 """The fraction by which the load of an instance may exceed the average on a bounded ring."""
@@ -32,7 +32,7 @@ With half of the instances unavailable, all lookups fail for one key in 2**32.
 P = TypeVar("P", bound=Pool)
 
 
-class Policy(ABC, Generic[P]):
+class BalancingPolicy(ABC, Generic[P]):
     """The base class of load balancing policies. `now` returns the time in nanoseconds."""
 
     pool_type: type[P]
@@ -54,7 +54,7 @@ class Policy(ABC, Generic[P]):
         """Records the end of a call. `succeeded` is None if the call was abandoned."""
 
 
-class RoundRobin(Policy[RotatingPool]):
+class RoundRobin(BalancingPolicy[RotatingPool]):
     """Smooth weighted round robin, as in nginx. The weights 5, 1 and 1 give the sequence a a b a c a a."""
 
     pool_type = RotatingPool
@@ -63,14 +63,14 @@ class RoundRobin(Policy[RotatingPool]):
         return pool.next(excluded)
 
 
-class AtRandom(Policy[WeightedPool]):
+class WeightedRandom(BalancingPolicy[WeightedPool]):
     pool_type = WeightedPool
 
     def choose(self, pool: WeightedPool, key: str, excluded: Collection[Member]) -> Member:
         return pool.draw(self._rng, excluded)
 
 
-class LeastConnections(Policy[LoadPool]):
+class LeastConnections(BalancingPolicy[LoadPool]):
     """Chooses randomly among the members with the fewest calls in flight relative to their weight."""
 
     pool_type = LoadPool
@@ -79,7 +79,7 @@ class LeastConnections(Policy[LoadPool]):
         return pool.draw_idlest(self._rng, excluded)
 
 
-class PowerOfTwoChoices(Policy[WeightedPool]):
+class PowerOfTwoChoices(BalancingPolicy[WeightedPool]):
     """Chooses the less loaded of two random members (Mitzenmacher, 2001).
 
     The load is almost as even as with the least loaded of all members, and clients do not all choose the same member.
@@ -105,14 +105,14 @@ class PeakEwma(PowerOfTwoChoices):
 
     def _cost(self, member: Member) -> float:
         if not member.cost_ns:
-            return UNKNOWN_NS * member.load
+            return UNKNOWN_LATENCY_NS * member.load
         # The estimate decays while the member is idle, so that an instance that was slow gets another chance.
         latency_ns = member.cost_ns * exp((member.cost_at_ns - self._now()) / DECAY_NS)
         return latency_ns * (member.in_flight + 1) / member.instance.weight
 
     def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
         if succeeded is False:  # A fast failure must not lower the latency estimate.
-            member.cost_ns = max(elapsed_ns, member.cost_ns or UNKNOWN_NS)
+            member.cost_ns = max(elapsed_ns, member.cost_ns or UNKNOWN_LATENCY_NS)
         elif elapsed_ns >= member.cost_ns:
             member.cost_ns = elapsed_ns
         elif succeeded is None:
@@ -123,7 +123,7 @@ class PeakEwma(PowerOfTwoChoices):
         member.cost_at_ns = self._now()
 
 
-class OnRing(Policy[SummingPool]):
+class RingHash(BalancingPolicy[SummingPool]):
     """Chooses the first available member after the key on a hash ring."""
 
     pool_type = SummingPool
@@ -133,13 +133,13 @@ class OnRing(Policy[SummingPool]):
         self._ring = HashRing({instance.address: instance.weight for instance in instances})
 
     def choose(self, pool: SummingPool, key: str, excluded: Collection[Member]) -> Member:
-        return next(member for member in found_in(pool, self._ring.walk(key), excluded) if self._has_room(member))
+        return next(member for member in members_at(pool, self._ring.walk(key), excluded) if self._has_room(member))
 
     def _has_room(self, member: Member) -> bool:
         return True
 
 
-class OnBoundedRing(OnRing):
+class BoundedRingHash(RingHash):
     """A hash ring with bounded loads. It skips members whose calls in flight exceed the average by a quarter."""
 
     def choose(self, pool: SummingPool, key: str, excluded: Collection[Member]) -> Member:
@@ -152,7 +152,7 @@ class OnBoundedRing(OnRing):
         return member.in_flight < ceil(self._allowed * member.instance.weight)
 
 
-class ByRendezvous(Policy[Pool]):
+class RendezvousHash(BalancingPolicy[Pool]):
     """Chooses the available member with the highest score for the key. Each choice scores every instance."""
 
     pool_type = Pool
@@ -162,11 +162,11 @@ class ByRendezvous(Policy[Pool]):
         self._scores = Rendezvous({instance.address: instance.weight for instance in instances})
 
     def choose(self, pool: Pool, key: str, excluded: Collection[Member]) -> Member:
-        best = next(found_in(pool, [self._scores.node(key)], excluded), None)
-        return best or next(found_in(pool, self._scores.nodes(key, count=len(self._scores)), excluded))
+        best = next(members_at(pool, [self._scores.node(key)], excluded), None)
+        return best or next(members_at(pool, self._scores.nodes(key, count=len(self._scores)), excluded))
 
 
-class ByMaglev(ByRendezvous):
+class MaglevHash(RendezvousHash):
     """Chooses the member in the Maglev table. If that member is unavailable, the key is rehashed, which spreads its keys over
     the others.
     """
@@ -178,28 +178,28 @@ class ByMaglev(ByRendezvous):
 
     def choose(self, pool: Pool, key: str, excluded: Collection[Member]) -> Member:
         addresses = (self._table.node(f"{key}#{number}" if number else key) for number in range(REHASH_COUNT_MAX))
-        return next(found_in(pool, addresses, excluded), None) or super().choose(pool, key, excluded)
+        return next(members_at(pool, addresses, excluded), None) or super().choose(pool, key, excluded)
 
 
-def found_in(pool: Pool, addresses: Iterable[str], excluded: Collection[Member]) -> Iterator[Member]:
+def members_at(pool: Pool, addresses: Iterable[str], excluded: Collection[Member]) -> Iterator[Member]:
     """Yields the members with these addresses in order, except those that are excluded."""
     return (member for address in addresses if (member := pool.by_address.get(address)) is not None and member not in excluded)
 
 
-POLICIES: dict[str, type[Policy[Any]]] = {
+POLICIES: dict[str, type[BalancingPolicy[Any]]] = {
     "p2c": PowerOfTwoChoices,
     "round-robin": RoundRobin,
-    "random": AtRandom,
+    "random": WeightedRandom,
     "least-connections": LeastConnections,
     "peak-ewma": PeakEwma,
-    "ring": OnRing,
-    "bounded-ring": OnBoundedRing,
-    "maglev": ByMaglev,
-    "rendezvous": ByRendezvous,
+    "ring": RingHash,
+    "bounded-ring": BoundedRingHash,
+    "maglev": MaglevHash,
+    "rendezvous": RendezvousHash,
 }
 
 
-def policy_of(name: str, rng: Random, now: Callable[[], int]) -> Policy[Any]:
+def policy_of(name: str, rng: Random, now: Callable[[], int]) -> BalancingPolicy[Any]:
     if name not in POLICIES:
         raise BadRequest(f"policy must be one of {', '.join(POLICIES)}, got {name!r}")
     return POLICIES[name](rng, now)

@@ -12,7 +12,7 @@ from random import Random
 from quorate.primitives.balancing.instances import Member
 
 
-class Bag:
+class IndexedSet:
     """A set that supports indexing, for uniform random sampling."""
 
     __slots__ = ("members", "positions")
@@ -56,13 +56,13 @@ class WeightedPool(Pool):
 
     def __init__(self) -> None:
         super().__init__()
-        self._bags: dict[float, Bag] = {}
+        self._bags: dict[float, IndexedSet] = {}
         """The members, grouped by the power of two that their weight rounds up to."""
 
     def add(self, member: Member) -> None:
         super().add(member)
         if (bound := weight_bound(member)) not in self._bags:
-            self._bags[bound] = Bag()
+            self._bags[bound] = IndexedSet()
         self._bags[bound].add(member)
 
     def remove(self, member: Member) -> None:

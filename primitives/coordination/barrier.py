@@ -24,13 +24,13 @@ from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefi
 from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, TxnResult, WatchEvent
 from quorate.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.backends.interface import Backend, checked_count, prefix_of
-from quorate.primitives.backends.keys.backend import key_place
-from quorate.primitives.backends.keys.sessions import Session
-from quorate.primitives.backends.keys.store import change, found_in
+from quorate.primitives.backends.keys.backend import key_backend
+from quorate.primitives.backends.keys.sessions import LeaseSession
+from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.blocks import BlockCancellation, Blocks, time_limit
-from quorate.primitives.coordination.line import in_line
 from quorate.primitives.coordination.locks import TTL_S
+from quorate.primitives.coordination.turns import run_in_turn
 from quorate.primitives.errors import BarrierBroken, Busy
 
 SMALL_PARTIES_MAX = 16
@@ -74,7 +74,7 @@ class Barrier:
         self.parties = parties
         self.ttl = ttl
         self.timeout = timeout
-        self.place = key_place(on)
+        self.place = key_backend(on)
         self.prefix = prefix_of("barrier", name)
         self._blocks: Blocks[Party] = Blocks()
 
@@ -121,7 +121,7 @@ class Party:
         self._is_chained = barrier.parties > SMALL_PARTIES_MAX
         self._read_count = 1 if self._is_chained else 1 + SMALL_PARTIES_MAX
         """The number of keys to read: the counter, and in a small barrier also the names of the parties, for error messages."""
-        self._session: Session | None = None
+        self._session: LeaseSession | None = None
         self.round = 0
         self._count = 0
         """The round's count when this party last saw it."""
@@ -178,9 +178,9 @@ class Party:
         barrier = self._barrier
         result = await self._arrive()
         if not _is_member(result):
-            result = await in_line(self._place, "barrier", f"{barrier.name}\1next", barrier.ttl, lambda line: self._join_next_round())
+            result = await run_in_turn(self._place, "barrier", f"{barrier.name}\1next", barrier.ttl, lambda line: self._join_next_round())
         assert self._session is not None, self
-        round = Round(barrier, found_in(result))
+        round = Round(barrier, final_range(result))
         self.round = round.id
         number = round.count - 1 if result.succeeded else await self._find_number()
         if await self._wait(result, BEGIN) and self._is_chained:
@@ -189,7 +189,7 @@ class Party:
 
     async def _join_next_round(self) -> TxnResult:
         while not _is_member(result := await self._arrive()):
-            await change(self._store, *prefix(self._barrier.prefix), result.revision, lambda event: event.current is None)
+            await wait_for_change(self._store, *prefix(self._barrier.prefix), result.revision, lambda event: event.current is None)
         return result
 
     async def _arrive(self) -> TxnResult:
@@ -207,7 +207,7 @@ class Party:
                 session.dependents.pop(self)
                 session.forget()
                 continue
-            round = Round(barrier, found_in(result))
+            round = Round(barrier, final_range(result))
             if not round.is_over:
                 return result
             await session.write(*self._removal(round.id))
@@ -245,7 +245,7 @@ class Party:
 
     async def _wait(self, counted: TxnResult, phase: int) -> bool:
         """Waits until the phase is complete. Returns whether this party has to clean up after it."""
-        round = Round(self._barrier, found_in(counted))
+        round = Round(self._barrier, final_range(counted))
         if self._is_complete(round, phase):
             return True
         last = counted.results[-3] if self._is_chained and counted.succeeded else None
@@ -269,7 +269,7 @@ class Party:
         await self._watch_round(revision, phase)
 
     async def _watch_round(self, revision: int, phase: int) -> None:
-        while not await change(self._store, *prefix(self._barrier.prefix), revision, lambda event: self._completes(event, phase)):
+        while not await wait_for_change(self._store, *prefix(self._barrier.prefix), revision, lambda event: self._completes(event, phase)):
             round = await self._read()
             if self._is_complete(round, phase):
                 return

@@ -13,8 +13,8 @@ from quorate.cluster.kv_api.commands import Operation, single
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.backends.interface import Backend, checked_count, prefix_of
-from quorate.primitives.backends.keys.backend import key_place
-from quorate.primitives.backends.keys.store import change, found_in
+from quorate.primitives.backends.keys.backend import key_backend
+from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.errors import Busy
 
@@ -58,7 +58,7 @@ class Latch:
         self._key = prefix_of("latch", name)
         self._opened = self._key + b"opened"
         """The key that the opening call writes, with the count as its value. A waiter that watches it is not woken by earlier calls."""
-        self._place = key_place(on)
+        self._place = key_backend(on)
 
     def __repr__(self) -> str:
         return f"<Latch {self.name} count={self.count} on {self._place!r}>"
@@ -100,7 +100,9 @@ class Latch:
                 async with time_limit(store.timing, timeout, Busy):
                     while missing:
                         is_near = missing <= WATCHED_COUNTS_MAX
-                        if await (change(store, *single(self._key), found.revision, is_open) if is_near else self._opens(found.revision)):
+                        if await (
+                            wait_for_change(store, *single(self._key), found.revision, is_open) if is_near else self._opens(found.revision)
+                        ):
                             return
                         found = await self._read()
                         missing = self._missing_from(found.items)
@@ -123,7 +125,7 @@ class Latch:
 
         with suppress(Busy):
             async with time_limit(self._place.store.timing, RECHECK_S, Busy):
-                return await change(self._place.store, *single(self._opened), revision, is_enough)
+                return await wait_for_change(self._place.store, *single(self._opened), revision, is_enough)
         return False
 
     async def _read(self) -> RangeResult:
@@ -152,7 +154,7 @@ class Counter:
     def __init__(self, name: str, *, on: Client | Backend) -> None:
         self.name = name
         self._prefix = prefix_of("counter", name)
-        self._place = key_place(on)
+        self._place = key_backend(on)
         self._powers = {self._key(sign, bit): sign << bit for sign in (1, -1) for bit in range(AMOUNT_BITS_MAX)}
 
     def __repr__(self) -> str:
@@ -172,7 +174,7 @@ class Counter:
             Uncertain: The cluster did not respond in time, so the amount may or may not have been added.
         """
         result = await self._place.store.transaction([], [*self._puts(amount), commands.range(prefix=self._prefix)])
-        return self._sum(found_in(result))
+        return self._sum(final_range(result))
 
     async def get(self) -> int:
         """Returns the current value, which includes all additions that completed before the call."""

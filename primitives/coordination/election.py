@@ -14,13 +14,13 @@ from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.errors import BadRequest, Forbidden, QuorateError
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockRequest
-from quorate.primitives.backends.keys.backend import place_of
+from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.blocks import BlockCancellation
-from quorate.primitives.coordination.locks import TTL_S, Block, Grant
+from quorate.primitives.coordination.locks import TTL_S, Grant, GrantBlock
 from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.primitives.events import Events
 
-PAUSE_S = 0.5
+BACKOFF_S = 0.5
 """The backoff after a backend error. It is short because the backend's client has already waited for a response."""
 NOTE_MAX = 1_000
 """The maximum length of a leader's note. It is small because all candidates read the note."""
@@ -68,7 +68,7 @@ class LeaderTerm(Grant):
         await self.hold.proclaim(note)
 
 
-Lead = Callable[[LeaderTerm], Awaitable[None]]
+LeaderFunction = Callable[[LeaderTerm], Awaitable[None]]
 
 
 class Election:
@@ -93,7 +93,7 @@ class Election:
 
     def __init__(self, name: str, *, on: Client | Backend, ttl: float = TTL_S) -> None:
         self._wanted = LockRequest("election", name, ttl, timeout=None)
-        self._place = place_of(on)
+        self._place = backend_of(on)
         self._events: Events[LeadershipStarted | LeadershipEnded] = Events()
         self._leading: dict[int, LeadershipStarted] = {}
 
@@ -101,7 +101,7 @@ class Election:
         promise = f", {self._place.promise}" if self._place.promise else ""
         return f"<Election {self._wanted.name} on {self._place!r}{promise}>"
 
-    def leading(self, function: Lead) -> "Candidacy":
+    def leading(self, function: LeaderFunction) -> "Candidacy":
         """Returns a context manager that makes this process a candidate while its `async with` block runs.
 
         Args:
@@ -155,14 +155,14 @@ class Election:
                 continue  # Only the position in the queue was lost, so the candidate joins again.
             except QuorateError as error:
                 program_logger().warning("cannot campaign for leadership", name=self._wanted.name, reason=str(error))
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(BACKOFF_S)
 
-    async def _lead(self, term: LeaderTerm, function: Lead) -> None:
+    async def _lead(self, term: LeaderTerm, function: LeaderFunction) -> None:
         """Runs the function and leads until the term is lost. Raises what the function raises."""
         token = term.hold.token
         self._leading[token] = LeadershipStarted(term.name, token)
         self._events.tell(self._leading[token])
-        block = Block(term)
+        block = GrantBlock(term)
         error: BaseException | None = None
         try:
             await function(term)
@@ -185,7 +185,7 @@ class Election:
 class Candidacy:
     """The context manager that `Election.leading` returns. While its block runs, this process is a candidate or the leader."""
 
-    def __init__(self, election: Election, function: Lead) -> None:
+    def __init__(self, election: Election, function: LeaderFunction) -> None:
         self._election = election
         self._function = function
         self._task: asyncio.Task[None] | None = None

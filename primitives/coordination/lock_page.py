@@ -19,21 +19,21 @@ from quorate.cluster.node.services import Fact, HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.needs import Permission, Verb
 from quorate.primitives.backends.interface import PREFIX
-from quorate.primitives.coordination.survey import KINDS, Line, lines_of
+from quorate.primitives.coordination.lock_status import KINDS, WaitQueue, wait_queues_of
 from quorate.text import visible
 
 NAMES_MAX = 50
 CONTENDERS_MAX, BYTES_MAX = 5_000, 4 << 20
 """The limits on what one page reads. A queue is ordered by revision and not by key, so all of it is needed to find its holder."""
 READ_MAX = 500
-GLANCED_MAX = 1_000
+OVERVIEW_KEYS_MAX = 1_000
 """The maximum number of keys that the overview reads. Reading them takes a few milliseconds."""
 
 
 class Listing(NamedTuple):
     """One page of queues."""
 
-    lines: list[Line]
+    lines: list[WaitQueue]
     following: bytes | None = None
     """The key at which the next page starts."""
     is_cut: bool = False
@@ -91,12 +91,12 @@ async def _read(reader: KeyReader, ranges: list[tuple[bytes, bytes]], start: byt
             if has_more := found.more:
                 position = found.items[-1].key + b"\0"
     if not is_full:
-        return Listing(lines_of(items))
+        return Listing(wait_queues_of(items))
     if len(names) == 1:
-        return Listing(lines_of(items), commands.prefix(names.pop())[1], is_cut=True)
+        return Listing(wait_queues_of(items), commands.prefix(names.pop())[1], is_cut=True)
     # The last queue that was read may be incomplete.
     following = sorted(names)[: NAMES_MAX + 1][-1]
-    return Listing(lines_of([item for item in items if item.key < following]), following)
+    return Listing(wait_queues_of([item for item in items if item.key < following]), following)
 
 
 def _queue_prefix(item: KeyValue) -> bytes:
@@ -114,8 +114,8 @@ def _age(now_ms: int, since_ms: int) -> str:
 def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
     """Counts the locks of the default group. The most contended one is named only to a caller that may read all of them."""
     start, end = commands.prefix(f"{PREFIX}lock/".encode())
-    found = decoding.decode_range(machine.query(commands.encode(commands.range(start, end, limit=GLANCED_MAX))))
-    lines = lines_of(found.items)
+    found = decoding.decode_range(machine.query(commands.encode(commands.range(start, end, limit=OVERVIEW_KEYS_MAX))))
+    lines = wait_queues_of(found.items)
     or_more = " or more" if found.more else ""
     how = f"{len(lines):,}{or_more} held" if lines else "none held"
     if waiting_count := sum(len(line.waiting) for line in lines):

@@ -15,9 +15,9 @@ from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest, checked_count
-from quorate.primitives.backends.keys.backend import place_of
+from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.blocks import BlockCancellation, Blocks
-from quorate.primitives.decorators import BlockProtection, protecting_block
+from quorate.primitives.decorators import BlockPolicy, block_policy
 from quorate.primitives.errors import LockLost
 
 TTL_S = 10.0
@@ -88,7 +88,7 @@ class Grant:
         return f"was not renewed for {self.wanted.ttl:g} s"
 
 
-class Block:
+class GrantBlock:
     """The code that runs under a grant. It is cancelled if the grant is lost before it is released."""
 
     def __init__(self, grant: Grant) -> None:
@@ -106,7 +106,7 @@ class Block:
         return self._cancellation.end(error)
 
 
-class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  # The second base class is kept for compatibility.
+class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The second base class is kept for compatibility.
     """The base class of `Lock` and `Semaphore`, and the type of the read side of a `ReadWriteLock`.
 
     Use it in an `async with` statement, which returns a `Grant`, or as a decorator of an async function. Any number of tasks can share one
@@ -120,13 +120,13 @@ class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  #
     """
 
     def __init__(self, wanted: LockRequest, on: Client | Backend, *, owner: Grant | None, on_loss: OnLoss) -> None:
-        if owner is not None and not _may_enter_again(owner.wanted, wanted):
+        if owner is not None and not _may_reenter(owner.wanted, wanted):
             raise BadRequest(f"owner must be a grant that covers {wanted}, got {owner!r}")
         self._wanted = wanted
-        self._place = place_of(on)
+        self._place = backend_of(on)
         self._owner = owner
         self._on_loss = on_loss
-        self._blocks: Blocks[tuple[Grant, Block | None]] = Blocks()
+        self._blocks: Blocks[tuple[Grant, GrantBlock | None]] = Blocks()
 
     def __repr__(self) -> str:
         promise = f", {self._place.promise}" if self._place.promise else ""
@@ -153,7 +153,7 @@ class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  #
 
     async def __aenter__(self) -> Grant:
         grant = await self.acquire()
-        self._blocks.begin((grant, Block(grant) if self._on_loss == "cancel" else None))
+        self._blocks.begin((grant, GrantBlock(grant) if self._on_loss == "cancel" else None))
         return grant
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -210,7 +210,7 @@ class Lock(BaseLock):
         super().__init__(LockRequest("lock", name, ttl, timeout, delay=delay), on, owner=owner, on_loss=on_loss)
 
     @staticmethod
-    @protecting_block
+    @block_policy
     async def all(*names: str, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> AsyncIterator[tuple[Grant, ...]]:
         """Returns an async context manager that holds several locks. It acquires them in sorted order, which prevents deadlocks.
 
@@ -321,5 +321,5 @@ class ReadWriteLock:
         return Lock(self._name, on=self._on, ttl=self._ttl, timeout=self._timeout, owner=owner, on_loss=self._on_loss)
 
 
-def _may_enter_again(held: LockRequest, wanted: LockRequest) -> bool:
+def _may_reenter(held: LockRequest, wanted: LockRequest) -> bool:
     return (held.kind, held.name) == (wanted.kind, wanted.name) and (wanted.is_shared or not held.is_shared)

@@ -21,7 +21,7 @@ from aiohttp.tracing import Trace
 from quorate.clock import Timing
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.resilience.timeouts import Expired
+from quorate.primitives.resilience.timeouts import TimeoutMessage
 
 INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionError, aiohttp.ClientPayloadError)
 """The exceptions that end a request early. Any other exception comes from the code that uses the response."""
@@ -57,7 +57,7 @@ class ServiceConnector(aiohttp.TCPConnector):
             connection = await connect(there, traces, timeout)
             for since_ms, seconds in limits:
                 if seconds is not None:
-                    message = Expired(f"{self._name} at {instance} timed out after {seconds:g} s")
+                    message = TimeoutMessage(f"{self._name} at {instance} timed out after {seconds:g} s")
                     left_ms = max(0, since_ms + round(seconds * 1000) - self._timing.now_ms())
                     held.callback(self._timing.call_later(left_ms, partial(expire, req, connection, message)).cancel)
             connection.add_callback(partial(end_call, held.pop_all(), sys.exception()))
@@ -66,7 +66,7 @@ class ServiceConnector(aiohttp.TCPConnector):
         return await self._call_held(connect_to, idempotent=True)
 
 
-def expire(request: ClientRequest, connection: Connection, message: Expired) -> None:
+def expire(request: ClientRequest, connection: Connection, message: TimeoutMessage) -> None:
     """Fails a request whose response has not begun. As with httpx, the timeouts of a service do not cover reading the body."""
     if connection.protocol is not None and getattr(request.response, "status", None) is None:
         connection.protocol.set_exception(TimeoutError(message))

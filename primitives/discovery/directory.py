@@ -17,8 +17,8 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable
 from quorate.primitives.backends.interface import Backend
-from quorate.primitives.backends.keys.backend import key_place
-from quorate.primitives.backends.keys.store import Store, read_range
+from quorate.primitives.backends.keys.backend import key_backend
+from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.blocks import time_limit
@@ -26,7 +26,7 @@ from quorate.primitives.discovery.records import SERVICES, Record, by_service, c
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.protocols.gossip import Peer
 
-FIRST_S_MAX = 5.0
+FIRST_READ_S_MAX = 5.0
 """The maximum time that the first caller waits for the initial read from the cluster."""
 CHANGES_MAX = 16
 """The number of recent changes that a directory keeps. A reader that has missed more of them reads all instances again."""
@@ -77,7 +77,7 @@ class Directory(ABC):
         """Queries the source to confirm that the contents are current."""
 
 
-class Given(Directory):
+class StaticDirectory(Directory):
     """A fixed list of instances that the caller supplies."""
 
     def __init__(self, service: str, instances: Iterable[str | Instance]) -> None:
@@ -126,7 +126,7 @@ def records_of(member: Peer) -> Iterator[Record]:
 class KeyDirectory(Directory):
     """A directory of the instances that are registered in the keys of a cluster."""
 
-    def __init__(self, store: Store, service: str = "") -> None:
+    def __init__(self, store: KeyStore, service: str = "") -> None:
         """If `service` is given, the directory contains only that service."""
         self._store = store
         self._start, self._end = commands.prefix(SERVICES + (f"{service}\0".encode() if service else b""))
@@ -155,7 +155,7 @@ class KeyDirectory(Directory):
             self._changed, self._is_known, self._failure = asyncio.Event(), asyncio.Event(), None
             self._following = self._store.background.start(self._follow())
         if not self._is_known.is_set():
-            async with time_limit(self._store.timing, FIRST_S_MAX, self._unknown):
+            async with time_limit(self._store.timing, FIRST_READ_S_MAX, self._unknown):
                 await self._is_known.wait()
 
     @property
@@ -262,7 +262,7 @@ def directory_of(on: Client | Backend | Gossip, service: str = "") -> Directory:
     """Returns the directory of one service, or of all services. Callers with the same client and service share one directory."""
     if isinstance(on, Gossip):
         return GossipDirectory(on)
-    place = key_place(on)
+    place = key_backend(on)
     kept = place.kept.get((KeyDirectory, service))
     if not isinstance(kept, KeyDirectory):
         kept = place.kept[KeyDirectory, service] = KeyDirectory(place.store, service)

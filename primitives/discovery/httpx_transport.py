@@ -14,11 +14,11 @@ from quorate.primitives.balancing.instances import Instance
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "PUT", "DELETE", "TRACE")
 """The idempotent HTTP methods (RFC 9110, section 9.2.2)."""
-UNABLE = (502, 503, 504)
+RETRYABLE_STATUSES = (502, 503, 504)
 """The status codes with which an instance reports that it is temporarily unavailable."""
 
 
-class Unable(Exception):
+class RetryableResponse(Exception):
     """Carries a response with a retryable status code. The caller receives that response unless a retry succeeds."""
 
     definite = False
@@ -28,7 +28,7 @@ class Unable(Exception):
         self.response = response
 
 
-class Body(httpx.AsyncByteStream):
+class ResponseBody(httpx.AsyncByteStream):
     """The body of a response. The call counts as in flight until the body is closed."""
 
     def __init__(self, body: httpx.AsyncByteStream, held: ExitStack) -> None:
@@ -100,19 +100,19 @@ class ServiceTransport(httpx.AsyncBaseTransport):
         async def send(instance: Instance, held: ExitStack) -> httpx.Response:
             await close_unable()
             response = await self._transport.handle_async_request(request_to(instance, request))
-            if response.status_code in UNABLE:
+            if response.status_code in RETRYABLE_STATUSES:
                 unable.append(response)
-                raise Unable(response)
+                raise RetryableResponse(response)
             if not response.is_closed:
                 assert isinstance(response.stream, httpx.AsyncByteStream), response
-                response.stream = Body(response.stream, held.pop_all())
+                response.stream = ResponseBody(response.stream, held.pop_all())
             return response
 
         # A streamed request body cannot be sent twice.
         idempotent = request.method in IDEMPOTENT and isinstance(request.stream, httpx.ByteStream)
         try:
             return await self._call_held(send, idempotent=idempotent)
-        except Unable as error:
+        except RetryableResponse as error:
             return error.response
         except BaseException:  # The call ended during the backoff before its next attempt.
             await close_unable()

@@ -19,8 +19,8 @@ from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Backend
-from quorate.primitives.backends.keys.backend import key_place
-from quorate.primitives.backends.keys.sessions import Joined, Session
+from quorate.primitives.backends.keys.backend import key_backend
+from quorate.primitives.backends.keys.sessions import LeaseSession, WriteBatch
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
@@ -32,7 +32,7 @@ UNHEALTHY_MS = 1_000
 """The check interval for an unhealthy or newly started instance. It is short, so that traffic starts soon after the instance is ready."""
 REMOVAL_S_MAX = 1.0
 """The real time to wait for the deletion of the key. If the cluster is unreachable, the key expires with the lease."""
-ANSWER_S_MAX = 3.0
+CHECK_TIMEOUT_S = 3.0
 """A health check that takes longer than this has failed."""
 
 
@@ -88,14 +88,14 @@ class Registration:
         self._check = None if check is None else check_of(check)
         self._check_every_ms = to_ms(check_every)
         self._ttl = ttl
-        self._place = key_place(on)
+        self._place = key_backend(on)
         self._store = self._place.store
         self._key = b""
         """The key of the registration, or empty outside the block. It is regenerated on each entry, so that forked workers do
         not share it.
         """
-        self._session: Session | None = None
-        self._writing: Joined | None = None
+        self._session: LeaseSession | None = None
+        self._writing: WriteBatch | None = None
         """The latest batch that contains the write of the key."""
         self._is_outdated = asyncio.Event()
         """Set when the record has to be written again."""
@@ -210,7 +210,7 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
 
     async def succeeds() -> bool:
         try:
-            async with asyncio.timeout(ANSWER_S_MAX):
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
                 answer = check()
                 return (await answer if isawaitable(answer) else answer) is not False
         except Exception as error:

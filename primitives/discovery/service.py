@@ -18,7 +18,7 @@ from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.balancing.balancer import Balancer
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.discovery.directory import Directory, Given, directory_of
+from quorate.primitives.discovery.directory import Directory, StaticDirectory, directory_of
 from quorate.primitives.discovery.records import Record, check_service
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.gossip.gossip import Gossip
@@ -28,7 +28,7 @@ from quorate.primitives.resilience.breaker import CircuitBreaker
 from quorate.primitives.resilience.bulkhead import Bulkhead
 from quorate.primitives.resilience.guard import Guard
 from quorate.primitives.resilience.retrying import Retry, RetryBudget
-from quorate.primitives.resilience.timeouts import TimeLimit
+from quorate.primitives.resilience.timeouts import TimeoutPolicy
 
 if TYPE_CHECKING:
     import aiohttp
@@ -98,7 +98,7 @@ class ServiceClient:
             raise BadRequest(f"on must be a client or a list of addresses, got a single string; write [{on!r}]")
         self.name = check_service(name)
         self.balancer = balancer or Balancer(name=name, clock=clock, rng=rng)
-        self._directory: Directory = directory_of(on, name) if isinstance(on, Client | Backend | Gossip) else Given(name, on)
+        self._directory: Directory = directory_of(on, name) if isinstance(on, Client | Backend | Gossip) else StaticDirectory(name, on)
         self._version: int | None = None
         """The version of the directory that was last applied to the balancer."""
         self._tag = tag
@@ -235,7 +235,7 @@ class ServiceClient:
 
     def _time_limit(self, instance: Instance) -> AbstractAsyncContextManager[None]:
         seconds = self._attempt_timeout
-        return nullcontext() if seconds is None else TimeLimit(f"{self.name} at {instance}", seconds, self._timing)._block()
+        return nullcontext() if seconds is None else TimeoutPolicy(f"{self.name} at {instance}", seconds, self._timing)._block()
 
 
 def nothing_sent(error: Exception) -> bool:

@@ -29,7 +29,7 @@ RELOAD_MS = 1_000
 """The interval at which the key file is reloaded."""
 WARNING_MS = 60_000
 """The minimum interval between two warnings about rejected packets, because anyone can send such packets."""
-WORDS = {
+LOG_MESSAGES = {
     PeerJoined: "member joined",
     PeerLeft: "member left",
     PeerDied: "member died",
@@ -267,7 +267,7 @@ class Gossip:
         effects = self._started.take()
         for event in effects.events:
             log = program_logger().warning if isinstance(event, NameTaken) else program_logger().info
-            log(WORDS[type(event)], name=event.peer.name, address=event.peer.address)
+            log(LOG_MESSAGES[type(event)], name=event.peer.name, address=event.peer.address)
             self._events.tell(event)
         for send in effects.sends:
             data = encode(send.packet)

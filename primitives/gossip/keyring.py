@@ -33,7 +33,7 @@ AGE_MS_MAX = 300_000
 """The maximum clock skew between two members. Kerberos uses the same limit."""
 PLAIN = b"plain"
 """A pseudo-key that stands for no encryption. It allows encryption to be enabled while the members are running."""
-CREATE = "generate a key with `openssl rand -base64 32`"
+KEY_ADVICE = "generate a key with `openssl rand -base64 32`"
 
 
 class Keyring:
@@ -111,7 +111,7 @@ def _read_keys(path: str | os.PathLike[str]) -> list[bytes]:
         raise BadRequest(f"cannot read the key file {path}: {error.strerror}") from None
     keys = [_key(line, f"line {number} of {path}") for number, line in enumerate(lines, 1) if line]
     if not keys:
-        raise BadRequest(f"{path} contains no key; {CREATE}")
+        raise BadRequest(f"{path} contains no key; {KEY_ADVICE}")
     return keys
 
 
@@ -121,4 +121,4 @@ def _key(line: bytes, where: str) -> bytes:
     with suppress(ValueError):
         if len(key := b64decode(line, validate=True)) == KEY_BYTES:
             return key
-    raise BadRequest(f"{where} must be {KEY_BYTES} bytes in Base64; {CREATE}")
+    raise BadRequest(f"{where} must be {KEY_BYTES} bytes in Base64; {KEY_ADVICE}")

@@ -6,7 +6,7 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Network
 from math import ceil
 from typing import TYPE_CHECKING, Any
 
-from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter, refusal
+from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter, rate_limited_error
 
 if TYPE_CHECKING:
     from quorate.primitives.ratelimit.shared import DistributedRateLimiter
@@ -115,7 +115,7 @@ class RateLimitMiddleware:
                 # Without the denial response extension, the server turns a close before the handshake into a 403 response.
                 await send({"type": "websocket.close", "code": 1013, "reason": "rate limit exceeded"})
                 return
-        error = refusal(self._limiter.name, self._limiter.rate, "", 1, decision.retry_after)
+        error = rate_limited_error(self._limiter.name, self._limiter.rate, "", 1, decision.retry_after)
         body = str(error).encode()
         own = [(name.lower().encode(), value.encode()) for name, value in error.headers().items()]
         described = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", str(len(body)).encode())]

@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 from quorate.clock import LoopTiming, Timing, boot_ns, sleep
 from quorate.errors import BadRequest, Overloaded
 from quorate.forks import call_in_forked_child
-from quorate.primitives.decorators import Protection
+from quorate.primitives.decorators import Policy
 from quorate.primitives.errors import RateLimited
 from quorate.primitives.events import Events, call_in_loop
 from quorate.primitives.ratelimit.algorithms import (
@@ -99,7 +99,7 @@ class LimitingEnded:
     """The number of requests that were rejected since the matching `LimitingStarted`."""
 
 
-class Observer(Protocol):
+class RateLimitObserver(Protocol):
     """Receives the rejections and wait times of rate limiters. metrics.py implements it."""
 
     def refused(self, name: str) -> None: ...
@@ -107,7 +107,7 @@ class Observer(Protocol):
     def waited(self, name: str, seconds: float) -> None: ...
 
 
-observer: Observer | None = None
+observer: RateLimitObserver | None = None
 """The observer that is notified of the rejections and waits of all rate limiters in this process."""
 
 
@@ -115,7 +115,7 @@ Turn = asyncio.Future[None]
 """A waiter's entry in the queue of a key. It is resolved when the waiter reaches the head, or when its timeout expires."""
 
 
-class WaitingLimiter(Protection):
+class WaitingLimiter(Policy):
     """A limiter whose `async with` blocks and decorated coroutine functions wait until they are admitted. Leaving a block does nothing."""
 
     @abstractmethod
@@ -278,7 +278,7 @@ class RateLimiter(WaitingLimiter):
                 except KeyError:
                     pass
         if cost < 0:
-            raise negative(cost)
+            raise negative_cost_error(cost)
         try:
             self._lock.acquire()
             now, state = self._now(), self._recent.get(key)
@@ -305,7 +305,7 @@ class RateLimiter(WaitingLimiter):
             BadRequest: `cost` is negative.
         """
         if cost < 0:
-            raise negative(cost)
+            raise negative_cost_error(cost)
         with self._lock:
             algorithm, now = self._algorithm, self._now()
             allowed = self._decide(key, cost, now)
@@ -386,7 +386,7 @@ class RateLimiter(WaitingLimiter):
 
     def _refusal(self, key: str, cost: int) -> RateLimited:
         with self._lock:
-            return refusal(self.name, self.rate, key, cost, self._retry_after(key, cost, self._now()))
+            return rate_limited_error(self.name, self.rate, key, cost, self._retry_after(key, cost, self._now()))
 
     async def _wait_in_line(self, key: str, cost: int, timeout: float | None) -> None:
         """Waits in the queue of a key. Only the first waiter consults the algorithm, and each waiter that leaves wakes the first."""
@@ -529,11 +529,11 @@ def short_key(key: str) -> str:
     return key
 
 
-def negative(cost: int) -> BadRequest:
+def negative_cost_error(cost: int) -> BadRequest:
     return BadRequest(f"cost must be at least 0, got {cost}; consumed units cannot be returned")
 
 
-def refusal(name: str, rate: Rate, key: str, cost: int, retry_after: float | None) -> RateLimited:
+def rate_limited_error(name: str, rate: Rate, key: str, cost: int, retry_after: float | None) -> RateLimited:
     whose = f" for {key}" if key else ""
     if retry_after is None:
         return RateLimited(f"{name} allows {rate}{whose}, so a cost of {cost} can never be admitted")

@@ -13,18 +13,18 @@ from quorate.cluster.kv_api.results import WatchEvent
 from quorate.errors import Forbidden, LeaseNotFound, QuorateError
 from quorate.forks import call_in_forked_child
 from quorate.primitives.backends.interface import prefix_of
-from quorate.primitives.backends.keys.backend import KeyPlace
-from quorate.primitives.backends.keys.sessions import Session
-from quorate.primitives.backends.keys.store import change, found_in
+from quorate.primitives.backends.keys.backend import KeyBackend
+from quorate.primitives.backends.keys.sessions import LeaseSession
+from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.ratelimit.algorithms import Gcra
-from quorate.primitives.ratelimit.contact import REFUSALS, Contact
 from quorate.primitives.ratelimit.limiter import RateLimiter
+from quorate.primitives.ratelimit.outages import REFUSALS, OutageMonitor
 from quorate.primitives.ratelimit.rate import Rate
 
 TTL_S = 10.0
 """The time after which the share of a dead process is redistributed."""
-AGAIN_MS = 500
+RETRY_MS = 500
 """The backoff after an error from the cluster."""
 WATCHING_MAX = 16
 """Up to this many processes watch each other. Beyond it, one more process changes a share by less than 6%."""
@@ -32,7 +32,7 @@ POLL_MS = 3_000
 """The polling interval. It is about that of lease renewals, so polling at most doubles the requests of an idle process."""
 
 
-class Share(RateLimiter):
+class LocalShare(RateLimiter):
     """A local rate limiter that enforces one of `parts` equal shares of a limit."""
 
     parts = 1
@@ -48,10 +48,10 @@ class Share(RateLimiter):
             self._use(self._whole.divided(parts))
 
 
-class Members:
+class ShareMembership:
     """Keeps a share in step with the number of processes."""
 
-    def __init__(self, place: KeyPlace, name: str, share: Share, contact: Contact) -> None:
+    def __init__(self, place: KeyBackend, name: str, share: LocalShare, contact: OutageMonitor) -> None:
         self._place = place
         self._share = share
         self._contact = contact
@@ -103,14 +103,14 @@ class Members:
                 elif self._refusal is not None:  # An outage has followed the refusal.
                     self._refusal = None
                     self._answered.clear()
-                await sleep(store.timing, AGAIN_MS)
+                await sleep(store.timing, RETRY_MS)
 
-    async def _count(self, session: Session, key: bytes) -> None:
+    async def _count(self, session: LeaseSession, key: bytes) -> None:
         """Joins, and keeps the share up to date until this process has to join again."""
         store = self._place.store
         start, end = commands.prefix(self._prefix)
         joining = [commands.put(key, self._place.id, lease=session.lease.id), commands.range(start, end, count_only=True)]
-        found = found_in(await self._contact.answer(store.transaction([], joining)))
+        found = final_range(await self._contact.answer(store.transaction([], joining)))
         is_member = True
 
         def note(event: WatchEvent) -> bool:
@@ -123,7 +123,7 @@ class Members:
         while is_member and found.total and not session.lease.lost.is_set():
             self._share.divide(found.total)
             if found.total <= WATCHING_MAX:
-                await change(store, start, end, found.revision, note)
+                await wait_for_change(store, start, end, found.revision, note)
             else:
                 await sleep(store.timing, POLL_MS)
             found = await store.range(start, end, limit=1, keys_only=True)

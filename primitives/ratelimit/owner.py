@@ -54,7 +54,7 @@ class OwnedLimits:
         self._warning_due_ms = 0
 
     def method(self) -> Method:
-        return Method(self._take, (str, str, int, int, int, str, int), _needs)
+        return Method(self._take, (str, str, int, int, int, str, int), _permissions)
 
     def _take(
         self, connection: ServerConnection, id: int, group: str, name: str, count: int, period_s: int, burst: int, key: str, cost: int
@@ -107,12 +107,12 @@ class OwnedLimits:
         return RateLimitDecision(False, 0, FULL_RETRY_S, limit.rate.period_s)
 
 
-def _needs(group: str, name: str, *_: object) -> tuple[Permission, ...]:
+def _permissions(group: str, name: str, *_: object) -> tuple[Permission, ...]:
     """Returns the permissions that the limit would need if it were stored in keys, like the limits of the other modes."""
     return (Permission.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
 
 
-async def ask(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> RateLimitDecision:
+async def request_decision(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> RateLimitDecision:
     """Requests a decision from the current leader."""
     answer = await client.call(
         METHOD, client.group_name, name, rate.count, rate.period_s, burst, key, cost, repeatable=True

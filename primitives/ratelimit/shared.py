@@ -1,7 +1,7 @@
 """Distributed rate limits, which all processes of a cluster share.
 
 While the cluster is reachable, at most `max_per_period` units are admitted, and a request that the cluster cannot account for is rejected.
-Only during an outage (see contact.py) does each process fall back to its equal share of the rate.
+Only during an outage (see outages.py) does each process fall back to its equal share of the rate.
 """
 
 from collections import OrderedDict
@@ -16,24 +16,24 @@ from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.forks import call_in_forked_child
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Backend, prefix_of
-from quorate.primitives.backends.keys.backend import key_place
+from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.store import ClientStore
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.decorators import Function, name_of
 from quorate.primitives.events import Events
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.ratelimit import limiter, owner
-from quorate.primitives.ratelimit.contact import REFUSALS, Contact, Locks
-from quorate.primitives.ratelimit.limiter import RateLimitDecision, WaitingLimiter, negative, refusal, short_key
-from quorate.primitives.ratelimit.members import Members, Share
+from quorate.primitives.ratelimit.limiter import RateLimitDecision, WaitingLimiter, negative_cost_error, rate_limited_error, short_key
+from quorate.primitives.ratelimit.members import LocalShare, ShareMembership
+from quorate.primitives.ratelimit.outages import REFUSALS, KeyedLocks, OutageMonitor
 from quorate.primitives.ratelimit.rate import COUNT_MAX, Rate, parse_rate
-from quorate.primitives.ratelimit.uses import Uses
+from quorate.primitives.ratelimit.uses import UsageLog
 
 Mode = Literal["local", "owner", "quota", "strict"]
 
-ANSWER_S = 1.0
+TIMEOUT_S = 1.0
 """The default timeout. A leader election takes about a third of it."""
-AGAIN_MS = 1_000
+RETRY_MS = 1_000
 """The time for which an unresponsive cluster is not queried again."""
 CHUNKS = 20
 """The number of chunks into which the quota mode divides the rate.
@@ -120,13 +120,13 @@ class DistributedRateLimiter(WaitingLimiter):
         mode: Mode = "quota",
         burst: int | None = None,
         groups: Sequence[str] = (),
-        timeout: float = ANSWER_S,
+        timeout: float = TIMEOUT_S,
         fallback: bool = True,
     ) -> None:
         self.name = name
         self.rate = parse_rate(rate)
         self.mode = mode
-        self._place = key_place(on)
+        self._place = key_backend(on)
         self._timing = self._place.store.timing
         self._fallback = fallback
         if mode not in get_args(Mode):
@@ -147,21 +147,21 @@ class DistributedRateLimiter(WaitingLimiter):
         """The clients that owner mode queries, by the name of their group."""
         self._hashing = Rendezvous(list(self._owners))
         self._burst = burst or self.rate.count
-        self._share = Share(name, self.rate, self._burst, self._timing)
-        self._contact = Contact(self._timing, timeout, [client] if client else [])
-        self._group_contacts = {group: Contact(self._timing, timeout, [self._owners[group]]) for group in groups}
+        self._share = LocalShare(name, self.rate, self._burst, self._timing)
+        self._contact = OutageMonitor(self._timing, timeout, [client] if client else [])
+        self._group_contacts = {group: OutageMonitor(self._timing, timeout, [self._owners[group]]) for group in groups}
         """One monitor for each group, because the responses of one leader say nothing about another."""
-        self._members = Members(self._place, name, self._share, self._contact)
-        self._uses = Uses(store, prefix_of("limit", name) + b"use/", self.rate.period_s * 1000, self._contact)
+        self._members = ShareMembership(self._place, name, self._share, self._contact)
+        self._uses = UsageLog(store, prefix_of("limit", name) + b"use/", self.rate.period_s * 1000, self._contact)
         self._chunk_size = max(1, self.rate.count // CHUNKS)
         self._chunks: OrderedDict[str, Chunk] = OrderedDict()
         """The unused quota by key, oldest first."""
-        self._turns = Locks()
+        self._turns = KeyedLocks()
         """The locks that order the waiters for each key."""
-        self._taking = Locks()
+        self._taking = KeyedLocks()
         """The locks that let one request for each key reserve a chunk on behalf of all."""
         self._warning_due_ms = 0
-        self._outages: dict[Contact, int] = {}
+        self._outages: dict[OutageMonitor, int] = {}
         """The monitors that have detected an outage, each with the time of the next attempt."""
         self._events: Events[LimiterDisconnected | LimiterReconnected] = Events()
         call_in_forked_child(self)
@@ -202,7 +202,7 @@ class DistributedRateLimiter(WaitingLimiter):
             Overloaded: The cluster has no capacity, and `fallback` is False. `LimitReached` is also possible in this case.
         """
         if cost < 0:
-            raise negative(cost)
+            raise negative_cost_error(cost)
         if self._chunks and (left := self._use_chunk(key, cost)) is not None:
             return self._let_through(left)
         if self.mode == "local" and self._members.are_known and not self._outages:
@@ -241,7 +241,7 @@ class DistributedRateLimiter(WaitingLimiter):
         """
         decision = await self.take(key, cost=cost)
         if not decision.allowed:
-            raise refusal(self.name, self.rate, key, cost, decision.retry_after)
+            raise rate_limited_error(self.name, self.rate, key, cost, decision.retry_after)
 
     async def wait(self, key: str = "", *, cost: int = 1, timeout: float | None = None) -> None:
         """Waits until the request is admitted. Waiters in one process are admitted in order of arrival, but processes are not ordered.
@@ -259,11 +259,14 @@ class DistributedRateLimiter(WaitingLimiter):
         if decision.allowed:
             return
         if decision.retry_after is None or timeout == 0:
-            raise refusal(self.name, self.rate, key, cost, decision.retry_after)
-        async with time_limit(self._timing, timeout, lambda: refusal(self.name, self.rate, key, cost, decision.retry_after)), turn:
+            raise rate_limited_error(self.name, self.rate, key, cost, decision.retry_after)
+        async with (
+            time_limit(self._timing, timeout, lambda: rate_limited_error(self.name, self.rate, key, cost, decision.retry_after)),
+            turn,
+        ):
             while not (decision := await self.take(key, cost=cost)).allowed:
                 if decision.retry_after is None:
-                    raise refusal(self.name, self.rate, key, cost, None)
+                    raise rate_limited_error(self.name, self.rate, key, cost, None)
                 await sleep(self._timing, max(1, ceil(decision.retry_after * 1000)))
 
     def events(self) -> AsyncIterator[LimiterDisconnected | LimiterReconnected]:
@@ -283,15 +286,15 @@ class DistributedRateLimiter(WaitingLimiter):
     def _is_alone(self) -> bool:
         return bool(self._outages)
 
-    def _on_outage(self, contact: Contact, error: QuorateError) -> None:
+    def _on_outage(self, contact: OutageMonitor, error: QuorateError) -> None:
         if not self._is_alone:
             program_logger().warning(
                 "rate limiter disconnected from the cluster", name=self.name, reason=str(error), parts=self._share.parts
             )
             self._events.tell(LimiterDisconnected(str(error), self._share.parts))
-        self._outages[contact] = self._timing.now_ms() + AGAIN_MS
+        self._outages[contact] = self._timing.now_ms() + RETRY_MS
 
-    def _on_answer(self, contact: Contact) -> None:
+    def _on_answer(self, contact: OutageMonitor) -> None:
         if self._outages.pop(contact, None) is not None and not self._is_alone:
             program_logger().info("rate limiter reconnected to the cluster", name=self.name)
             self._events.tell(LimiterReconnected())
@@ -302,9 +305,9 @@ class DistributedRateLimiter(WaitingLimiter):
             program_logger().warning(
                 "rate limiter is rejecting requests because the cluster has no capacity", name=self.name, reason=str(error)
             )
-        return RateLimitDecision(False, 0, AGAIN_MS / 1000, self.rate.period_s)
+        return RateLimitDecision(False, 0, RETRY_MS / 1000, self.rate.period_s)
 
-    async def _ask(self, contact: Contact, group: str, key: str, cost: int) -> RateLimitDecision:
+    async def _ask(self, contact: OutageMonitor, group: str, key: str, cost: int) -> RateLimitDecision:
         answer_count = contact.answer_count
         # Otherwise the number of processes is not needed.
         if not self._members.are_known and (self._fallback or self.mode in ("local", "quota")):
@@ -314,7 +317,9 @@ class DistributedRateLimiter(WaitingLimiter):
             return self._share.take(short_key(key), cost=cost)
         if self.mode == "owner":
             client = self._owners[group]
-            decision = await contact.attempt(lambda: contact.answer(owner.ask(client, self.name, self.rate, self._burst, key, cost)))
+            decision = await contact.attempt(
+                lambda: contact.answer(owner.request_decision(client, self.name, self.rate, self._burst, key, cost))
+            )
         else:
             decision = await contact.attempt(lambda: self._ask_log(key, cost))
         if contact.answer_count > answer_count:  # A rejection from the local cache does not show that the cluster is back.

@@ -16,9 +16,9 @@ from quorate.clock import sleep
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import RangeResult
 from quorate.errors import LeaseNotFound, Overloaded, QuorateError
-from quorate.primitives.backends.keys.store import Store, StoreLease, found_in
+from quorate.primitives.backends.keys.store import KeyStore, StoreLease, final_range
 from quorate.primitives.backends.per_loop import is_running
-from quorate.primitives.ratelimit.contact import Contact, Locks
+from quorate.primitives.ratelimit.outages import KeyedLocks, OutageMonitor
 
 BATCHES = 20
 """The number of batches per period. On average a key exists for half a batch, a fortieth of the period, longer than necessary."""
@@ -32,7 +32,7 @@ WRITES_MAX = 3
 """The maximum number of attempts to record one use. A write is retried if its lease has expired, or expires too soon after the reply."""
 FULL_MAX = 10_000
 """The maximum number of exhausted keys that a process caches. Evicting one loses no usage: its next rejection merely costs a write."""
-LOOKS = 4
+RECHECKS_PER_BATCH = 4
 """The number of times per batch that an exhausted key is rechecked, regardless of the number of requests."""
 KEY_BYTES_MAX = 200
 """The maximum length of a rate limit key. A longer key is replaced by its hash, because keys may come from untrusted input."""
@@ -49,10 +49,10 @@ class Batch:
     """The number of writes in flight."""
 
 
-class Uses:
+class UsageLog:
     """One process's access to the uses of one limit."""
 
-    def __init__(self, store: Store, prefix: bytes, period_ms: int, contact: Contact) -> None:
+    def __init__(self, store: KeyStore, prefix: bytes, period_ms: int, contact: OutageMonitor) -> None:
         self._store = store
         self._timing = store.timing
         self._prefix = prefix
@@ -61,7 +61,7 @@ class Uses:
         self.batch_ms = max(1, period_ms // BATCHES)
         self._batches: deque[Batch] = deque()
         """The live batches, oldest first. New keys go into the last one."""
-        self._granting = Locks()
+        self._granting = KeyedLocks()
         self._expiring: asyncio.Task[None] | None = None
         self._numbers = count()
         self._full: OrderedDict[bytes, int] = OrderedDict()
@@ -98,7 +98,7 @@ class Uses:
         return (await self._contact.answer(self._store.range(prefix=prefix, limit=1, keys_only=True))).total
 
     def _look_later(self, prefix: bytes) -> None:
-        self._full[prefix] = self._timing.now_ms() + self.batch_ms // LOOKS
+        self._full[prefix] = self._timing.now_ms() + self.batch_ms // RECHECKS_PER_BATCH
         if len(self._full) > FULL_MAX:
             self._full.popitem(last=False)
 
@@ -109,7 +109,7 @@ class Uses:
             raise Overloaded(f"the cluster already stores the maximum of {USES_MAX:,} uses for this limit; shorten the period")
 
     def _note_total(self, total: int) -> None:
-        self._crowded_until_ms = self._timing.now_ms() + self.batch_ms // LOOKS if total >= USES_MAX else None
+        self._crowded_until_ms = self._timing.now_ms() + self.batch_ms // RECHECKS_PER_BATCH if total >= USES_MAX else None
 
     async def _write(self, prefix: bytes, number: int, most: int) -> int | None:
         """Records the uses. Returns how many more fit, which is negative if these did not, or None if the write has to be retried."""
@@ -130,7 +130,7 @@ class Uses:
             batch.pending_count -= 1
             batch.last_ms = self._timing.now_ms()
         if is_first:
-            self._note_total(found_in(result).total)
+            self._note_total(final_range(result).total)
         before = result.results[0]
         assert isinstance(before, RangeResult), before
         left = most - before.total - number

@@ -18,7 +18,7 @@ from typing import Literal, ParamSpec, Protocol, TypeVar, get_args
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
 from quorate.primitives.blocks import Blocks
-from quorate.primitives.decorators import BlockProtection, Function, check_name
+from quorate.primitives.decorators import BlockPolicy, Function, check_name
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.events import Events
 from quorate.primitives.resilience.timeouts import has_failed, is_timeout, was_never_sent
@@ -29,12 +29,12 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 State = Literal["closed", "open", "half-open", "forced-open", "disabled", "metrics-only"]
-IMPOSSIBLE = {("closed", "half-open"), ("metrics-only", "open"), ("metrics-only", "half-open")}
+FORBIDDEN_TRANSITIONS = {("closed", "half-open"), ("metrics-only", "open"), ("metrics-only", "half-open")}
 """The forbidden transitions. Trials only follow the open state, and a breaker that only collects metrics never opens."""
-LETTING_THROUGH = ("closed", "disabled", "metrics-only")
+ADMITTING_STATES = ("closed", "disabled", "metrics-only")
 OPEN_S_MIN = 0.001
 """The minimum time in the open state. With a duration of zero, every call would be a trial."""
-Begun = tuple[Window, int]
+CallStart = tuple[Window, int]
 """The state of a call in progress: the window in which it counts, and its start time if slow calls are tracked."""
 LOG = logging.getLogger("quorate")
 
@@ -53,7 +53,7 @@ class CircuitBreakerStateChanged:
     """A human-readable reason for the transition."""
 
 
-class Observer(Protocol):
+class CircuitBreakerObserver(Protocol):
     """Receives the rejections and state changes of circuit breakers. metrics.py implements it."""
 
     def refused(self, name: str) -> None: ...
@@ -61,11 +61,11 @@ class Observer(Protocol):
     def changed(self, name: str, state: State) -> None: ...
 
 
-observer: Observer | None = None
+observer: CircuitBreakerObserver | None = None
 """The observer that is notified about all circuit breakers in this process."""
 
 
-class CircuitBreaker(BlockProtection):
+class CircuitBreaker(BlockPolicy):
     """A circuit breaker, which rejects calls while too many recent calls have failed or were slow.
 
     By default it opens when half of the last 100 calls have failed, and admits a trial call after 30 s. Use it as a decorator, or in an
@@ -153,7 +153,7 @@ class CircuitBreaker(BlockProtection):
         self._events: Events[CircuitBreakerStateChanged] = Events()
         self._unreported = deque[CircuitBreakerStateChanged]()
         """The state changes that are logged once the state lock is released."""
-        self._blocks: Blocks[Begun] = Blocks()
+        self._blocks: Blocks[CallStart] = Blocks()
         self._begin("closed")
 
     def _begin(self, state: State) -> None:
@@ -215,7 +215,7 @@ class CircuitBreaker(BlockProtection):
         if state not in get_args(State):
             raise BadRequest(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
         with STATE_LOCK:
-            if (self._state, state) in IMPOSSIBLE:
+            if (self._state, state) in FORBIDDEN_TRANSITIONS:
                 raise BadRequest(f"a circuit breaker cannot switch from {self._state} to {state}")
             if state == "open":
                 self._open("was opened manually", self._now())
@@ -290,7 +290,7 @@ class CircuitBreaker(BlockProtection):
     def _sync_blocks(self, function: Function) -> Callable[[], "CircuitBreakerCall"]:
         return self.call
 
-    def _begin_call(self) -> Begun:
+    def _begin_call(self) -> CallStart:
         window = self._counting
         if window is None:
             try:
@@ -314,7 +314,7 @@ class CircuitBreaker(BlockProtection):
         if self._state == "half-open" and self._free_trials:
             self._free_trials -= 1
             self._until_ns = now + round((self._half_open_for or self._open_s) * 1e9)
-        elif self._state not in LETTING_THROUGH:
+        elif self._state not in ADMITTING_STATES:
             raise self._refusal(now)
 
     def _refusal(self, now: int) -> BreakerOpen:
@@ -325,7 +325,7 @@ class CircuitBreaker(BlockProtection):
         wait = (self._until_ns - now) / 1e9
         return BreakerOpen(f"{self.name} {self._reason}; the next trial call is in {round(wait, 1):g} s", retry_after=wait)
 
-    def _end_call(self, begun: Begun, error: BaseException | None) -> None:
+    def _end_call(self, begun: CallStart, error: BaseException | None) -> None:
         window, began_ns = begun
         if error is None and window is self._counting and not self._slow_ns:
             window.add()

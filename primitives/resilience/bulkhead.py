@@ -13,7 +13,7 @@ from quorate.clock import boot_ns
 from quorate.errors import BadRequest
 from quorate.forks import call_in_forked_child
 from quorate.primitives.blocks import is_entered_by_generator
-from quorate.primitives.decorators import BlockProtection
+from quorate.primitives.decorators import BlockPolicy
 from quorate.primitives.errors import BulkheadFull
 from quorate.primitives.events import call_in_loop
 from quorate.primitives.resilience.timeouts import mark_never_sent
@@ -53,7 +53,7 @@ class Waiter:
             self.woken.set_result(None)
 
 
-class Bulkhead(BlockProtection):
+class Bulkhead(BlockPolicy):
     """A bulkhead, which limits the number of concurrent calls so that one slow dependency cannot exhaust a process's resources.
 
     Use it as a decorator, or in an `async with` or `with` statement. Threads and event loops can share a bulkhead.

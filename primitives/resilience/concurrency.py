@@ -14,17 +14,17 @@ from quorate.clock import Timing, boot_ns
 from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
 from quorate.primitives.blocks import is_entered_by_generator
-from quorate.primitives.decorators import BlockProtection, Function
+from quorate.primitives.decorators import BlockPolicy, Function
 from quorate.primitives.errors import BulkheadFull
 from quorate.primitives.resilience.bulkhead import collect_abandoned_streams
 from quorate.primitives.resilience.timeouts import is_timeout
 from quorate.primitives.threads import STATE_LOCK
 
-AFTER_DROP = 0.9
+BACKOFF_RATIO = 0.9
 """The factor by which the limit is multiplied after a dropped request."""
 
 
-class Adaptation(ABC):
+class LimitAlgorithm(ABC):
     """An algorithm that computes the next limit from the current limit and one latency sample."""
 
     @abstractmethod
@@ -32,14 +32,14 @@ class Adaptation(ABC):
         """Returns the limit after a request that completed in `took` seconds while at least half of the limit was in use."""
 
 
-class Aimd(Adaptation):
+class Aimd(LimitAlgorithm):
     """Additive increase, multiplicative decrease, as in TCP Reno. Only dropped requests lower the limit."""
 
     def next(self, limit: float, took: float) -> float:
         return limit + 1 / limit  # The limit grows by one for each round of requests.
 
 
-class Vegas(Adaptation):
+class Vegas(LimitAlgorithm):
     """Estimates the server's queue from the latency above the minimum, and keeps that queue short, as in TCP Vegas."""
 
     PROBE_ROUNDS = 30
@@ -65,7 +65,7 @@ class Vegas(Adaptation):
         return limit - step / limit if queued > 6 * step else limit
 
 
-class Gradient2(Adaptation):
+class Gradient2(LimitAlgorithm):
     """Netflix's Gradient2 algorithm, which compares each latency with the long-term average and allows a small queue."""
 
     REMEMBERED = 600
@@ -87,7 +87,7 @@ class Gradient2(Adaptation):
         return limit + self.SMOOTHING * (limit * gradient + self.QUEUE - limit)
 
 
-ADAPTATIONS: dict[str, type[Adaptation]] = {"aimd": Aimd, "vegas": Vegas, "gradient2": Gradient2}
+ALGORITHMS: dict[str, type[LimitAlgorithm]] = {"aimd": Aimd, "vegas": Vegas, "gradient2": Gradient2}
 
 
 class LimitedRequest:
@@ -101,7 +101,7 @@ class LimitedRequest:
         self.is_dropped = True
 
 
-class RequestBlock(BlockProtection):
+class RequestBlock(BlockPolicy):
     """The context manager for one request that `ConcurrencyLimiter.request` returns.
 
     Entering it, with `with` or `async with`, returns a `LimitedRequest`. As a decorator, it is equivalent to its limiter.
@@ -128,11 +128,11 @@ class RequestBlock(BlockProtection):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.__exit__(kind, error, trace)
 
-    def _layers(self) -> Sequence[BlockProtection]:
+    def _layers(self) -> Sequence[BlockPolicy]:
         return (self._limiter,)
 
 
-class ConcurrencyLimiter(BlockProtection):
+class ConcurrencyLimiter(BlockPolicy):
     """An adaptive concurrency limiter, which adjusts its limit to the observed latency and rejects requests above the limit.
 
     Use it as a decorator, or through `request`. A request lowers the limit if it raises `TimeoutError` or `Refused`, if an enclosing
@@ -171,14 +171,14 @@ class ConcurrencyLimiter(BlockProtection):
         most: int = 1_000,
         clock: Timing | None = None,
     ) -> None:
-        if algorithm not in ADAPTATIONS:
-            raise BadRequest(f"algorithm must be one of {', '.join(ADAPTATIONS)}, got {algorithm!r}")
+        if algorithm not in ALGORITHMS:
+            raise BadRequest(f"algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r}")
         if not 1 <= least <= initial <= most:
             raise BadRequest(
                 f"the limits must satisfy 1 <= minimum <= initial <= maximum, got minimum={least}, initial={initial}, maximum={most}"
             )
         self.name = name
-        self._adaptation = ADAPTATIONS[algorithm]()
+        self._adaptation = ALGORITHMS[algorithm]()
         self._limit = float(initial)
         self._least, self._most = least, most
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
@@ -230,7 +230,7 @@ class ConcurrencyLimiter(BlockProtection):
                 count = len(self._under_way)
                 self._under_way.discard(request)
                 if request.is_dropped:
-                    self._set(self._limit * AFTER_DROP)
+                    self._set(self._limit * BACKOFF_RATIO)
                 elif is_answered and count * 2 >= self._limit:
                     self._set(self._adaptation.next(self._limit, took))
 

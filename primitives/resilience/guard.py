@@ -13,19 +13,19 @@ from typing import ParamSpec, TypeVar, cast
 from quorate.clock import LoopTiming, Timing
 from quorate.errors import BadRequest
 from quorate.primitives.blocks import Blocks
-from quorate.primitives.decorators import BlockProtection, Function, Kind, Protection, kind_of, name_of
+from quorate.primitives.decorators import BlockPolicy, Function, Kind, Policy, kind_of, name_of
 from quorate.primitives.ratelimit.limiter import RateLimiter
 from quorate.primitives.ratelimit.rate import Rate
 from quorate.primitives.resilience.breaker import CircuitBreaker
 from quorate.primitives.resilience.bulkhead import Bulkhead
-from quorate.primitives.resilience.retrying import PAUSE_S_MAX, Retry, RetryOn
-from quorate.primitives.resilience.timeouts import TimeLimit
+from quorate.primitives.resilience.retrying import BACKOFF_S_MAX, Retry, RetryOn
+from quorate.primitives.resilience.timeouts import TimeoutPolicy
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class InTurn(Protection):
+class RateLimitPolicy(Policy):
     """Waits until a rate limiter admits the call.
 
     Raises RateLimited immediately if the call cannot be admitted within `timeout`, or if it is synchronous and would have to wait.
@@ -60,7 +60,7 @@ class InTurn(Protection):
         return limited
 
 
-class Fallback(Protection):
+class Fallback(Policy):
     """Calls another function, with the same arguments, when the first one raises an exception."""
 
     _needs_result = True
@@ -104,7 +104,7 @@ class Fallback(Protection):
     _around_async_generator = _around_generator
 
 
-class Guard(BlockProtection):
+class Guard(BlockPolicy):
     """Combines a fallback, timeouts, retries, a rate limit, a circuit breaker and a bulkhead. Only the policies that are given apply.
 
     From the outermost to the innermost, the order is: fallback, `timeout`, retry, rate limit, circuit breaker, bulkhead, `attempt_timeout`.
@@ -153,7 +153,7 @@ class Guard(BlockProtection):
         self.name = name
         timing = clock or LoopTiming()
         if isinstance(attempts, int):
-            on, pause_max = Exception if retry_on is None else retry_on, min(PAUSE_S_MAX, timeout or PAUSE_S_MAX)
+            on, pause_max = Exception if retry_on is None else retry_on, min(BACKOFF_S_MAX, timeout or BACKOFF_S_MAX)
             attempts = Retry(on=on, attempts=attempts, pause_max=pause_max, clock=clock, rng=rng)
         elif retry_on is not None:
             raise BadRequest(
@@ -168,12 +168,12 @@ class Guard(BlockProtection):
                 named.name = named.name or name
         parts = (
             Fallback(fallback) if fallback is not None else None,
-            TimeLimit(name, timeout, timing) if timeout is not None else None,
+            TimeoutPolicy(name, timeout, timing) if timeout is not None else None,
             attempts,
-            InTurn(rate, timeout) if rate is not None else None,
+            RateLimitPolicy(rate, timeout) if rate is not None else None,
             breaker,
             concurrency,
-            TimeLimit(f"an attempt of {name}", attempt_timeout, timing) if attempt_timeout is not None else None,
+            TimeoutPolicy(f"an attempt of {name}", attempt_timeout, timing) if attempt_timeout is not None else None,
         )
         self._parts = [part for part in parts if part is not None]
         """The policies, from the outermost to the innermost."""
@@ -196,5 +196,5 @@ class Guard(BlockProtection):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         await self._blocks.end().__aexit__(kind, error, trace)
 
-    def _layers(self) -> Sequence[Protection]:
+    def _layers(self) -> Sequence[Policy]:
         return self._parts

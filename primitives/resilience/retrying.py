@@ -15,7 +15,7 @@ from typing import ParamSpec, TypeVar, cast, overload
 from quorate.backoff import Backoff
 from quorate.clock import LoopTiming, ManualClock, Timing, sleep, sleep_blocking
 from quorate.errors import BadRequest, Refused
-from quorate.primitives.decorators import Kind, Protection, kind_of
+from quorate.primitives.decorators import Kind, Policy, kind_of
 from quorate.primitives.threads import STATE_LOCK
 
 P = ParamSpec("P")
@@ -23,7 +23,7 @@ R = TypeVar("R")
 RetryOn = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], bool]
 """Selects the exceptions to retry: a class, a tuple of classes, or a predicate."""
 
-PAUSE_S_MAX = 5.0
+BACKOFF_S_MAX = 5.0
 """The default upper bound of the backoff. A longer wait does not belong inside a call."""
 
 
@@ -78,7 +78,7 @@ def _is_one_of(classes: tuple[type, ...], error: Exception) -> bool:
     return isinstance(error, classes)
 
 
-class Retry(Protection):
+class Retry(Policy):
     """The retry policy that `retry` returns. Use it as a decorator, or as the `attempts` of a `Guard`.
 
     Threads and event loops can share it.
@@ -105,7 +105,7 @@ class Retry(Protection):
         on: RetryOn = Exception,
         attempts: int = 3,
         pause: float = 0.05,
-        pause_max: float = PAUSE_S_MAX,
+        pause_max: float = BACKOFF_S_MAX,
         idempotent: bool = False,
         budget: RetryBudget | None = None,
         is_definite: Callable[[Exception], bool] = is_definite,

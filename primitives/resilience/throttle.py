@@ -9,13 +9,13 @@ from types import TracebackType
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
-from quorate.primitives.decorators import BlockProtection, check_name
+from quorate.primitives.decorators import BlockPolicy, check_name
 from quorate.primitives.errors import Throttled
 from quorate.primitives.resilience.timeouts import has_failed
 from quorate.primitives.resilience.windows import TimeWindow
 
 
-class Throttle(BlockProtection):
+class Throttle(BlockPolicy):
     """A client-side adaptive throttle, which rejects a growing fraction of calls locally as the server rejects more of them.
 
     A call is rejected with the probability `max(0, (requests - surplus * accepted) / (requests + 1))`. Use the throttle as a decorator, or

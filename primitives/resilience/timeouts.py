@@ -13,14 +13,14 @@ from types import TracebackType
 from quorate.clock import Timing, to_ms
 from quorate.errors import BadRequest
 from quorate.primitives.blocks import BlockCancellation
-from quorate.primitives.decorators import BlockProtection, Function, name_of
-from quorate.primitives.errors import OWN_REFUSALS
+from quorate.primitives.decorators import BlockPolicy, Function, name_of
+from quorate.primitives.errors import LOCAL_REJECTIONS
 
 _innermost: ContextVar["TimedBlock | None"] = ContextVar("quorate_innermost_timeout", default=None)
 """The innermost open timeout. Child tasks need it because TaskGroup and wait_for cancel them without passing the message on."""
 
 
-class Expired(str):
+class TimeoutMessage(str):
     """The message of a timeout. Its type marks the CancelledError and the TimeoutError that carry it."""
 
 
@@ -28,7 +28,7 @@ def is_timeout(error: BaseException | None) -> bool:
     """Returns whether a timeout of a Guard or a ServiceClient ended the call, after the call was made."""
     if not isinstance(error, asyncio.CancelledError | TimeoutError) or was_never_sent(error):
         return False
-    if error.args and isinstance(error.args[0], Expired):
+    if error.args and isinstance(error.args[0], TimeoutMessage):
         return True
     block = _innermost.get() if isinstance(error, asyncio.CancelledError) else None
     while block is not None:
@@ -53,17 +53,17 @@ def has_failed(error: BaseException | None, failures: type[Exception] | tuple[ty
         return False
     if is_timeout(error):
         return True
-    if not isinstance(error, Exception) or isinstance(error, OWN_REFUSALS) or was_never_sent(error):
+    if not isinstance(error, Exception) or isinstance(error, LOCAL_REJECTIONS) or was_never_sent(error):
         return None
     return isinstance(error, failures)
 
 
-class TimeLimit(BlockProtection):
+class TimeoutPolicy(BlockPolicy):
     """Cancels a call after `seconds` and raises TimeoutError."""
 
     def __init__(self, what: str, seconds: float, timing: Timing) -> None:
         self._timeout_ms = to_ms(seconds)
-        self._message = Expired(f"{what} timed out after {seconds:g} s")
+        self._message = TimeoutMessage(f"{what} timed out after {seconds:g} s")
         self._timing = timing
 
     def __repr__(self) -> str:
@@ -81,7 +81,7 @@ class TimeLimit(BlockProtection):
 class TimedBlock:
     """One block under a timeout."""
 
-    def __init__(self, timing: Timing, timeout_ms: int, message: Expired) -> None:
+    def __init__(self, timing: Timing, timeout_ms: int, message: TimeoutMessage) -> None:
         self._timing = timing
         self._timeout_ms = timeout_ms
         self._message = message

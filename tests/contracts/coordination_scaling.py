@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from quorate import Barrier, Counter, Latch, Queue
-from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.backend import KeyBackend
 from tests.contracts.places import LONG_S
 from tests.contracts.scaling import MeteredWorld
 from tests.support.primitives.costs import Cost, assert_constant_cost
@@ -25,7 +25,7 @@ SAMPLE_COUNT = 20
 class Crowd:
     """`places` has one entry for each member. `place` belongs to a bystander."""
 
-    def __init__(self, world: MeteredWorld, name: str, place: KeyPlace, places: list[KeyPlace]) -> None:
+    def __init__(self, world: MeteredWorld, name: str, place: KeyBackend, places: list[KeyBackend]) -> None:
         self.world, self.name, self.place, self.places, self.count = world, name, place, places, len(places)
         self.cost = Cost()
 

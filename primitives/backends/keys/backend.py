@@ -12,21 +12,21 @@ from quorate.primitives.backends.interface import Backend, Contender, LockHandle
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
 from quorate.primitives.backends.keys.lock_delay import DelayedWaiter, MarkedEntry
-from quorate.primitives.backends.keys.sessions import Sessions
-from quorate.primitives.backends.keys.store import ClientStore, Store
+from quorate.primitives.backends.keys.sessions import LeaseSessionPool
+from quorate.primitives.backends.keys.store import ClientStore, KeyStore
 from quorate.primitives.backends.keys.wait_queue import describe, first_of, queue_of, read_queue
 from quorate.primitives.backends.waiter import SETTLED_MS
 
 
-class KeyPlace(Backend):
+class KeyBackend(Backend):
     """The lock backend on a key-value store: either a cluster, through one client, or the store of an InMemoryBackend."""
 
-    def __init__(self, store: Store, *, settled_ms: int = SETTLED_MS) -> None:
+    def __init__(self, store: KeyStore, *, settled_ms: int = SETTLED_MS) -> None:
         self.store = store
         self.settled_ms = settled_ms
         self.id = f"{store.rng.getrandbits(32):08x}"
         """Distinguishes the tasks of this process from those of others."""
-        self.sessions = Sessions(store)
+        self.sessions = LeaseSessionPool(store)
         self.kept: dict[object, object] = {}
         """Objects that other modules cache for the lifetime of this backend, each under its own key."""
         call_in_forked_child(self)
@@ -74,21 +74,21 @@ class KeyPlace(Backend):
                     await anext(changes)
 
 
-def place_of(on: Client | Backend) -> Backend:
+def backend_of(on: Client | Backend) -> Backend:
     """Returns the backend of a client. Each client has one, so that its locks share leases."""
     if isinstance(on, Backend):
         return on
     internals = internals_of(on)
-    place = internals.kept.get(KeyPlace)
-    if not isinstance(place, KeyPlace):
-        place = internals.kept[KeyPlace] = KeyPlace(ClientStore(on))
+    place = internals.kept.get(KeyBackend)
+    if not isinstance(place, KeyBackend):
+        place = internals.kept[KeyBackend] = KeyBackend(ClientStore(on))
         internals.at_close.append(place.sessions.close)
     return place
 
 
-def key_place(on: Client | Backend) -> KeyPlace:
+def key_backend(on: Client | Backend) -> KeyBackend:
     """Like `backend_of`, but for the primitives that need a key-value service. Raises BadRequest for any other backend."""
-    place = place_of(on)
-    if not isinstance(place, KeyPlace):
+    place = backend_of(on)
+    if not isinstance(place, KeyBackend):
         raise BadRequest(f"this primitive requires a Quorate cluster or an InMemoryBackend, got {place!r}")
     return place

@@ -7,8 +7,8 @@ from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult
 from quorate.errors import LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.backends.interface import LockRequest, prefix_of
-from quorate.primitives.backends.keys.sessions import Joined, Session, Sessions
-from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.sessions import LeaseSession, LeaseSessionPool, WriteBatch
+from quorate.primitives.backends.keys.store import KeyStore
 from quorate.primitives.backends.keys.wait_queue import sample_query
 from quorate.primitives.backends.session_pool import Dependent
 from quorate.primitives.backends.waiter import Waiter
@@ -18,10 +18,10 @@ from quorate.primitives.errors import LockLost
 class QueueEntry:
     """One contender's key, and the session whose lease the key is attached to."""
 
-    session: Session
+    session: LeaseSession
     """The current session. The attribute exists once `has_session` is true."""
 
-    def __init__(self, store: Store, sessions: Sessions, wanted: LockRequest) -> None:
+    def __init__(self, store: KeyStore, sessions: LeaseSessionPool, wanted: LockRequest) -> None:
         self.store = store
         self.wanted = wanted
         self.prefix = prefix_of(wanted.kind, wanted.name)
@@ -29,7 +29,7 @@ class QueueEntry:
         self.has_session = False
         self.owner: Dependent | None = None
         """The waiter, and later the holder, that is notified if the lease is lost."""
-        self.writing: Joined | None = None
+        self.writing: WriteBatch | None = None
         """The latest batch that contains the write of the key."""
         self.is_repeated = False
         """True if an earlier attempt may have written the key, so that the last write does not reveal its position."""

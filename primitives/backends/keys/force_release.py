@@ -7,11 +7,11 @@ from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import TxnResult
 from quorate.errors import QuorateError
-from quorate.primitives.backends.keys.recipe import KeyHold, KeyWaiter
-from quorate.primitives.backends.waiter import SETTLED_MS, TAKEN_AWAY
+from quorate.primitives.backends.keys.recipe import KeyHandle, KeyWaiter
+from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS
 
 
-class WatchedHold(KeyHold):
+class WatchedHandle(KeyHandle):
     """A handle that starts to watch its key after `settled_ms`. A holder that finishes sooner detects a force-release on release."""
 
     def __init__(self, waiter: KeyWaiter, token: int, settled_ms: int) -> None:
@@ -33,13 +33,13 @@ class WatchedHold(KeyHold):
         was_gone = await super()._delete()
         # During a slow release the key can also expire with its lease, or be deleted by the next holder: see ContendedHandle.
         if was_gone and self.left_ms and timing.now_ms() - began_ms < SETTLED_MS:
-            self.lose(TAKEN_AWAY)
+            self.lose(FORCE_RELEASED)
         return was_gone
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note
         if not (await self._write_description()).succeeded:
-            self.lose(TAKEN_AWAY)
+            self.lose(FORCE_RELEASED)
 
     @cached_property
     def _writing(self) -> asyncio.Lock:
@@ -63,7 +63,7 @@ class WatchedHold(KeyHold):
                 await self._wait_for_deletion(result.revision)
         except QuorateError:
             return  # The lease expires if the cluster stays unreachable.
-        self.lose(TAKEN_AWAY)
+        self.lose(FORCE_RELEASED)
 
     async def _wait_for_deletion(self, revision: int) -> None:
         key = self.entry.key

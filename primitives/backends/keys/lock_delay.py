@@ -13,14 +13,14 @@ from quorate.cluster.kv_api.results import RangeResult, TxnResult
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
 
-MARK = b"mark"
+MARKER = b"mark"
 """The suffix of the marker key, which follows the prefix of the queue in place of a contender's ID."""
 
 
 class MarkedEntry(QueueEntry):
     @property
     def removal(self) -> list[Operation]:
-        return [*super().removal, commands.delete(self.prefix + MARK)]
+        return [*super().removal, commands.delete(self.prefix + MARKER)]
 
     def _send_removal(self) -> Awaitable[TxnResult]:
         return self.store.transaction([], self.removal)
@@ -36,7 +36,7 @@ class DelayedWaiter(NotifiedWaiter):
 
     async def _acquire(self) -> int:
         token = await super()._acquire()
-        store, key, mark = self.entry.store, self.entry.key, self.entry.prefix + MARK
+        store, key, mark = self.entry.store, self.entry.key, self.entry.prefix + MARKER
         if self._may_have_mark and (await store.range(*commands.single(mark))).items:
             await sleep(store.timing, to_ms(self.wanted.delay))
         # The marker has no lease to keep. The flag makes this a coordination command, which is accepted above the storage quota.

@@ -42,15 +42,15 @@ class KeyWaiter(Waiter):
             found = await wait_for_one_of(store, prefix, blocking, found.revision)
         raise self.entry.removed()
 
-    def _hold(self, token: int) -> "KeyHold":
-        return KeyHold(self.entry, token)
+    def _hold(self, token: int) -> "KeyHandle":
+        return KeyHandle(self.entry, token)
 
     def _leave(self) -> None:
         """Safeguard: a contender that stops waiting deletes its key."""
         self.entry.withdraw()
 
 
-class KeyHold(LockHandle):
+class KeyHandle(LockHandle):
     def __init__(self, entry: QueueEntry, token: int) -> None:
         super().__init__(token)
         self.entry = entry

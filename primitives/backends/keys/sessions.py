@@ -12,18 +12,18 @@ from quorate.cluster.kv_api.limits import LEASE_KEYS_MAX
 from quorate.cluster.kv_api.results import LimitReached, TxnResult
 from quorate.errors import Forbidden, QuorateError, TooLarge, Uncertain
 from quorate.primitives.backends.keys.handover.subscription import TurnSubscription
-from quorate.primitives.backends.keys.store import Store, StoreLease
+from quorate.primitives.backends.keys.store import KeyStore, StoreLease
 from quorate.primitives.backends.session_pool import Dependent, SessionPool
 
-WRITE_AGAIN_MS = 200
+RETRY_MS = 200
 """The backoff before a failed write is retried. Retries continue for as long as the lease is alive."""
-JOINED_MAX = 64
+BATCH_COUNT_MAX = 64
 """The maximum number of transactions in one batch. A node applies the batch without yielding, in less than a millisecond."""
 CROWDED_COUNT = LEASE_KEYS_MAX // 4
 """A session with this many dependents takes no more jobs. A job has two keys on the lease, so half of the lease remains for locks."""
 
 
-class Part(NamedTuple):
+class BatchEntry(NamedTuple):
     """One transaction in a batch, with the positions of its operations."""
 
     result: "asyncio.Future[TxnResult]"
@@ -31,33 +31,33 @@ class Part(NamedTuple):
     writes: slice
 
 
-def _fail(parts: list[Part], error: QuorateError) -> None:
+def _fail(parts: list[BatchEntry], error: QuorateError) -> None:
     for part in parts:
         if not part.result.done():
             part.result.set_exception(copy(error))  # Each caller gets its own traceback.
 
 
-class Joined:
+class WriteBatch:
     """The small transactions of one event loop iteration, which are written as one log entry."""
 
     def __init__(self) -> None:
         self.names: set[bytes] = set()
         self.reads: list[Operation] = []
         self.writes: list[Operation] = []
-        self.waiting: list[Part] = []
+        self.waiting: list[BatchEntry] = []
         self.has_ended = asyncio.Event()
 
 
-class Session:
+class LeaseSession:
     """A lease that is shared by everything that one client holds with the same TTL."""
 
-    def __init__(self, store: Store, lease: StoreLease) -> None:
+    def __init__(self, store: KeyStore, lease: StoreLease) -> None:
         self.lease = lease
         self.dependents: dict[Dependent, None] = {}
         self.turns = TurnSubscription(store, lease.id)
         self._store = store
         self._loop = asyncio.get_running_loop()  # The loop is cached, because get_running_loop makes a system call.
-        self._joined = Joined()
+        self._joined = WriteBatch()
         self._watching = store.background.start(self._watch())
 
     @property
@@ -81,33 +81,35 @@ class Session:
         with suppress(RuntimeError):  # A task of a closed event loop may still be waiting for the event.
             self.lease.lost.set()
 
-    def join(self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()) -> tuple["asyncio.Future[TxnResult]", Joined]:
+    def join(
+        self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()
+    ) -> tuple["asyncio.Future[TxnResult]", WriteBatch]:
         """Adds a transaction to the current batch, and returns the future of its result and the batch.
 
         A batch never contains two transactions with the same `name`, so revisions order the writes under each name. All reads of a batch
         come before its writes. Cancelling one future does not affect the other transactions.
         """
         joined = self._joined
-        if not joined.names or name in joined.names or len(joined.names) >= JOINED_MAX:
-            joined = self._joined = Joined()
+        if not joined.names or name in joined.names or len(joined.names) >= BATCH_COUNT_MAX:
+            joined = self._joined = WriteBatch()
             self._store.background.start(self._write_joined(joined))
         future: asyncio.Future[TxnResult] = self._loop.create_future()
         joined.names.add(name)
         joined.reads += reads
         joined.writes += writes
         read_count, write_count = len(joined.reads), len(joined.writes)
-        joined.waiting.append(Part(future, slice(read_count - len(reads), read_count), slice(write_count - len(writes), write_count)))
+        joined.waiting.append(BatchEntry(future, slice(read_count - len(reads), read_count), slice(write_count - len(writes), write_count)))
         return future, joined
 
-    async def _write_joined(self, joined: Joined) -> None:
+    async def _write_joined(self, joined: WriteBatch) -> None:
         if joined is self._joined:
-            self._joined = Joined()
+            self._joined = WriteBatch()
         try:
             await self._write_all(joined.reads, joined.writes, joined.waiting)
         finally:
             joined.has_ended.set()
 
-    async def _write_all(self, reads: list[Operation], writes: list[Operation], waiting: list[Part]) -> None:
+    async def _write_all(self, reads: list[Operation], writes: list[Operation], waiting: list[BatchEntry]) -> None:
         try:
             result = await self._store.transaction([], reads + writes)
         except (TooLarge, LimitReached, Forbidden) as error:
@@ -115,7 +117,7 @@ class Session:
                 _fail(waiting, error)
             else:  # The error may be caused by only one transaction, so each is retried separately.
                 for part in waiting:
-                    await self._write_all(reads[part.reads], writes[part.writes], [Part(part.result, slice(None), slice(None))])
+                    await self._write_all(reads[part.reads], writes[part.writes], [BatchEntry(part.result, slice(None), slice(None))])
         except QuorateError as error:
             _fail(waiting, error)
         except asyncio.CancelledError:
@@ -135,7 +137,7 @@ class Session:
             try:
                 return await self._store.transaction(comparisons, then, otherwise)
             except QuorateError:
-                await sleep(self._store.timing, WRITE_AGAIN_MS)
+                await sleep(self._store.timing, RETRY_MS)
         return None
 
     def write_later(
@@ -144,7 +146,7 @@ class Session:
         then: list[Operation],
         otherwise: list[Operation] | None = None,
         *,
-        after: Joined | None = None,
+        after: WriteBatch | None = None,
     ) -> "asyncio.Task[None]":
         """Runs `write` in the background, once the batch `after` can no longer take effect."""
 
@@ -161,27 +163,27 @@ class Session:
             dependent.cut_off()
 
 
-class Sessions(SessionPool[Session]):
+class LeaseSessionPool(SessionPool[LeaseSession]):
     """The sessions of one client."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: KeyStore) -> None:
         super().__init__(store.timing, store.background)
         self._store = store
-        self._overflow: Sessions | None = None
+        self._overflow: LeaseSessionPool | None = None
 
-    async def get_with_room(self, ttl: float) -> Session:
+    async def get_with_room(self, ttl: float) -> LeaseSession:
         """Like `get`, but opens another lease with the same TTL when the session has too many dependents."""
         session = await self.get(ttl)
         if len(session.dependents) < CROWDED_COUNT:
             return session
-        self._overflow = self._overflow or Sessions(self._store)
+        self._overflow = self._overflow or LeaseSessionPool(self._store)
         return await self._overflow.get_with_room(ttl)
 
-    def drain(self) -> list[Session]:
+    def drain(self) -> list[LeaseSession]:
         return super().drain() + (self._overflow.drain() if self._overflow else [])
 
-    async def _open(self, ttl: float) -> Session:
-        return Session(self._store, await self._store.lease(ttl=ttl))
+    async def _open(self, ttl: float) -> LeaseSession:
+        return LeaseSession(self._store, await self._store.lease(ttl=ttl))
 
     async def close(self) -> None:
         """Revokes the leases, so that their keys are deleted immediately and not when the leases expire."""

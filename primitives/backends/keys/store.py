@@ -41,7 +41,7 @@ class Notifications(Protocol):
     def __aiter__(self) -> AsyncIterator[list[object]]: ...
 
 
-class Store(Protocol):
+class KeyStore(Protocol):
     """The requests of Client that the recipes use, with the clock, random generator and background tasks of its internals."""
 
     group_name: str
@@ -93,7 +93,7 @@ class ClientStore:
 
 
 async def read_range(
-    store: Store, start: bytes, end: bytes, *, keys_only: bool = False, consistency: Consistency = Consistency.LINEARIZABLE
+    store: KeyStore, start: bytes, end: bytes, *, keys_only: bool = False, consistency: Consistency = Consistency.LINEARIZABLE
 ) -> RangeResult:
     """Reads all keys of a range. The result has the revision of the first page; later pages may reflect later changes."""
     found = page = await store.range(start, end, keys_only=keys_only, consistency=consistency)
@@ -103,7 +103,7 @@ async def read_range(
     return found
 
 
-async def change(store: Store, start: bytes, end: bytes, revision: int, is_awaited: Callable[[WatchEvent], bool]) -> bool:
+async def wait_for_change(store: KeyStore, start: bytes, end: bytes, revision: int, is_awaited: Callable[[WatchEvent], bool]) -> bool:
     """Waits for a matching change after `revision`. Returns False if the history was compacted, in which case it may have been missed."""
     with suppress(Compacted):
         async with store.watch(start=start, end=end, from_revision=revision + 1) as changes:
@@ -113,7 +113,7 @@ async def change(store: Store, start: bytes, end: bytes, revision: int, is_await
     return False
 
 
-def found_in(result: TxnResult) -> RangeResult:
+def final_range(result: TxnResult) -> RangeResult:
     """Returns the result of the range read with which a transaction ends."""
     found = result.results[-1]
     assert isinstance(found, RangeResult), found

@@ -15,7 +15,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import BadRequest, Compacted
 from quorate.primitives.backends.interface import DESCRIBE, Contender, LockRequest, QueueState
 from quorate.primitives.backends.keys.handover.leader import state_of
-from quorate.primitives.backends.keys.store import Store, read_range
+from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.waiter import contender_of
 
 SAMPLE_COUNT = 2
@@ -28,17 +28,17 @@ def sample_query(prefix: bytes) -> Operation:
     return commands.range(prefix=prefix, limit=SAMPLE_COUNT)
 
 
-async def read_queue(store: Store, prefix: bytes, consistency: Consistency = Consistency.LINEARIZABLE) -> RangeResult:
+async def read_queue(store: KeyStore, prefix: bytes, consistency: Consistency = Consistency.LINEARIZABLE) -> RangeResult:
     return await read_range(store, *commands.prefix(prefix), consistency=consistency)
 
 
-async def read_since(store: Store, prefix: bytes, revision: int) -> RangeResult:
+async def read_since(store: KeyStore, prefix: bytes, revision: int) -> RangeResult:
     """Reads a queue as of `revision` or later. Older contenders never return, so a read without a quorum is enough to acquire."""
     found = await read_queue(store, prefix, Consistency.LEADER)
     return found if found.revision >= revision else await read_queue(store, prefix)
 
 
-async def wait_for_one_of(store: Store, prefix: bytes, keys: set[bytes], revision: int) -> RangeResult:
+async def wait_for_one_of(store: KeyStore, prefix: bytes, keys: set[bytes], revision: int) -> RangeResult:
     """Waits until one of `keys` leaves the queue after `revision`, and returns the queue as it is then."""
     try:
         async with store.watch(start=min(keys), end=max(keys) + b"\0", from_revision=revision + 1, from_leader=True) as changes:
@@ -51,7 +51,7 @@ async def wait_for_one_of(store: Store, prefix: bytes, keys: set[bytes], revisio
     return await read_since(store, prefix, revision)
 
 
-async def describe(store: Store, prefix: bytes, key: bytes = b"") -> QueueState:
+async def describe(store: KeyStore, prefix: bytes, key: bytes = b"") -> QueueState:
     """Returns the current state of a queue, as the contender with this key sees it."""
     found = await store.range(prefix=prefix, limit=SAMPLE_COUNT)
     if found.more:

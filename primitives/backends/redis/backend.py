@@ -17,14 +17,14 @@ from quorate.clock import Cancellable, LoopTiming, sleep, to_ms, unix_ms
 from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.logs import program_logger
+from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.redis.cluster import ClusterRouter
 from quorate.primitives.backends.redis.notifications import Notifications
-from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Request, explain, text
-from quorate.primitives.backends.redis.scripts import CONTENDERS_MAX, FIRST, LEAVE, LIST, PREFIX, STAND, keys_of
-from quorate.primitives.backends.silence import SILENCE_S, unless_silent
-from quorate.primitives.backends.waiter import Waiter, contender_of, refuse_what_only_clusters_have
+from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Request, text, translate_error
+from quorate.primitives.backends.redis.scripts import CONTENDERS_MAX, FIRST, JOIN_OR_RENEW, LEAVE, LIST, PREFIX, keys_of
+from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features
 from quorate.primitives.errors import LockLost
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 RENEWALS_PER_TTL = 3
 """The number of renewals per TTL. Two consecutive renewals can fail without losing the lock."""
-TRY_AGAIN_MS = 100
+RETRY_MS = 100
 """The backoff before a failed request is retried. Retries continue until the entry expires."""
 LEAVE_S = 0.2
 """The time for which a waiter that gives up waits for its removal. The removal then continues in the background."""
@@ -41,7 +41,7 @@ POLL_MS = 25
 REMOVED = "is no longer held by this process: its entry in Redis expired or was removed"
 
 
-class Link(NamedTuple):
+class LoopConnections(NamedTuple):
     """The connections of one client's backends in one event loop."""
 
     requests: Pipeline | ClusterRouter
@@ -50,7 +50,7 @@ class Link(NamedTuple):
     users: "WeakSet[RedisBackend]"
 
 
-class Shared:
+class SharedPoolState:
     """The state that all backends on one connection pool share, so that a program may create a RedisBackend for each request."""
 
     def __init__(self, source: Any, server: str, *, is_cluster: bool) -> None:
@@ -61,7 +61,7 @@ class Shared:
         self._is_cluster = is_cluster
         self._has_warned = False
 
-    def _new_link(self) -> Link:
+    def _new_link(self) -> LoopConnections:
         timing, background = LoopTiming(), BackgroundTasks()
         requests = (
             ClusterRouter(self._source, timing, background)
@@ -69,7 +69,7 @@ class Shared:
             else Pipeline(self._source.make_connection, timing, background)
         )
         news = Notifications(requests.new_connection, timing, background, self.warn_of_channels, has_list=not self._is_cluster)
-        return Link(requests, news, background, WeakSet())
+        return LoopConnections(requests, news, background, WeakSet())
 
     def warn_of_channels(self, reason: str) -> None:
         if not self._has_warned:
@@ -125,7 +125,9 @@ class RedisBackend(Backend):
         self._is_cluster = isinstance(redis, RedisCluster)
         source = redis if isinstance(redis, RedisCluster) else redis.connection_pool
         # The shared state refers to the pool, so as the value of a WeakKeyDictionary it would keep the pool alive forever.
-        self._shared: Shared = vars(source).setdefault("_quorate_shared", Shared(source, repr(self), is_cluster=self._is_cluster))
+        self._shared: SharedPoolState = vars(source).setdefault(
+            "_quorate_shared", SharedPoolState(source, repr(self), is_cluster=self._is_cluster)
+        )
 
     def __repr__(self) -> str:
         redis: Any = self.redis
@@ -181,7 +183,7 @@ class RedisBackend(Backend):
         Raises:
             BadRequest: The request is for a shared lock or has a lock delay.
         """
-        refuse_what_only_clusters_have(wanted, "Redis")
+        reject_cluster_only_features(wanted, "Redis")
         return await RedisWaiter(self, wanted).enter()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
@@ -208,7 +210,7 @@ class RedisBackend(Backend):
         try:
             reply: list[Any] = await self._link().requests.call(request)
         except Exception as error:
-            raise explain(repr(self), error) from error
+            raise translate_error(repr(self), error) from error
         return reply
 
     def _answer_count(self) -> int:
@@ -217,13 +219,13 @@ class RedisBackend(Backend):
     def _keys_of(self, kind: str, name: str) -> list[str]:
         return keys_of(kind, name, is_tagged=self._is_cluster)
 
-    def _link(self) -> Link:
+    def _link(self) -> LoopConnections:
         link = self._shared.links.get()
         link.users.add(self)
         return link
 
 
-class Answer(NamedTuple):
+class EntryStatus(NamedTuple):
     """The reply of the JOIN_OR_RENEW script."""
 
     state: str
@@ -236,7 +238,7 @@ class Answer(NamedTuple):
     """The description of the oldest holder."""
 
 
-class Entry:
+class RedisEntry:
     """One contender's entry in a Redis wait queue. It exists for as long as it is renewed."""
 
     def __init__(self, place: RedisBackend, wanted: LockRequest) -> None:
@@ -264,10 +266,10 @@ class Entry:
     def may_exist(self) -> bool:
         return self._expiry is not None or (self._joining is not None and self._joining.sent_ms is not None)
 
-    async def stand(self, mode: str, description: str) -> Answer:
+    async def stand(self, mode: str, description: str) -> EntryStatus:
         """Runs the JOIN_OR_RENEW script."""
         arguments = self.id, self._wanted.permits, self.ttl_ms, mode, description
-        request = Request.of_script(STAND, self._keys, *arguments, priority=self._priority)
+        request = Request.of_script(JOIN_OR_RENEW, self._keys, *arguments, priority=self._priority)
         if mode != "stay":
             self._joining = request
         try:
@@ -275,7 +277,7 @@ class Entry:
         except QuorateError as error:
             self.failure = str(error)
             raise
-        answer = Answer(text(found[0]), *found[1:])
+        answer = EntryStatus(text(found[0]), *found[1:])
         self._joining, self.failure = None, ""
         if answer.state in ("in", "waits"):
             assert request.sent_ms is not None, request
@@ -316,14 +318,14 @@ class Entry:
                     except Forbidden:
                         raise
                     except QuorateError:
-                        await sleep(self.place.timing, TRY_AGAIN_MS)
+                        await sleep(self.place.timing, RETRY_MS)
 
 
 class RedisWaiter(Waiter):
     def __init__(self, place: RedisBackend, wanted: LockRequest) -> None:
         super().__init__(wanted, place.timing, place.id)
         self.place = place
-        self.entry = Entry(place, wanted)
+        self.entry = RedisEntry(place, wanted)
         self.entry.cut_off = self.cut_off
         self._leaving: asyncio.Task[None] | None = None
 
@@ -341,19 +343,19 @@ class RedisWaiter(Waiter):
 
     async def _line_up(self) -> LockHandle:
         answer = await (self._try() if self.wanted.timeout == 0 else self._join())
-        return RedisHold(self, answer.number)
+        return RedisHandle(self, answer.number)
 
-    async def _try(self) -> Answer:
+    async def _try(self) -> EntryStatus:
         try:
-            async with unless_silent(self._timing, self.place._answer_count):
+            async with inactivity_timeout(self._timing, self.place._answer_count):
                 answer = await self._stand("try")
         except TimeoutError:
-            raise Unavailable(f"{self.wanted}: {self.place!r} did not respond within {SILENCE_S:g} s") from None
+            raise Unavailable(f"{self.wanted}: {self.place!r} did not respond within {INACTIVITY_S:g} s") from None
         if answer.state != "in":
             raise self.why_not()
         return answer
 
-    async def _join(self) -> Answer:
+    async def _join(self) -> EntryStatus:
         news = self.place._notifications
         woken = news.register(self.entry.id, self.wanted)
         try:
@@ -369,7 +371,7 @@ class RedisWaiter(Waiter):
         finally:
             news.forget(self.entry.id)
 
-    async def _renew_after(self, pause_ms: int, woken: asyncio.Event) -> Answer:
+    async def _renew_after(self, pause_ms: int, woken: asyncio.Event) -> EntryStatus:
         timer = self.place.timing.call_later(pause_ms, woken.set)
         try:
             await woken.wait()
@@ -382,9 +384,9 @@ class RedisWaiter(Waiter):
             except (Forbidden, LockLost):
                 raise
             except QuorateError:  # The retries end when the entry expires.
-                await sleep(self.place.timing, TRY_AGAIN_MS)
+                await sleep(self.place.timing, RETRY_MS)
 
-    async def _stand(self, mode: str) -> Answer:
+    async def _stand(self, mode: str) -> EntryStatus:
         answer = await self.entry.stand(mode, self.description())
         match answer.state:
             case "full":
@@ -403,7 +405,7 @@ class RedisWaiter(Waiter):
             self._leaving = self.place.background.start(self.entry.leave_in_the_end())
 
 
-class RedisHold(LockHandle):
+class RedisHandle(LockHandle):
     """The handle of a lock that is held in Redis. It owns the task that renews the entry."""
 
     def __init__(self, waiter: RedisWaiter, token: int) -> None:
@@ -430,7 +432,7 @@ class RedisHold(LockHandle):
             try:
                 answer = await self._entry.stand("stay", self._waiter.description())
             except QuorateError:
-                pause_ms = TRY_AGAIN_MS
+                pause_ms = RETRY_MS
                 continue
             pause_ms = self._entry.ttl_ms // RENEWALS_PER_TTL
             if answer.state != "in":
@@ -448,7 +450,7 @@ class RedisHold(LockHandle):
             return  # The entry is gone or about to expire.
         place = self._waiter.place
         try:
-            async with unless_silent(place.timing, place._answer_count):
+            async with inactivity_timeout(place.timing, place._answer_count):
                 if await self._entry.leave():
                     self.lose(REMOVED)
         except GeneratorExit:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from quorate.clock import Cancellable, Timing, sleep
 from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.primitives.backends.interface import LockRequest
-from quorate.primitives.backends.redis.pipeline import is_cancelled, read_reply, take_over, text
+from quorate.primitives.backends.redis.pipeline import is_cancelled, prepare_connection, read_reply, text
 from quorate.primitives.backends.redis.scripts import PREFIX
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 RECONNECT_MS = 100
 IDLE_MS = 500
 """The connection outlives the last waiter by this time, so that a contended lock does not reconnect for each handover."""
-QUIET_S = 5
+PING_INTERVAL_S = 5
 """A connection that is idle for this long is pinged, and is replaced if no reply arrives within the same time."""
 
 
@@ -79,7 +79,7 @@ class Notifications:
             while not is_cancelled():
                 try:
                     connection = self._new_connection()
-                    take_over(connection)
+                    prepare_connection(connection)
                     await connection.connect()  # type: ignore[no-untyped-call]
                     await self._read_channel(connection)
                 except Exception:  # The waiters' own requests report what is wrong.
@@ -101,7 +101,7 @@ class Notifications:
         self._wake_oldest()  # A publication may have been missed before the subscription began.
         is_checking = False
         while not is_cancelled():
-            reply = await read_reply(connection, timeout=QUIET_S, push_request=True)
+            reply = await read_reply(connection, timeout=PING_INTERVAL_S, push_request=True)
             if reply is None:
                 if is_checking:
                     return
@@ -113,9 +113,9 @@ class Notifications:
     async def _read_list(self, connection: "AbstractConnection") -> None:
         if self._has_list:
             self._wake_oldest()
-            connection.socket_timeout = 2 * QUIET_S
+            connection.socket_timeout = 2 * PING_INTERVAL_S
             while not is_cancelled():
-                await connection.send_command("BLPOP", f"{PREFIX}:wake:{self.id}", QUIET_S)
+                await connection.send_command("BLPOP", f"{PREFIX}:wake:{self.id}", PING_INTERVAL_S)
                 reply = await read_reply(connection)
                 if isinstance(reply, Exception):
                     break
@@ -126,7 +126,7 @@ class Notifications:
         self._wake_all()
         await connection.disconnect(nowait=True)
         if not is_cancelled():
-            await sleep(self._timing, QUIET_S * 1000)
+            await sleep(self._timing, PING_INTERVAL_S * 1000)
 
     def _wake(self, id: str | bytes) -> None:
         if (woken := self._waiting.get(text(id))) is not None:

@@ -27,7 +27,7 @@ with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py w
 
 BATCH_COUNT_MAX = 128
 """The maximum size of a batch. Redis runs this many scripts in a few milliseconds, which bounds the delay of a renewal in a burst."""
-ANSWER_S = 5.0
+SOCKET_TIMEOUT_S = 5.0
 """The socket timeout if the application's client has none. Without one, a dead connection would never be replaced."""
 IDLE_MS_MIN = 50
 IDLE_MS_MAX = 10_000
@@ -117,7 +117,7 @@ class Pipeline:
         try:
             if self._open is None:
                 new = self.new_connection()
-                self._open = OpenConnection(new, take_over(new), _closing(new))
+                self._open = OpenConnection(new, prepare_connection(new), _closing(new))
                 await anext(self._open.closer)
             connection, policy, _ = self._open
             while not is_cancelled() and any(self._backlog):
@@ -206,10 +206,10 @@ async def _has_input(connection: "AbstractConnection") -> bool:
     return bool(await getattr(connection, "can_read" if hasattr(connection, "can_read") else "can_read_destructive")())
 
 
-def take_over(connection: "AbstractConnection") -> "Retry":
+def prepare_connection(connection: "AbstractConnection") -> "Retry":
     """Sets timeouts on the connection, disables its own retries, and returns its original retry policy."""
-    connection.socket_timeout = connection.socket_timeout or ANSWER_S
-    connection.socket_connect_timeout = connection.socket_connect_timeout or ANSWER_S
+    connection.socket_timeout = connection.socket_timeout or SOCKET_TIMEOUT_S
+    connection.socket_connect_timeout = connection.socket_connect_timeout or SOCKET_TIMEOUT_S
     policy: Retry = connection.retry
     connection.retry = Retry(NoBackoff(), 0)
     return policy
@@ -229,7 +229,7 @@ def is_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-def explain(server: str, error: Exception) -> QuorateError:
+def translate_error(server: str, error: Exception) -> QuorateError:
     """Translates an error of redis-py into one that distinguishes a rejection from an outage and suggests a remedy."""
     said = str(error).partition(" script: ")[0]
     if isinstance(error, exceptions.AuthenticationError):

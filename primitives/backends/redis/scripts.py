@@ -69,7 +69,7 @@ for _, dead in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', now)) do re
 counter, which never expires.
 """
 
-STAND = f"""{COMMON}
+JOIN_OR_RENEW = f"""{COMMON}
 brief_first_waiter()
 local mode, description, token = ARGV[4], ARGV[5], redis.call('ZSCORE', queue, id)
 if token then

@@ -15,12 +15,12 @@ from uuid import uuid4
 
 from quorate.clock import LoopTiming, sleep, to_ms, unix_ms
 from quorate.errors import Forbidden, Refused, Unavailable
+from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.backends.silence import SILENCE_S, unless_silent
-from quorate.primitives.backends.waiter import SETTLED_MS, TAKEN_AWAY, Waiter, refuse_what_only_clusters_have
-from quorate.primitives.backends.zookeeper.queue import Position, QueueView, Removed, folder_of, look, nodes, number_of
-from quorate.primitives.backends.zookeeper.session import Call, Node, Session, Sessions
+from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS, Waiter, reject_cluster_only_features
+from quorate.primitives.backends.zookeeper.queue import NodeRemoved, Position, QueueView, folder_of, list_nodes, number_of, read_contender
+from quorate.primitives.backends.zookeeper.session import Call, Node, ZooKeeperSession, ZooKeeperSessionPool
 from quorate.primitives.errors import LockLost
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class ZooKeeperBackend(Backend):
             )
         self._hosts = hosts
         self._timing = LoopTiming()
-        self._sessions = PerLoop(lambda: Sessions(hosts, options, self._timing))
+        self._sessions = PerLoop(lambda: ZooKeeperSessionPool(hosts, options, self._timing))
 
     def __repr__(self) -> str:
         return f"ZooKeeper at {self._hosts}"
@@ -85,7 +85,7 @@ class ZooKeeperBackend(Backend):
         return self._pool
 
     @property
-    def _pool(self) -> Sessions:
+    def _pool(self) -> ZooKeeperSessionPool:
         """The sessions of the running event loop."""
         return self._sessions.get()
 
@@ -105,7 +105,7 @@ class ZooKeeperBackend(Backend):
         Raises:
             BadRequest: The request is for a shared lock or has a lock delay.
         """
-        refuse_what_only_clusters_have(wanted, "ZooKeeper")
+        reject_cluster_only_features(wanted, "ZooKeeper")
         to_ms(wanted.ttl)  # Raises BadRequest if the TTL is out of range.
         return await ZooKeeperWaiter(self, wanted).enter()
 
@@ -113,7 +113,7 @@ class ZooKeeperBackend(Backend):
         """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""
         folder = folder_of(kind, name)
         with self._explaining(), (await self._pool.any()).reading() as session:
-            found = await asyncio.gather(*(look(session, f"{folder}/{node}") for node in await nodes(session, folder)))
+            found = await asyncio.gather(*(read_contender(session, f"{folder}/{node}") for node in await list_nodes(session, folder)))
         return sorted((contender for contender in found if contender is not None), key=lambda contender: contender.token)
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
@@ -159,7 +159,7 @@ class ZooKeeperWaiter(Waiter):
         self.was_missing = False
         """True if `remove` has found that another client had deleted the node."""
         self._id = uuid4().hex
-        self._session: Session | None = None
+        self._session: ZooKeeperSession | None = None
         self._creation: Creation | None = None
 
     def description(self) -> str:
@@ -173,12 +173,12 @@ class ZooKeeperWaiter(Waiter):
         if self.wanted.timeout != 0:
             return await self._acquire()
         try:
-            async with unless_silent(self._timing, lambda: 0 if self._session is None else self._session.answer_count):
+            async with inactivity_timeout(self._timing, lambda: 0 if self._session is None else self._session.answer_count):
                 return await self._acquire()
         except TimeoutError as error:
             if type(error) is not TimeoutError:
                 raise  # Busy is a subclass of TimeoutError, and must propagate.
-            raise Unavailable(f"{self.wanted}: {self.place!r} did not respond within {SILENCE_S:g} s") from None
+            raise Unavailable(f"{self.wanted}: {self.place!r} did not respond within {INACTIVITY_S:g} s") from None
 
     async def _acquire(self) -> LockHandle:
         with self.place._explaining():
@@ -188,7 +188,7 @@ class ZooKeeperWaiter(Waiter):
                 with suppress(exceptions.SessionExpiredError):
                     await self._wait_for_turn(session, await self._join(session))
                     if session.is_usable:
-                        return ZooKeeperHold(self, session)
+                        return ZooKeeperHandle(self, session)
                 del session.dependents[self]
                 session.retire()
                 if self.path or session.is_closed:
@@ -196,7 +196,7 @@ class ZooKeeperWaiter(Waiter):
         self._is_cut_off = True
         raise self.why_not()
 
-    async def _join(self, session: Session) -> Position:
+    async def _join(self, session: ZooKeeperSession) -> Position:
         """Creates exactly one node, however often the request has to be retried."""
         may_write_folder = True
         while True:
@@ -223,7 +223,7 @@ class ZooKeeperWaiter(Waiter):
                 continue
             return Position(session, self.folder, written or folder, self.wanted.permits, self.path.rpartition("/")[2])
 
-    async def _open_folder(self, session: Session) -> Node:
+    async def _open_folder(self, session: ZooKeeperSession) -> Node:
         while (folder := await session.read(self.folder)) is None:
             with suppress(exceptions.NodeExistsError):
                 _, stat = await session.ask(lambda client: client.create_async(self.folder, makepath=True, include_data=True))
@@ -237,7 +237,7 @@ class ZooKeeperWaiter(Waiter):
             self.saw(first, view.count)
             raise self.why_not()
 
-    def _create(self, session: Session, view: QueueView, folder: Node, *, is_regular: bool) -> Creation:
+    def _create(self, session: ZooKeeperSession, view: QueueView, folder: Node, *, is_regular: bool) -> Creation:
         prefix = view.prefix if is_regular else self._id
         path, description, folder_data = f"{self.folder}/{prefix}-", self.description().encode(), view.folder_data()
 
@@ -251,7 +251,7 @@ class ZooKeeperWaiter(Waiter):
 
         return Creation(session.submit(create), prefix, Node(folder_data, folder.stat), view.end if is_regular else -(2**31))
 
-    async def _await_creation(self, session: Session, creation: Creation) -> Node | None:
+    async def _await_creation(self, session: ZooKeeperSession, creation: Creation) -> Node | None:
         """Sets `path` and `token` if the node was created. Returns the folder if the reply describes it."""
         try:
             results = await creation.call.result()
@@ -265,9 +265,9 @@ class ZooKeeperWaiter(Waiter):
         self._own(session, path, stat.mzxid)  # One transaction has one zxid, so the folder's mzxid is the node's czxid.
         return None if creation.prefix == self._id else Node(creation.folder.data, stat)
 
-    async def _find(self, session: Session, creation: Creation) -> None:
+    async def _find(self, session: ZooKeeperSession, creation: Creation) -> None:
         await session.ask(lambda client: client.sync_async(self.folder))  # The new server may lag behind.
-        for name in sorted(await nodes(session, self.folder), key=number_of):
+        for name in sorted(await list_nodes(session, self.folder), key=number_of):
             path = f"{self.folder}/{name}"
             if name.startswith(creation.prefix) and number_of(name) >= creation.lowest_number and path not in session.own_paths:
                 node = await session.read(path)
@@ -275,24 +275,26 @@ class ZooKeeperWaiter(Waiter):
                     self._own(session, path, node.stat.czxid)
                     return
 
-    def _own(self, session: Session, path: str, token: int) -> None:
+    def _own(self, session: ZooKeeperSession, path: str, token: int) -> None:
         self.path, self.token = path, token
         session.own_paths.add(path)
 
-    async def _wait_for_turn(self, session: Session, position: Position) -> None:
+    async def _wait_for_turn(self, session: ZooKeeperSession, position: Position) -> None:
         try:
             has_waited, first_path = False, None
             while not await position.has_turn():
                 self.saw(self._first, position.ahead_count)
                 if first_path != position.first_path:
                     first_path = position.first_path
-                    self.saw(await (look(session, first_path) if first_path else position.first(may_list=False)), position.ahead_count)
+                    self.saw(
+                        await (read_contender(session, first_path) if first_path else position.first(may_list=False)), position.ahead_count
+                    )
                 if self.wanted.timeout == 0:
                     raise self.why_not()
                 await position.changed.wait()
                 has_waited = True
             self.entered_ms = unix_ms() if has_waited else 0
-        except Removed:
+        except NodeRemoved:
             raise LockLost(f"{self.wanted}: this process was removed from the wait queue by another client") from None
         finally:
             position.close()
@@ -303,7 +305,7 @@ class ZooKeeperWaiter(Waiter):
             if self._creation is not None and not session.withdraw(self._creation.call):
                 session.background.start(self.remove(session))
 
-    async def remove(self, session: Session) -> None:
+    async def remove(self, session: ZooKeeperSession) -> None:
         """Deletes the node, regardless of the outcome of the request that creates it. The end of the session deletes it in any case."""
         with suppress(exceptions.KazooException):
             if not self.path and self._creation is not None:
@@ -317,10 +319,10 @@ class ZooKeeperWaiter(Waiter):
                 self.was_missing = isinstance(first_attempt.reply.result(), exceptions.NoNodeError)
 
 
-class ZooKeeperHold(LockHandle):
+class ZooKeeperHandle(LockHandle):
     """The handle of a lock that is held in ZooKeeper."""
 
-    def __init__(self, waiter: ZooKeeperWaiter, session: Session) -> None:
+    def __init__(self, waiter: ZooKeeperWaiter, session: ZooKeeperSession) -> None:
         super().__init__(waiter.token)
         self._waiter = waiter
         self._session = session
@@ -353,7 +355,7 @@ class ZooKeeperHold(LockHandle):
             return  # The session reports its own end.
         finally:
             self._session.forget(path, changed)
-        self.lose(TAKEN_AWAY)
+        self.lose(FORCE_RELEASED)
 
     async def release(self) -> None:
         if self._is_released:
@@ -368,10 +370,10 @@ class ZooKeeperHold(LockHandle):
         removing = session.background.start(self._waiter.remove(session))
         if session.is_connected:
             with suppress(TimeoutError):
-                async with unless_silent(session.timing, lambda: session.answer_count):
+                async with inactivity_timeout(session.timing, lambda: session.answer_count):
                     await asyncio.wait([removing])
         if self._waiter.was_missing:
-            self.lose(TAKEN_AWAY)
+            self.lose(FORCE_RELEASED)
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note

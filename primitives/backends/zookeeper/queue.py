@@ -22,7 +22,7 @@ from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Contender
 from quorate.primitives.backends.waiter import contender_of
 from quorate.primitives.backends.zookeeper.gaps import Gaps
-from quorate.primitives.backends.zookeeper.session import Node, Session
+from quorate.primitives.backends.zookeeper.session import Node, ZooKeeperSession
 
 with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
     from kazoo.exceptions import NoAuthError, NoNodeError
@@ -46,14 +46,14 @@ GAP_COUNT_MAX = 256
 """The maximum number of cached gaps, which keeps the cache within a few kilobytes."""
 
 
-class Removed(Exception):
+class NodeRemoved(Exception):
     """The waiter's own node is gone."""
 
 
 class QueueView:
     """The nodes that had been created in a folder when it was read or written."""
 
-    def __init__(self, session: Session, path: str, folder: Node, permits: int = 1) -> None:
+    def __init__(self, session: ZooKeeperSession, path: str, folder: Node, permits: int = 1) -> None:
         stat = folder.stat
         self.path = path
         self.prefix = f"{stat.czxid:0{PREFIX_CHARS}x}"
@@ -91,7 +91,7 @@ class QueueView:
             for miss_count in range(0 if self._has_foreign_nodes else MISS_COUNT_MIN):
                 if (number := self._gaps.lowest) >= self.end:
                     break
-                if (found := await look(self._session, self._path_of(number))) is not None:
+                if (found := await read_contender(self._session, self._path_of(number))) is not None:
                     if miss_count and may_list:
                         self._write_cache()
                     return found
@@ -99,13 +99,13 @@ class QueueView:
             if not may_list:
                 return None
         while self.count and (queue := await self.names()):
-            if (found := await look(self._session, f"{self.path}/{queue[0]}")) is not None:
+            if (found := await read_contender(self._session, f"{self.path}/{queue[0]}")) is not None:
                 return found
         return None
 
     async def names(self, own_number: int | None = None) -> list[str]:
         """Returns the names of all contenders, the oldest first."""
-        queue = in_order(await nodes(self._session, self.path), own_number)
+        queue = in_order(await list_nodes(self._session, self.path), own_number)
         self.count = len(queue)
         older = [node for node in queue if 0 <= number_of(node) < self.end]
         if self.is_regular and self.count >= self._permits + SHORT_COUNT:
@@ -147,7 +147,7 @@ class QueueView:
 class Position(QueueView):
     """The queue as one waiter sees it. The waiter watches its nearest `permits` predecessors, because one of them must go first."""
 
-    def __init__(self, session: Session, path: str, folder: Node, permits: int, node: str) -> None:
+    def __init__(self, session: ZooKeeperSession, path: str, folder: Node, permits: int, node: str) -> None:
         """`folder` is the result of the write that came with the node, or else an earlier read."""
         super().__init__(session, path, folder, permits)
         self.changed = asyncio.Event()
@@ -184,7 +184,7 @@ class Position(QueueView):
     async def _list_for_turn(self) -> bool:
         queue = await self.names(self._number)
         if self._node not in queue:
-            raise Removed
+            raise NodeRemoved
         self.ahead_count = queue.index(self._node)
         if self.ahead_count < self._permits:
             return True
@@ -231,7 +231,7 @@ class Position(QueueView):
         try:
             await self._read_cache()
             if await self._session.finish(own) is None:
-                raise Removed
+                raise NodeRemoved
         finally:
             self._session.withdraw(own)
 
@@ -263,7 +263,7 @@ def in_order(found: Sequence[str], own: int | None = None) -> list[str]:
     return sorted(found, key=lambda node: (numbers[node] - start + NUMBERS // 2) % NUMBERS)
 
 
-async def nodes(session: Session, folder: str) -> list[str]:
+async def list_nodes(session: ZooKeeperSession, folder: str) -> list[str]:
     """Returns the names of all contenders, in arbitrary order."""
     try:
         found: list[str] = await session.ask(lambda client: client.get_children_async(folder))
@@ -272,6 +272,6 @@ async def nodes(session: Session, folder: str) -> list[str]:
     return [node for node in found if IS_CONTENDER.fullmatch(node)]
 
 
-async def look(session: Session, path: str) -> Contender | None:
+async def read_contender(session: ZooKeeperSession, path: str) -> Contender | None:
     node = await session.read(path)
     return None if node is None else contender_of(node.data, node.stat.czxid)

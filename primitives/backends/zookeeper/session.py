@@ -30,7 +30,7 @@ with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo 
 RENEWALS_PER_TTL = 3
 READER_TTL_S = 10.0
 """The TTL of a session that is opened only to read."""
-TRY_AGAIN_MS = 100
+RETRY_MS = 100
 """The backoff before an interrupted request is retried."""
 IN_FLIGHT_MAX = 64
 """A renewal or a release waits behind at most this many requests."""
@@ -66,7 +66,7 @@ class Watch:
     is_deleted: bool = False
 
 
-class Session:
+class ZooKeeperSession:
     """A ZooKeeper session, which is shared by all holders and waiters of one backend that have the same TTL."""
 
     def __init__(self, hosts: str, ttl: float, options: dict[str, Any], timing: Timing) -> None:
@@ -145,7 +145,7 @@ class Session:
                 await self._client.stopped.wait()
 
     @contextmanager
-    def reading(self) -> Iterator["Session"]:
+    def reading(self) -> Iterator["ZooKeeperSession"]:
         """Keeps the pool from closing the session as idle."""
         reader = _Reader()
         self.dependents[reader] = None
@@ -226,7 +226,7 @@ class Session:
             try:
                 return await call.result()
             except INTERRUPTED:
-                await sleep(self.timing, TRY_AGAIN_MS)
+                await sleep(self.timing, RETRY_MS)
             finally:
                 self.withdraw(call)
             call = self.submit(call.operation, is_urgent=True)
@@ -281,7 +281,7 @@ class Session:
             except INTERRUPTED:
                 if watch.reading is reading:
                     watch.reading = None
-                await sleep(self.timing, TRY_AGAIN_MS)
+                await sleep(self.timing, RETRY_MS)
         return False
 
     def is_deleted(self, path: str) -> bool:
@@ -309,7 +309,7 @@ class _Reader:
         """Does nothing, because a reader learns of the end of the session from its requests."""
 
 
-class Sessions(SessionPool[Session]):
+class ZooKeeperSessionPool(SessionPool[ZooKeeperSession]):
     """The sessions of one backend in one event loop."""
 
     def __init__(self, hosts: str, options: dict[str, Any], timing: Timing) -> None:
@@ -318,15 +318,15 @@ class Sessions(SessionPool[Session]):
         self.hosts = hosts
         self._options = options
 
-    async def _open(self, ttl: float) -> Session:
-        session = Session(self.hosts, ttl, self._options, self._timing)
+    async def _open(self, ttl: float) -> ZooKeeperSession:
+        session = ZooKeeperSession(self.hosts, ttl, self._options, self._timing)
         try:
             await session.start()
         except TimeoutError:
             raise Unavailable(f"ZooKeeper at {self.hosts} is not responding") from None
         return session
 
-    async def any(self) -> Session:
+    async def any(self) -> ZooKeeperSession:
         """Returns any usable session for reading, and opens one if necessary."""
         return next((session for session in self.sessions if session.is_usable), None) or await self.get(READER_TTL_S)
 

@@ -9,15 +9,15 @@ from collections.abc import Callable
 from quorate.cluster.client.transaction import value
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
-from quorate.primitives.backends.keys.sessions import Session
-from quorate.primitives.backends.keys.store import Store, found_in
+from quorate.primitives.backends.keys.sessions import LeaseSession
+from quorate.primitives.backends.keys.store import KeyStore, final_range
 from quorate.primitives.coordination.queue.layout import CLAIM, Layout
 
 
 class Claim:
     """A claim on one job. It is created before the transaction that takes the job, so that it can be released whatever the outcome."""
 
-    def __init__(self, store: Store, layout: Layout, job: bytes, session: Session) -> None:
+    def __init__(self, store: KeyStore, layout: Layout, job: bytes, session: LeaseSession) -> None:
         self.job = job
         self.key = layout.jobs + job + CLAIM
         self.value = f"{store.rng.getrandbits(64):016x}".encode()
@@ -63,7 +63,7 @@ class Claim:
         if result is None or result.succeeded:
             return result is not None
         # No other worker can have removed the job while the lease is valid, so an earlier attempt succeeded and its reply was lost.
-        return self.is_certain and not found_in(result).items
+        return self.is_certain and not final_range(result).items
 
     def release(self, *, is_failure: bool) -> "asyncio.Task[None]":
         """Returns the job to its original position in the queue, in the background."""

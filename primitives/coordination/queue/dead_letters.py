@@ -11,7 +11,7 @@ from quorate.cluster.kv_api.commands import Operation, prefix
 from quorate.cluster.kv_api.limits import INTEGER_MAX, RANGE_BYTES_MAX
 from quorate.cluster.kv_api.results import DeleteResult, KeyValue
 from quorate.errors import BadRequest
-from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.store import KeyStore
 from quorate.primitives.coordination.queue.layout import Layout
 
 DEAD_MAX = 10_000
@@ -39,7 +39,7 @@ class DeadLetter:
 class DeadLetters:
     """The dead letters of one queue."""
 
-    def __init__(self, store: Store, layout: Layout) -> None:
+    def __init__(self, store: KeyStore, layout: Layout) -> None:
         self._store = store
         self._layout = layout
         self._end = prefix(layout.letters)[1]

@@ -10,7 +10,7 @@ from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import QuorateError
 from quorate.logs import program_logger
-from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.store import KeyStore
 from quorate.primitives.blocks import BlockCancellation, time_limit
 from quorate.primitives.coordination.queue.claim import Claim
 from quorate.primitives.coordination.queue.dead_letters import DEAD_MAX, DeadLetter, DeadLetters
@@ -35,7 +35,7 @@ class JobSource(Protocol):
     max_attempts: int | None
     backoff: float
     backoff_max: float
-    _store: Store
+    _store: KeyStore
     _layout: Layout
     _dead_letters: DeadLetters
 

@@ -34,7 +34,7 @@ from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import prefix_of
-from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.store import KeyStore
 
 JOB_BYTES_MAX = VALUE_BYTES_MAX - 16_384
 """The maximum size of a job. It leaves room for the job's other keys in one reply, and for the error in a dead letter."""
@@ -87,7 +87,7 @@ class Layout:
     def overview_query(self) -> Operation:
         return commands.range(self._counts, self.ids, limit=OVERVIEW_ITEMS)
 
-    async def read_overview(self, store: Store) -> Overview:
+    async def read_overview(self, store: KeyStore) -> Overview:
         return self.overview_of(await store.range(self._counts, self.ids, limit=OVERVIEW_ITEMS))
 
     def overview_of(self, found: RangeResult) -> Overview:

@@ -17,22 +17,22 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, absent, single
 from quorate.cluster.kv_api.results import GetResult
 from quorate.errors import QuorateError, Unavailable, Uncertain
-from quorate.primitives.backends.keys.backend import KeyPlace
-from quorate.primitives.backends.keys.recipe import KeyHold
-from quorate.primitives.backends.keys.store import change, found_in
+from quorate.primitives.backends.keys.backend import KeyBackend
+from quorate.primitives.backends.keys.recipe import KeyHandle
+from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.blocks import BlockCancellation
-from quorate.primitives.coordination.line import in_line
 from quorate.primitives.coordination.queue.layout import IDS_KEPT, Layout, Overview
 from quorate.primitives.coordination.queue.repair import REPAIRED_MAX, sweep
+from quorate.primitives.coordination.turns import run_in_turn
 from quorate.primitives.errors import Busy
 
 BATCH_JOBS_MAX = 32
 """The maximum number of jobs in one log entry. Each takes up to ten of a transaction's 512 operations."""
 BATCH_BYTES_MAX = 262_144
 """A batch is closed before it exceeds this size, unless it has a single job."""
-IDS_FORGOTTEN = 2 * BATCH_JOBS_MAX
+IDS_DELETED_MAX = 2 * BATCH_JOBS_MAX
 """The number of old IDs that one batch deletes. It is more than a batch adds, and small enough to be fast."""
-ALONE_BATCHES = 8
+UNCONTENDED_BATCHES = 8
 """After this many batches in a row without another producer's put, a batch is sent without reading the put count first. A wrong guess
 costs a log entry, so at most one batch in eight pays for one."""
 
@@ -53,7 +53,7 @@ class Put:
 class Producer:
     """Batches the puts of all Queue objects of one client that have the same name, maxsize and TTL."""
 
-    def __init__(self, place: KeyPlace, layout: Layout, maxsize: int, ttl: float) -> None:
+    def __init__(self, place: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> None:
         self._place = place
         self._store = place.store
         self._layout = layout
@@ -70,7 +70,7 @@ class Producer:
         """The cancellation of the wait for free space, while the task is waiting."""
 
     @classmethod
-    def of(cls, place: KeyPlace, layout: Layout, maxsize: int, ttl: float) -> "Producer":
+    def of(cls, place: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> "Producer":
         producers = place.kept.setdefault(cls, WeakValueDictionary())
         assert isinstance(producers, WeakValueDictionary), producers
         producer: Producer = producers.setdefault((layout.name, maxsize, ttl), cls(place, layout, maxsize, ttl))
@@ -147,7 +147,7 @@ class Producer:
     async def _wait_for_room(self) -> None:
         interruption = self._room_wait = BlockCancellation(may_yield=False)
         try:
-            await in_line(self._place, "queue-put", self._layout.name, self._ttl, self._write_at_head)
+            await run_in_turn(self._place, "queue-put", self._layout.name, self._ttl, self._write_at_head)
         except BaseException as error:
             if not interruption.end(error):
                 raise
@@ -156,7 +156,7 @@ class Producer:
         finally:
             self._room_wait = None
 
-    async def _write_at_head(self, line: KeyHold) -> None:
+    async def _write_at_head(self, line: KeyHandle) -> None:
         """Writes up to one batch's worth of jobs as space becomes free, and then yields to the next process."""
         left_count = BATCH_JOBS_MAX
         while left_count and self._waiting:
@@ -165,13 +165,13 @@ class Producer:
                 left_count -= written_count
             elif self._waiting:
                 assert self._latest is not None, self
-                await change(self._store, *single(self._layout.done), self._latest.revision, lambda event: True)
+                await wait_for_change(self._store, *single(self._layout.done), self._latest.revision, lambda event: True)
 
-    async def _write_batch(self, most: int, line: KeyHold | None = None) -> int | None:
+    async def _write_batch(self, most: int, line: KeyHandle | None = None) -> int | None:
         """Writes the first waiting jobs and returns their number. If the queue is full, fails the non-waiting puts and returns None."""
         layout, previous = self._layout, self._latest
         self._covered_count = self._call_count
-        is_guess = previous is not None and self._alone_count >= ALONE_BATCHES and previous.size < self._maxsize
+        is_guess = previous is not None and self._alone_count >= UNCONTENDED_BATCHES and previous.size < self._maxsize
         before = previous if previous is not None and is_guess else await layout.read_overview(self._store)
         while before.size < self._maxsize:
             period = before.put_count // IDS_KEPT
@@ -191,7 +191,7 @@ class Producer:
                 [*self._writes(batch, before.put_count), *(leaving.entry.removal if leaving else []), layout.overview_query],
                 [*(commands.get(key) for _, key in id_keys), layout.overview_query],
             )
-            after = self._latest = layout.overview_of(found_in(result))
+            after = self._latest = layout.overview_of(final_range(result))
             is_alone = previous is not None and after.put_count == previous.put_count + len(batch)
             self._alone_count = self._alone_count + 1 if result.succeeded and is_alone else 0
             if result.succeeded:
@@ -234,7 +234,7 @@ class Producer:
         for position, put in enumerate(batch, put_count):
             writes += self._layout.insertion(put.value, position, self._store.rng, put.due_ms)
         if noting := [commands.put(self._id_key(put.id, period), b"") for put in batch if put.id]:
-            writes += [*noting, commands.delete_range(self._layout.ids, self._id_key("", max(0, period - 1)), limit=IDS_FORGOTTEN)]
+            writes += [*noting, commands.delete_range(self._layout.ids, self._id_key("", max(0, period - 1)), limit=IDS_DELETED_MAX)]
         return writes
 
     def _id_key(self, id: str, period: int) -> bytes:

@@ -8,7 +8,7 @@ from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
 from quorate.primitives.backends.interface import Backend, checked_count
-from quorate.primitives.backends.keys.backend import key_place
+from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.coordination.queue.dead_letters import DeadLetter, DeadLetters
@@ -93,7 +93,7 @@ class Queue:
         self.max_attempts = max_attempts
         self.backoff = _checked_seconds("backoff", backoff)
         self.backoff_max = _checked_seconds("backoff_max", backoff_max)
-        self._place = key_place(on)
+        self._place = key_backend(on)
         self._store = self._place.store
         self._layout = Layout(name)
         self._producer = Producer.of(self._place, self._layout, maxsize, ttl)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
-from quorate.primitives.backends.keys.store import Store, read_range
+from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, POSITIONED, SEGMENT, SEGMENT_BYTES, TRIES, Layout
 
 PAGE_MIN = 3 * SEGMENT + 4
@@ -31,7 +31,7 @@ class Unclaimed(NamedTuple):
     was_taken: bool
 
 
-async def scan(store: Store, layout: Layout, missing_count: int) -> Unclaimed | None:
+async def scan(store: KeyStore, layout: Layout, missing_count: int) -> Unclaimed | None:
     """Returns the oldest free job. If `missing_count` jobs have dropped out of the index, adds them again so that one scan serves all."""
     boundary = layout.jobs + POSITIONED
     async with aclosing(_free_jobs(store, layout, layout.jobs, boundary)) as jobs:
@@ -50,7 +50,7 @@ async def scan(store: Store, layout: Layout, missing_count: int) -> Unclaimed | 
     return min(filter(None, [of_older_client, *found[:1]]), key=attrgetter("revision"), default=None)
 
 
-async def sweep(store: Store, layout: Layout) -> None:
+async def sweep(store: KeyStore, layout: Layout) -> None:
     """Deletes the first index entries of jobs that older workers have finished. Names are never reused, so no condition is needed."""
     entries = await store.range(prefix=layout.free, limit=REPAIRED_MAX)
     names = [entry.key[-NAME_BYTES:] for entry in entries.items]
@@ -62,7 +62,7 @@ async def sweep(store: Store, layout: Layout) -> None:
         await store.transaction([], [commands.delete(index + name) for name in finished for index in (layout.free, layout.returned)])
 
 
-async def _free_jobs(store: Store, layout: Layout, start: bytes, end: bytes) -> AsyncGenerator[Unclaimed, None]:
+async def _free_jobs(store: KeyStore, layout: Layout, start: bytes, end: bytes) -> AsyncGenerator[Unclaimed, None]:
     """Yields the jobs of a range that have no claim, oldest first."""
     name_index, limit = len(layout.jobs), PAGE_MIN
     while True:

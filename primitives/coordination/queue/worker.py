@@ -14,20 +14,20 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
 from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, WatchEvent
 from quorate.errors import LeaseNotFound, Uncertain
-from quorate.primitives.backends.keys.backend import KeyPlace
-from quorate.primitives.backends.keys.recipe import KeyHold
-from quorate.primitives.backends.keys.store import change, found_in
+from quorate.primitives.backends.keys.backend import KeyBackend
+from quorate.primitives.backends.keys.recipe import KeyHandle
+from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.blocks import time_limit
-from quorate.primitives.coordination.line import in_line, in_moving_line
 from quorate.primitives.coordination.queue.claim import Claim
 from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, TRIES, Layout, Overview, now_ms
 from quorate.primitives.coordination.queue.repair import scan, sweep
+from quorate.primitives.coordination.turns import run_in_turn, run_in_turn_unless_stalled
 from quorate.primitives.errors import Busy
 
 CLOCK_CHECK_MS = 60_000
 """A worker that waits for a delayed job reads the clock at least this often, because the clock may be set or the machine suspended."""
-WAITING_LINE, POLLING_LINE = "\1waiting", "\1polling"
+WAITING_SUFFIX, POLLING_SUFFIX = "\1waiting", "\1polling"
 """The suffixes of the queue's name that name the two wait queues.
 
 A non-blocking worker must not queue behind a blocking one, and neither may queue behind an older worker, which never takes a delayed job.
@@ -35,7 +35,7 @@ As suffixes, they are covered by the permissions for the queue's name.
 """
 
 
-class Taken(NamedTuple):
+class ClaimedJob(NamedTuple):
     claim: Claim
     items: tuple[KeyValue, ...]
     """The job's value, claim and tries."""
@@ -52,7 +52,7 @@ class Candidate(NamedTuple):
 class Worker:
     """Takes jobs for the tasks that share one Queue object."""
 
-    def __init__(self, place: KeyPlace, layout: Layout, ttl: float) -> None:
+    def __init__(self, place: KeyBackend, layout: Layout, ttl: float) -> None:
         self._place = place
         self._store = place.store
         self._layout = layout
@@ -64,23 +64,23 @@ class Worker:
         self._stale_entry = b""
         """An entry under free/ whose job an older worker has taken."""
 
-    async def take(self, *, waits: bool) -> Taken | None:
+    async def take(self, *, waits: bool) -> ClaimedJob | None:
         """Claims the next job. Returns None if there is none and `waits` is false."""
         if not waits:
             return await self._take(waits=False)
         async with self._turn.get():  # The tasks of one process do not compete.
             return await self._take(waits=True)
 
-    async def _take(self, *, waits: bool) -> Taken | None:
+    async def _take(self, *, waits: bool) -> ClaimedJob | None:
         candidate = await self._choose(await self._layout.read_overview(self._store))
         if candidate is None and not waits:
             return None
         if candidate is not None and (taken := await self._claim(candidate, None)) is not None:
             return taken
-        queue_up, suffix = (in_line, WAITING_LINE) if waits else (in_moving_line, POLLING_LINE)
+        queue_up, suffix = (run_in_turn, WAITING_SUFFIX) if waits else (run_in_turn_unless_stalled, POLLING_SUFFIX)
         return await queue_up(self._place, "queue-get", self._layout.name + suffix, self._ttl, partial(self._take_at_head, waits=waits))
 
-    async def _take_at_head(self, line: KeyHold | None, *, waits: bool) -> Taken | None:
+    async def _take_at_head(self, line: KeyHandle | None, *, waits: bool) -> ClaimedJob | None:
         while True:
             overview = await self._layout.read_overview(self._store)
             if (candidate := await self._choose(overview)) is not None:
@@ -100,7 +100,7 @@ class Worker:
             timeout = min(left_ms, CLOCK_CHECK_MS) / 1000
         with suppress(Busy):
             async with time_limit(timing, timeout, Busy):
-                await change(self._store, *prefix(self._layout.prefix), revision, self._may_offer_job)
+                await wait_for_change(self._store, *prefix(self._layout.prefix), revision, self._may_offer_job)
 
     def _may_offer_job(self, event: WatchEvent) -> bool:
         if event.current is None:
@@ -134,7 +134,7 @@ class Worker:
     def _is_due(self, entry: KeyValue | None) -> bool:
         return entry is not None and self._layout.due_ms_of(entry) <= now_ms(self._store.timing)
 
-    async def _claim(self, candidate: Candidate, line: KeyHold | None) -> Taken | None:
+    async def _claim(self, candidate: Candidate, line: KeyHandle | None) -> ClaimedJob | None:
         """Claims the candidate. Returns None if another worker was faster."""
         while True:
             session = await self._place.sessions.get_with_room(self._ttl)
@@ -142,7 +142,7 @@ class Worker:
             try:
                 result = await self._write_claim(candidate, claim, line)
                 returned, entry = (each.item for each in result.results[-3:-1] if isinstance(each, GetResult))
-                items = found_in(result).items
+                items = final_range(result).items
                 if result.succeeded and line is not None:
                     line.end()
             except LeaseNotFound:
@@ -158,13 +158,13 @@ class Worker:
             if any(item.key == claim.key and item.value == claim.value for item in items):
                 claim.returned_count = 0 if returned is None else returned.version
                 claim.last_error = "" if candidate.delayed is None else candidate.delayed.text
-                return Taken(claim, items)
+                return ClaimedJob(claim, items)
             claim.forget()
             if entry is not None:
                 self._stale_entry = entry.key
             return None
 
-    async def _write_claim(self, candidate: Candidate, claim: Claim, line: KeyHold | None) -> TxnResult:
+    async def _write_claim(self, candidate: Candidate, claim: Claim, line: KeyHandle | None) -> TxnResult:
         """Sends the claiming transaction. Both branches end by reading the job's returned/ key, its free/ entry and its keys under job/."""
         layout, job = self._layout, self._layout.jobs + candidate.name
         if candidate.delayed is None:

@@ -87,7 +87,7 @@ class Domain:
         found = self._found[service, tag] = {
             **addresses(map(host_of, instances)),
             SRV: [record for instance in instances if (record := self._srv(instance)) is not None],
-            TXT: [dns.rdtypes.ANY.TXT.TXT(IN, TXT, strings(described(instance))) for instance in instances],
+            TXT: [dns.rdtypes.ANY.TXT.TXT(IN, TXT, txt_strings(txt_of(instance))) for instance in instances],
         }
         return found
 
@@ -134,12 +134,12 @@ def host_of(instance: Instance) -> str:
     return split_address(instance.address)[0]
 
 
-def described(instance: Instance) -> str:
+def txt_of(instance: Instance) -> str:
     parts = [instance.address, f"weight={instance.weight:g}"]
     parts += [f"zone={instance.zone}"] if instance.zone else []
     return " ".join([*parts, *(f"tag={tag}" for tag in instance.tags)])
 
 
-def strings(text: str) -> list[bytes]:
+def txt_strings(text: str) -> list[bytes]:
     data = text.encode()
     return [data[begin : begin + TXT_BYTES_MAX] for begin in range(0, len(data), TXT_BYTES_MAX)]

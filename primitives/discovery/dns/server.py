@@ -30,7 +30,7 @@ from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Backend
-from quorate.primitives.backends.keys.backend import key_place
+from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.discovery.directory import directory_of
 from quorate.primitives.discovery.dns.names import NEGATIVE_TTL_S, Domain, Records, ip_of
 from quorate.primitives.gossip.gossip import Gossip
@@ -105,7 +105,7 @@ class DnsServer:
         self._ttl, self._ttls = ttl, ttls or {}
         self._stale_max, self._stale_nodes_max = stale_max, stale_nodes_max
         self._on = on
-        self._timing: Timing = LoopTiming() if isinstance(on, Gossip) else key_place(on).store.timing
+        self._timing: Timing = LoopTiming() if isinstance(on, Gossip) else key_backend(on).store.timing
         self._directory = directory_of(on)
         self._nodes: dict[str, str] = {}
         self._nodes_confirmed_ms = 0
@@ -153,7 +153,7 @@ class DnsServer:
             return data[:2] + bytes([QR >> 8, FORMERR]) + bytes(8)
         size = max(UDP_BYTES, min(query.payload, UDP_BYTES_MAX)) if is_datagram else TCP_BYTES_MAX
         self._fill(response, query, size // RECORD_BYTES_MIN)
-        return fitted(response, size)
+        return encode_truncated(response, size)
 
     def _fill(self, response: "Message", query: "Message", records_max: int) -> None:
         if query.edns > 0:
@@ -271,7 +271,7 @@ class Datagrams(asyncio.DatagramProtocol):
             self._transport.sendto(answer, address)
 
 
-def fitted(response: "Message", size: int) -> bytes:
+def encode_truncated(response: "Message", size: int) -> bytes:
     """Encodes a response within `size` bytes. It drops the additional records first, and then truncates the answers and sets the TC bit."""
     with suppress(TooBig):
         return response.to_wire(max_size=size)

@@ -2,7 +2,7 @@
 
 from quorate import ManualClock
 from quorate.cluster.kv_api.commands import Operation
-from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.memory import MemoryStore
 
 
@@ -16,7 +16,7 @@ class CountingStore(MemoryStore):
         return super().write(operation)
 
 
-class CountingPlace(KeyPlace):
+class CountingPlace(KeyBackend):
     """Leases are granted before it counts."""
 
     store: CountingStore

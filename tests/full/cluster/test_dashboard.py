@@ -7,7 +7,7 @@ from pathlib import Path
 
 from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
-from quorate.primitives.coordination.survey import survey
+from quorate.primitives.coordination.lock_status import list_wait_queues
 from quorate.transactions import Coordinator
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import running_cluster, wait_complete
@@ -62,7 +62,7 @@ async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_tra
                     await transaction.announce()
                     locks = await line_about(cluster, "Locks", "2 held, ")
                     transactions = await line_about(cluster, "Transactions", "1 unfinished")
-                [_, invoice], _ = await survey(client)
+                [_, invoice], _ = await list_wait_queues(client)
             await line_about(cluster, "Locks", "none is held")
             await line_about(cluster, "Transactions", "none is unfinished")
 

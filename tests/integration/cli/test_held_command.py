@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.primitives.held_command import TO_END_SHARE, Ended, Signals, run_held
+from quorate.cli.primitives.held_command import GRACE_SHARE, CommandResult, SignalForwarder, run_held
 from tests.support.waiting import until
 
 TTL_S = 3_600.0
@@ -24,7 +24,7 @@ class Held:
     def left_ms(self) -> int:
         if (self._folder / "expire").exists():
             return 1
-        return round(TTL_S * 1000 * (TO_END_SHARE if (self._folder / "ready").exists() else 1))
+        return round(TTL_S * 1000 * (GRACE_SHARE if (self._folder / "ready").exists() else 1))
 
     @property
     def is_certain(self) -> bool:
@@ -33,11 +33,11 @@ class Held:
 
 @pytest.fixture(autouse=True)
 def looks_at_the_lease_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cli.primitives.held_command.LOOK_SHARE", 0.01 / TTL_S)
+    monkeypatch.setattr("quorate.cli.primitives.held_command.CHECK_SHARE", 0.01 / TTL_S)
 
 
-async def run(folder: Path, script: str) -> Ended:
-    with Signals() as signals:
+async def run(folder: Path, script: str) -> CommandResult:
+    with SignalForwarder() as signals:
         return await run_held(["sh", "-c", f"cd {folder}; {script}"], Held(folder), ttl=TTL_S, environment=os.environ, signals=signals)
 
 
@@ -51,24 +51,24 @@ def is_alive(pid: int) -> bool:
 async def test_a_command_that_ends_by_itself_is_not_touched(tmp_path: Path) -> None:
     ended = await run(tmp_path, "sleep 0.01; exit 3")
 
-    assert Ended(3, is_lost=False) == ended
+    assert CommandResult(3, is_lost=False) == ended
 
 
 async def test_a_command_killed_by_a_signal_has_the_code_that_shells_give(tmp_path: Path) -> None:
-    assert Ended(128 + signal.SIGKILL, is_lost=False) == await run(tmp_path, "kill -9 $$")
+    assert CommandResult(128 + signal.SIGKILL, is_lost=False) == await run(tmp_path, "kill -9 $$")
 
 
 async def test_it_is_told_while_the_lease_still_lives(tmp_path: Path) -> None:
     ended = await run(tmp_path, "sleep 600 & trap 'echo told >> notes; exit 0' TERM; : > ready; wait")
 
-    assert Ended(0, is_lost=True) == ended
+    assert CommandResult(0, is_lost=True) == ended
     assert "told\n" == (tmp_path / "notes").read_text()
 
 
 async def test_one_that_does_not_listen_is_killed_with_its_children_when_the_lease_ends(tmp_path: Path) -> None:
     ended = await run(tmp_path, f"{STARTS_DEAF_CHILD}; trap 'echo told >> notes; : > expire' TERM; : > ready; wait; wait")
 
-    assert Ended(128 + signal.SIGKILL, is_lost=True) == ended
+    assert CommandResult(128 + signal.SIGKILL, is_lost=True) == ended
     assert "told\n" == (tmp_path / "notes").read_text()
     await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
 
@@ -76,7 +76,7 @@ async def test_one_that_does_not_listen_is_killed_with_its_children_when_the_lea
 async def test_what_a_command_leaves_behind_when_it_is_told_to_end_is_killed(tmp_path: Path) -> None:
     ended = await run(tmp_path, f"{STARTS_DEAF_CHILD}; trap 'exit 4' TERM; : > ready; wait")
 
-    assert Ended(4, is_lost=True) == ended
+    assert CommandResult(4, is_lost=True) == ended
     await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
 
 
@@ -85,12 +85,12 @@ async def test_signals_to_this_process_go_to_all_of_the_command(tmp_path: Path) 
     begin = f'trap : HUP; mkfifo pipe; sh -c "{child}" > pipe & exec 3< pipe; read line <&3'
     ended = await run(tmp_path, f"{begin}; kill -HUP {os.getpid()}; wait; cat <&3 > notes")
 
-    assert Ended(0, is_lost=False) == ended
+    assert CommandResult(0, is_lost=False) == ended
     assert "child\n" == (tmp_path / "notes").read_text()
 
 
 async def test_a_signal_while_no_command_runs_cancels_the_wait_for_it() -> None:
-    with Signals() as signals:
+    with SignalForwarder() as signals:
         os.kill(os.getpid(), signal.SIGTERM)
         with pytest.raises(asyncio.CancelledError):
             await asyncio.Event().wait()

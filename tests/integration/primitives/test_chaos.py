@@ -12,7 +12,7 @@ from quorate.cluster.client.transaction import absent
 from quorate.cluster.kv_api.commands import Comparison, Operation
 from quorate.cluster.kv_api.results import TxnResult
 from quorate.primitives.backends.interface import Backend
-from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.memory import MemoryStore
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.primitives import PERMITS, PrimitivesWorkload, QueuesWorkload, SemaphoresWorkload
@@ -52,7 +52,7 @@ async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verd
         def _connect(self, address: str) -> AbstractAsyncContextManager[Backend]:
             return nullcontext(place)
 
-    place = KeyPlace(store)
+    place = KeyBackend(store)
     clock = BootClock()
     with Recorder(now_ns=clock.now_ns, facts=kind.facts()) as recorder:
         async with InMemory(FAST, {"n1": ""}, recorder, clock, 1) as workload:

@@ -9,7 +9,7 @@ from redis.asyncio import Redis, RedisCluster
 
 from quorate import RedisBackend, ZooKeeperBackend, connect
 from quorate.primitives.backends.interface import Backend
-from quorate.primitives.backends.keys.backend import place_of
+from quorate.primitives.backends.keys.backend import backend_of
 from tests.support.databases import Server
 from tests.support.primitives.costs import Cost
 from tests.support.relay import Relay, relay
@@ -48,7 +48,7 @@ class ClusterWorld(RelayedWorld):
     async def place(self) -> Backend:
         relays = await self.relay(*(int(address.rpartition(":")[2]) for address in self.addresses))
         endpoints = [f"127.0.0.1:{each.port}" for each in relays]
-        place = place_of(await self.entered.enter_async_context(connect(endpoints, only_given=True, timeout=PATIENCE_S)))
+        place = backend_of(await self.entered.enter_async_context(connect(endpoints, only_given=True, timeout=PATIENCE_S)))
         self.relays[place] = relays
         return place
 

@@ -16,8 +16,8 @@ from quorate.cluster.kv_api.results import RangeResult
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import DELETED, QueueState
 from quorate.primitives.backends.keys.entry import QueueEntry
-from quorate.primitives.backends.keys.force_release import WatchedHold
-from quorate.primitives.backends.keys.recipe import KeyHold, KeyWaiter
+from quorate.primitives.backends.keys.force_release import WatchedHandle
+from quorate.primitives.backends.keys.recipe import KeyHandle, KeyWaiter
 from quorate.primitives.backends.keys.wait_queue import blocking_keys, describe, first_of, in_order
 from quorate.primitives.backends.waiter import LONG_WAIT_MS, contender_of
 
@@ -62,13 +62,13 @@ class NotifiedWaiter(KeyWaiter):
             return answer
         return await super()._wait_for_turn(before)
 
-    def _hold(self, token: int) -> KeyHold:
+    def _hold(self, token: int) -> KeyHandle:
         if self._has_waited:
             self.entered_ms = unix_ms()
             # The release of an election is not announced, because its observers must see the current leader.
             if self.wanted.kind == "lock" and not self.wanted.is_shared and not self.wanted.delay:
-                return HandedOverHold(self, token, self._settled_ms)
-        return WatchedHold(self, token, self._settled_ms)
+                return ContendedHandle(self, token, self._settled_ms)
+        return WatchedHandle(self, token, self._settled_ms)
 
     async def _notification(self, revision: int) -> int | None:
         """Waits for the leader's notification. Halfway to the timeout, looks up the holder so that the error can name it."""
@@ -98,7 +98,7 @@ class NotifiedWaiter(KeyWaiter):
         return super().why_not()
 
 
-class HandedOverHold(WatchedHold):
+class ContendedHandle(WatchedHandle):
     """The handle of a plain lock that was contended. It announces its release, and the previous holder may have done the same."""
 
     def _delete(self) -> Coroutine[object, object, bool]:

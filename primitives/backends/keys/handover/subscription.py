@@ -9,7 +9,7 @@ from contextlib import suppress
 from quorate.clock import Cancellable
 from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable
 from quorate.primitives.backends.interface import ANNOUNCE, DELETED, SUBSCRIBE, UNSUBSCRIBE
-from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.store import KeyStore
 
 IDLE_MS = 1_000
 """The subscription ends after this long without a waiter. Until then, waiting for a contended lock needs no further request."""
@@ -18,7 +18,7 @@ IDLE_MS = 1_000
 class TurnSubscription:
     """Receives the leader's notifications about the contenders on one lease."""
 
-    def __init__(self, store: Store, lease: int) -> None:
+    def __init__(self, store: KeyStore, lease: int) -> None:
         self._store = store
         self._lease = lease
         self._loop = asyncio.get_running_loop()

@@ -7,7 +7,7 @@ import pytest
 
 from quorate import ManualClock, connect
 from quorate.cluster.client.client import COMPATIBLE_ATTRIBUTES, internals_of
-from quorate.primitives.backends.keys.backend import key_place
+from quorate.primitives.backends.keys.backend import key_backend
 
 ADDRESS = "127.0.0.1:1"
 """No test connects to it."""
@@ -16,7 +16,7 @@ ADDRESS = "127.0.0.1:1"
 def test_primitives_use_a_clock_and_a_generator_that_a_program_has_assigned() -> None:
     client, clock, rng = connect(ADDRESS), ManualClock(), Random(1)
     client.timing, client.rng = clock, rng
-    store = key_place(client).store
+    store = key_backend(client).store
     assert store.timing is clock and store.rng is rng
 
 

@@ -11,7 +11,7 @@ from quorate.primitives.backends.interface import DELETED, prefix_of
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.primitives.backends.keys.wait_queue import queue_of
 from quorate.primitives.backends.memory import MemoryStore
-from quorate.primitives.coordination.survey import line
+from quorate.primitives.coordination.lock_status import split_queue
 
 PREFIX = prefix_of("lock", "x")
 
@@ -43,7 +43,7 @@ async def test_each_contender_is_notified_exactly_when_its_turn_comes_or_its_key
         if rng.random() < 0.05:
             tracker.end()
             subscribe()
-        expected = line("lock", "x", queue_of(await store.range(prefix=PREFIX)))
+        expected = split_queue("lock", "x", queue_of(await store.range(prefix=PREFIX)))
         holders = {key: contender.token for key, contender in expected.queue[: expected.holder_count]}
 
         assert holders == {key: answers[key] for key in keys if key in answers}

@@ -8,7 +8,7 @@ import pytest
 
 from quorate import Busy, Lock, LockLost, Semaphore
 from quorate.primitives.backends.interface import prefix_of
-from quorate.primitives.backends.keys.backend import place_of
+from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.backends.keys.handover import rpc_methods
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
@@ -94,7 +94,7 @@ def test_after_lost_releases_one_is_in_and_is_shown_as_the_holder(lost_count):
         holder, *waiting = contenders[lost_count:]
         lose_releases(cluster, *contenders[:lost_count])
         cluster.run_for(10 * SECOND)
-        first, *others = cluster.run(holder.process.spawn(place_of(holder.client).contenders("lock", "x")))
+        first, *others = cluster.run(holder.process.spawn(backend_of(holder.client).contenders("lock", "x")))
 
         assert (holder.grant.result().token, len(waiting)) == (first.token, len(others))
         assert not any(each.grant.done() for each in waiting)
@@ -142,7 +142,7 @@ def test_a_lock_goes_round_in_order_with_one_subscription_for_each_client_and_no
         tasks = []
         for number in range(client_count):
             client, process = cluster.client(f"p{number}")
-            store = place_of(client).store
+            store = backend_of(client).store
             store.watch = store.range = None
             tasks += [process.spawn(take_often(client)) for _ in range(task_count)]
         for task in tasks:
@@ -214,7 +214,7 @@ def test_a_subscription_that_arrives_after_its_repetition_does_not_leave_the_wai
     with quiet_cluster(1) as cluster:
         holder, link = contend(cluster, "holder"), [("waiter", cluster.leader())]
         client, process = cluster.client("waiter")
-        store = place_of(client).store
+        store = backend_of(client).store
         subscribe = store.subscribe
 
         def delayed_once(*arguments, **more):

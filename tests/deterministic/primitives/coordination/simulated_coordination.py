@@ -11,7 +11,7 @@ from quorate import Barrier, BarrierBroken, Client, Counter, DeadLetter, Job, Jo
 from quorate.cluster.kv_api.commands import Comparison
 from quorate.cluster.kv_api.commands import Operation as Write
 from quorate.cluster.kv_api.results import TxnResult
-from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
@@ -64,8 +64,8 @@ class World(FailingProcesses):
         self.done_count = 0
         super().__init__(cluster, Random(f"{seed}/coordination"), processes)
 
-    def place(self, client: Client) -> KeyPlace:
-        return KeyPlace(Careless(client, self.keeps or (lambda comparison: True), self.lost_share))  # type: ignore[arg-type]
+    def place(self, client: Client) -> KeyBackend:
+        return KeyBackend(Careless(client, self.keeps or (lambda comparison: True), self.lost_share))  # type: ignore[arg-type]
 
     @contextmanager
     def recorded(self, process: RecordedProcess) -> Iterator[None]:

@@ -7,7 +7,7 @@ import pytest
 from quorate import Barrier, BarrierBroken, Busy, InMemoryBackend, ManualClock
 from quorate.cluster.kv_api import commands
 from quorate.primitives.backends.interface import prefix_of
-from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.coordination.barrier import SMALL_PARTIES_MAX
 from tests.deterministic.primitives.log_entries import CountingPlace
 from tests.support.clocks import spin
@@ -131,7 +131,7 @@ async def test_a_round_is_two_log_entries_for_each_party_and_one_more() -> None:
 
 @pytest.mark.parametrize("dead", [{0}, {5}, {0, 1, 2}, {SMALL_PARTIES_MAX}], ids=str)
 async def test_the_death_of_any_waiters_breaks_a_large_round_for_the_others(here: InMemoryBackend, dead: set[int]) -> None:
-    places = [KeyPlace(here.store) for _ in range(SMALL_PARTIES_MAX + 1)]
+    places = [KeyBackend(here.store) for _ in range(SMALL_PARTIES_MAX + 1)]
     tasks = []
     for place in places:
         tasks.append(asyncio.create_task(Barrier("epoch", parties=100, on=place).__aenter__()))

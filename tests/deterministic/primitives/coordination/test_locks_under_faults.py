@@ -62,7 +62,7 @@ def ignoring_the_clock(patch: pytest.MonkeyPatch) -> None:
         def cut_off(self) -> None:
             pass
 
-    for hold in (shortcuts.WatchedHold, shortcuts.HandedOverHold):
+    for hold in (shortcuts.WatchedHandle, shortcuts.ContendedHandle):
         patch.setattr(shortcuts, hold.__name__, type(hold.__name__, (Timeless, hold), {}))
 
 

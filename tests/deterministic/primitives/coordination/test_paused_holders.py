@@ -8,8 +8,8 @@ import pytest
 
 from quorate import Grant, Lease, QuorateError, ReadWriteLock
 from quorate.cluster.kv.keyvalue_rpc import KeepAlives
-from quorate.primitives.backends.keys.backend import place_of
-from quorate.primitives.backends.keys.recipe import KeyHold
+from quorate.primitives.backends.keys.backend import backend_of
+from quorate.primitives.backends.keys.recipe import KeyHandle
 from quorate.primitives.backends.keys.wait_queue import in_order
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -27,7 +27,7 @@ class World:
         self.wrong = set()
 
     async def live(self, client):
-        place_of(client).settled_ms = 60_000  # its look for an operator would find the key gone, and hide a wrong renewal
+        backend_of(client).settled_ms = 60_000  # its look for an operator would find the key gone, and hide a wrong renewal
         lock = ReadWriteLock("x", on=client, ttl=TTL_S)
         while True:
             with suppress(QuorateError):
@@ -86,7 +86,7 @@ def no_owner_check(patch):
         for key in [entry.key] if entry.wanted.is_shared else [item.key for item in oldest]:
             await store.delete(key)
 
-    patch.setattr(KeyHold, "release", release_whoever_holds_it)
+    patch.setattr(KeyHandle, "release", release_whoever_holds_it)
 
 
 def renewal_after_the_end(patch):

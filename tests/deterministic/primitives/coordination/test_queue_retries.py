@@ -9,10 +9,10 @@ from quorate import BadRequest, Busy, InMemoryBackend, Job, JobLost, ManualClock
 from quorate.cluster.kv import drafts
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.keys import sessions
-from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.memory import MemoryLease
 from quorate.primitives.coordination.queue import JOB_BYTES_MAX
-from quorate.primitives.coordination.queue.worker import POLLING_LINE
+from quorate.primitives.coordination.queue.worker import POLLING_SUFFIX
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from tests.support.clocks import spin
@@ -281,7 +281,7 @@ async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: InMemoryB
 async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here)
     await asyncio.gather(queue.put("1"), queue.put("2"))
-    await here.enter(LockRequest("queue-get", "mail" + POLLING_LINE, 60, None, is_idle=True))
+    await here.enter(LockRequest("queue-get", "mail" + POLLING_SUFFIX, 60, None, is_idle=True))
     racing = asyncio.gather(*(queue.get(timeout=0) for _ in range(3)), return_exceptions=True)
     for _ in range(3):
         await spin()
@@ -320,7 +320,7 @@ def test_puts_do_not_wait_out_an_outage_one_batch_after_another() -> None:
 
 
 async def test_a_put_does_not_take_its_position_from_an_earlier_read(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
-    queue, other = Queue("mail", on=here), Queue("mail", on=KeyPlace(here.store))
+    queue, other = Queue("mail", on=here), Queue("mail", on=KeyBackend(here.store))
     read, replied = here.store.range, asyncio.Event()
 
     async def slow_read(*args, **kwargs):

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quorate import InMemoryBackend, Lock, ManualClock, ReadWriteLock, Semaphore
+from quorate.primitives.coordination.lock_status import WaitQueue, deadlock_cycles, force_release, list_wait_queues
 from quorate.primitives.coordination.locks import BaseLock
-from quorate.primitives.coordination.survey import Line, circles, survey, take_away
 
 
 class Tasks:
@@ -37,14 +37,14 @@ class Tasks:
         for _ in range(100):
             await asyncio.sleep(0)
 
-    async def lines(self) -> dict[str, Line]:
-        lines, has_more = await survey(self.here.store)
+    async def lines(self) -> dict[str, WaitQueue]:
+        lines, has_more = await list_wait_queues(self.here.store)
         assert not has_more
         return {line.name: line for line in lines}
 
     async def waits(self) -> list[list[tuple[str, str, str]]]:
         """Who waits for what behind whom."""
-        found = circles(list((await self.lines()).values()))
+        found = deadlock_cycles(list((await self.lines()).values()))
         return [[(short(wait.who.task), wait.line.name, short(wait.blocker.task)) for wait in circle] for circle in found]
 
     async def end(self) -> None:
@@ -131,7 +131,7 @@ async def test_what_is_taken_away_goes_to_the_next_and_the_holder_is_told(tasks:
     lock = Lock("a", on=tasks.here)
     grant = await lock.acquire()
     await tasks.begin("next", lock)
-    await take_away(tasks.here.store, (await tasks.lines())["a"])
+    await force_release(tasks.here.store, (await tasks.lines())["a"])
     tasks.here.store.timing.advance(0.001)
     await tasks.rest()
 

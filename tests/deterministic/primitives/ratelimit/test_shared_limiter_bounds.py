@@ -9,7 +9,7 @@ from quorate import DistributedRateLimiter, InMemoryBackend, ManualClock, Overlo
 from quorate.cluster.kv import keyvalue
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.replica.request_handling import RequestHandler
-from quorate.primitives.ratelimit import contact, owner, shared, uses
+from quorate.primitives.ratelimit import outages, owner, shared, uses
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
@@ -95,8 +95,8 @@ async def test_quota_that_a_process_has_no_room_for_stays_counted(monkeypatch: p
 
 @pytest.mark.parametrize("mode", ["owner", "quota", "strict"])
 def test_a_backlog_that_outlasts_the_timeout_is_not_an_outage(mode: str, cluster: SimulatedCluster, monkeypatch) -> None:
-    monkeypatch.setattr(contact, "IN_FLIGHT_MAX", 1)
-    monkeypatch.setattr(contact, "PENDING_MAX", 150)
+    monkeypatch.setattr(outages, "IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(outages, "PENDING_MAX", 150)
     client, process = cluster.client("p1")
     limiter = DistributedRateLimiter("login", rate="10/h", on=client, mode=mode, timeout=0.04)
 
@@ -123,13 +123,13 @@ async def test_a_blocked_event_loop_is_not_an_outage() -> None:
 
     clock = LateClock()
     asyncio.get_running_loop().call_soon(clock.jump, 60)
-    await contact.Contact(clock, 1, []).attempt(spin)
+    await outages.OutageMonitor(clock, 1, []).attempt(spin)
 
 
 async def test_a_backlog_learns_of_an_outage_after_one_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(contact, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(outages, "IN_FLIGHT_MAX", 2)
     clock = ManualClock()
-    silent = contact.Contact(clock, 1, [])
+    silent = outages.OutageMonitor(clock, 1, [])
     attempts = asyncio.gather(*(silent.attempt(asyncio.Event().wait) for _ in range(6)), return_exceptions=True)
     await spin()
     clock.advance(1)
@@ -181,9 +181,9 @@ async def test_the_mode_local_accepts_a_number_as_a_key() -> None:
 
 
 async def test_a_backlog_is_refused_after_30_s_although_the_cluster_keeps_answering(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(contact, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(outages, "IN_FLIGHT_MAX", 2)
     clock = ManualClock()
-    busy = contact.Contact(clock, 1, [])
+    busy = outages.OutageMonitor(clock, 1, [])
     attempts = asyncio.gather(*(busy.attempt(asyncio.Event().wait) for _ in range(6)), return_exceptions=True)
     for _ in range(60):
         await spin()

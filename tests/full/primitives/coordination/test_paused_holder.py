@@ -19,7 +19,7 @@ import pytest
 
 from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
-from quorate.primitives.backends.keys.backend import place_of
+from quorate.primitives.backends.keys.backend import backend_of
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server, zookeeper_server
@@ -111,7 +111,7 @@ async def pause(kind: str, address: str, turns: tuple[int, ...], meanwhile: Call
         phases = set()
         for turn, grant in zip(turns, grants, strict=True):
             phases.add(phase := judge(before[turn], after[turn], grant.token))
-            inside = await place_of(on).contenders("lock", f"{name}/{turn}")
+            inside = await backend_of(on).contenders("lock", f"{name}/{turn}")
             assert [grant.token] == [contender.token for contender in inside], (turn, phase)
         await asyncio.gather(*(grant.release() for grant in grants))
         return phases

@@ -91,7 +91,7 @@ async def test_a_renewal_overtakes_a_burst_of_newcomers(world: RedisWorld, name:
 
 async def test_a_dead_connection_is_replaced(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for index, answer_s in enumerate(doubling(0.1, "the new connection answers in time")):
-        monkeypatch.setattr("quorate.primitives.backends.redis.pipeline.ANSWER_S", answer_s)
+        monkeypatch.setattr("quorate.primitives.backends.redis.pipeline.SOCKET_TIMEOUT_S", answer_s)
         place = await world.place(socket_timeout=None)
         with suppress(Unavailable):
             await take_turns(place, f"{name}/{index}", 1)
@@ -104,7 +104,7 @@ async def test_neither_a_try_nor_a_release_waits_for_a_silent_server(world: Redi
     place = await world.place(socket_timeout=LONG_S)
     hold = await place.enter(lock(name))
     with world.cut_off(place), monkeypatch.context() as patch:
-        patch.setattr("quorate.primitives.backends.silence.SILENCE_S", 0.02)
+        patch.setattr("quorate.primitives.backends.inactivity.INACTIVITY_S", 0.02)
         await asyncio.wait_for(hold.release(), PATIENCE_S)
         with pytest.raises(Unavailable, match="does not answer"):
             await asyncio.wait_for(place.enter(lock(name, timeout=0)), PATIENCE_S)

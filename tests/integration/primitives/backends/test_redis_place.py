@@ -9,7 +9,7 @@ from redis.asyncio import Redis
 
 from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisBackend
 from quorate.primitives.backends.interface import LockRequest
-from quorate.primitives.backends.redis.backend import LEAVE, Entry, keys_of
+from quorate.primitives.backends.redis.backend import LEAVE, RedisEntry, keys_of
 from tests.contracts.places import LONG_S, SHORT_S, line_up, lock, name
 from tests.support.databases import Server
 from tests.support.lock_servers import own_redis, redis_server
@@ -55,7 +55,7 @@ async def test_a_block_whose_entry_was_flushed_does_not_end_as_a_success(own_red
 
 async def test_a_request_to_join_that_arrives_after_the_one_to_leave_is_refused(world: RedisWorld, name: str) -> None:
     place = await world.place()
-    entry = Entry(place, lock(name))
+    entry = RedisEntry(place, lock(name))
     await place.run(LEAVE, keys_of("lock", name), entry.id, 1, entry.ttl_ms, "unsure")
 
     assert "gone" == (await entry.stand("join", "")).state

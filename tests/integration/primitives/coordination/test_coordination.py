@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorate import Barrier, Counter, InMemoryBackend, Latch, Queue, connect
-from quorate.primitives.backends.keys.backend import KeyPlace, place_of
+from quorate.primitives.backends.keys.backend import KeyBackend, backend_of
 from tests.contracts.coordination import CoordinationContract
 from tests.contracts.coordination_scaling import CoordinationScalingContract, do_job, meet
 from tests.contracts.places import LONG_S, name
@@ -25,7 +25,7 @@ class TestHere(CoordinationContract, CoordinationScalingContract):
         here = InMemoryBackend()
 
         async def place():
-            return KeyPlace(here.store)
+            return KeyBackend(here.store)
 
         @contextmanager
         def cut_off(place):
@@ -53,7 +53,7 @@ class TestNodeScaling(CoordinationScalingContract):
 
                 async def place():
                     clients.append(await connect(config.client_address, timeout=PATIENCE_S))
-                    return place_of(clients[-1])
+                    return backend_of(clients[-1])
 
                 yield SimpleNamespace(place=place, cost=meter_of(total))
                 await asyncio.gather(*(client.close() for client in clients))

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorate import InMemoryBackend, connect
-from quorate.primitives.backends.keys.backend import place_of
+from quorate.primitives.backends.keys.backend import backend_of
 from tests.contracts.places import name
 from tests.contracts.scaling import KeyScalingContract
 from tests.support.cluster.node.single_node import alone, running
@@ -35,7 +35,7 @@ class TestNode(KeyScalingContract):
             async with running(config := alone(tmp_path)), AsyncExitStack() as clients:
 
                 async def place():
-                    made = place_of(await clients.enter_async_context(connect(config.client_address, timeout=PATIENCE_S)))
+                    made = backend_of(await clients.enter_async_context(connect(config.client_address, timeout=PATIENCE_S)))
                     # A long hold costs two more requests, and on a busy machine only the large crowd would hold for that long.
                     made.settled_ms = int(PATIENCE_S * 1000)
                     return made

@@ -9,7 +9,7 @@ from asyncio.subprocess import DEVNULL, PIPE, Process
 import pytest
 
 from quorate import Unavailable
-from quorate.primitives.gossip.observer import Observer
+from quorate.primitives.gossip.inspector import GossipInspector
 from tests.support.ports import reserved_address
 from tests.support.primitives.gossip.members import gossip
 from tests.support.waiting import PATIENCE_S, until
@@ -50,7 +50,7 @@ async def test_an_observer_goes_on_with_another_member_and_is_none_itself() -> N
     async with gossip("web-1") as one:
         async with gossip("web-2", one) as two:
             await until(lambda: len(two.members) == 2)
-            observer = Observer([two.address])
+            observer = GossipInspector([two.address])
             assert 2 == len(await observer.look())
         assert {"web-1", "web-2"} == {claim.name for claim in await observer.look()}
         assert (one.address, {"web-1"}) == (observer.asked, set(one.members))

@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from quorate import BadRequest
+from quorate.primitives.gossip.inspector import GossipInspector
 from quorate.primitives.gossip.keyring import AGE_MS_MAX, Keyring
-from quorate.primitives.gossip.observer import Observer
 from quorate.primitives.gossip.sockets import Sockets
 from tests.support.primitives.gossip.members import FAST, gossip, key_file
 from tests.support.waiting import until
@@ -90,7 +90,7 @@ async def test_only_those_with_the_key_become_members_and_nothing_is_sent_readab
 
         key_file(theirs, NEW)
         await until(lambda: "dark" in two.map("flags"))
-        observer = Observer([one.address], key_file=ours)
+        observer = GossipInspector([one.address], key_file=ours)
         seen = await observer.look()
         observer.close()
 

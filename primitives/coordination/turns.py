@@ -11,8 +11,8 @@ from typing import TypeVar
 from quorate.clock import sleep
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import LockRequest, prefix_of
-from quorate.primitives.backends.keys.backend import KeyPlace
-from quorate.primitives.backends.keys.recipe import KeyHold
+from quorate.primitives.backends.keys.backend import KeyBackend
+from quorate.primitives.backends.keys.recipe import KeyHandle
 from quorate.primitives.backends.keys.wait_queue import describe
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import LockLost
@@ -25,7 +25,7 @@ STALL_PER_WAITER_MS = 20
 T = TypeVar("T")
 
 
-async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Callable[[KeyHold], Awaitable[T]]) -> T:
+async def run_in_turn(place: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle], Awaitable[T]]) -> T:
     """Waits until all earlier waiters have left the queue, runs `work`, and leaves the queue.
 
     `work` can save a log entry by adding the handle's `removal` to its last transaction and then calling the handle's `end`.
@@ -35,7 +35,7 @@ async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Calla
             line = await place.enter(LockRequest(kind, name, ttl, None, is_idle=True))
         except LockLost:
             continue  # The lease expired during the wait, so this waiter starts again at the back.
-        assert isinstance(line, KeyHold), line
+        assert isinstance(line, KeyHandle), line
         try:
             result = await work(line)
         except GeneratorExit:
@@ -47,7 +47,9 @@ async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Calla
         return result
 
 
-async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Callable[[KeyHold | None], Awaitable[T]]) -> T:
+async def run_in_turn_unless_stalled(
+    place: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle | None], Awaitable[T]]
+) -> T:
     """Like `run_in_turn`, for `work` that never waits. Runs `work(None)` out of turn if the first waiter stalls, as after a crash."""
     interruption = BlockCancellation(may_yield=False)
 
@@ -62,13 +64,13 @@ async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work
                 interval_ms, first_token = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count), state.first_token
         interruption.interrupt()
 
-    async def work_at_head(line: KeyHold) -> T:
+    async def work_at_head(line: KeyHandle) -> T:
         checking.cancel()
         return await work(line)
 
     checking = place.store.background.start(interrupt_on_stall())
     try:
-        return await in_line(place, kind, name, ttl, work_at_head)
+        return await run_in_turn(place, kind, name, ttl, work_at_head)
     except BaseException as error:
         if not interruption.end(error):
             raise

@@ -8,7 +8,7 @@ from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import PREFIX, Contender
-from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.store import KeyStore
 from quorate.primitives.backends.keys.wait_queue import queue_of
 
 KINDS = ("lock", "semaphore", "election")
@@ -17,7 +17,7 @@ LISTED_MAX = 20_000
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class WaitQueue:
     """The contenders for one lock, oldest first."""
 
     kind: str
@@ -36,15 +36,15 @@ class Line:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class WaitEdge:
     """One edge of a deadlock cycle: a waiter, the queue that it waits in, and the contender that blocks it."""
 
-    line: Line
+    line: WaitQueue
     who: Contender
     blocker: Contender
 
 
-async def survey(store: Store) -> tuple[list[Line], bool]:
+async def list_wait_queues(store: KeyStore) -> tuple[list[WaitQueue], bool]:
     """Returns the wait queues of all locks, and whether the list was truncated."""
     items: list[KeyValue] = []
     for kind in KINDS:
@@ -56,36 +56,36 @@ async def survey(store: Store) -> tuple[list[Line], bool]:
                 break
             start = found.items[-1].key + b"\0"
         else:
-            return lines_of(items), True
-    return lines_of(items), False
+            return wait_queues_of(items), True
+    return wait_queues_of(items), False
 
 
-def lines_of(items: Sequence[KeyValue]) -> list[Line]:
+def wait_queues_of(items: Sequence[KeyValue]) -> list[WaitQueue]:
     found = []
     for name, of_name in groupby(items, key=lambda item: item.key.rpartition(b"\0")[0]):
         if queue := queue_of(RangeResult(0, 0, False, tuple(of_name))):
             kind, _, rest = name.decode("utf-8", "backslashreplace").removeprefix(PREFIX).partition("/")
-            found.append(line(kind, rest, queue))
+            found.append(split_queue(kind, rest, queue))
     return found
 
 
-def line(kind: str, name: str, queue: Sequence[tuple[bytes, Contender]]) -> Line:
+def split_queue(kind: str, name: str, queue: Sequence[tuple[bytes, Contender]]) -> WaitQueue:
     """Divides a queue into holders and waiters. All contenders behind the first waiter are waiters too."""
     has_exclusive = False
     for position, (_, each) in enumerate(queue):
         if has_exclusive if each.is_shared else position >= max(1, each.permits):
-            return Line(kind, name, queue, position)
+            return WaitQueue(kind, name, queue, position)
         has_exclusive |= not each.is_shared
-    return Line(kind, name, queue, len(queue))
+    return WaitQueue(kind, name, queue, len(queue))
 
 
-async def take_away(store: Store, line: Line) -> None:
+async def force_release(store: KeyStore, line: WaitQueue) -> None:
     """Deletes the keys of a lock's holders. The holders are notified, and the next waiters acquire the lock."""
     for key, holder in line.queue[: line.holder_count]:
         await store.transaction([create_revision(key).equals(holder.token)], [commands.delete(key)])
 
 
-def circles(lines: Sequence[Line]) -> list[list[Wait]]:
+def deadlock_cycles(lines: Sequence[WaitQueue]) -> list[list[WaitEdge]]:
     """Returns each deadlock once, as a cycle of tasks in which each task waits for the next.
 
     A task that is not waiting will eventually release its locks. Tasks that wait only for such tasks can then proceed, and so on. The
@@ -96,14 +96,14 @@ def circles(lines: Sequence[Line]) -> list[list[Wait]]:
     while count != len(stuck):
         count = len(stuck)
         for line in lines:
-            for each, older in _stuck(line, stuck):
+            for each, older in _blocked_waiters(line, stuck):
                 if not _is_blocked(each, older):
                     stuck.discard(each.task)
-    following: dict[str, Wait] = {}
+    following: dict[str, WaitEdge] = {}
     for line in lines:
-        for each, older in _stuck(line, stuck):
+        for each, older in _blocked_waiters(line, stuck):
             blocker = next(other for other in older if not (each.is_shared and other.is_shared))
-            following[each.task] = Wait(line, each, blocker)
+            following[each.task] = WaitEdge(line, each, blocker)
     found = []
     seen: set[str] = set()
     for task in following:
@@ -121,7 +121,7 @@ def _is_blocked(waiter: Contender, older: Sequence[Contender]) -> bool:
     return any(not other.is_shared for other in older) if waiter.is_shared else len(older) >= max(1, waiter.permits)
 
 
-def _stuck(line: Line, tasks: set[str]) -> Iterator[tuple[Contender, list[Contender]]]:
+def _blocked_waiters(line: WaitQueue, tasks: set[str]) -> Iterator[tuple[Contender, list[Contender]]]:
     """Yields each waiter in the queue that belongs to one of `tasks`, with the older contenders that also belong to them.
 
     The caller may remove tasks from the set during the iteration.

@@ -12,13 +12,13 @@ from quorate.primitives.gossip.sockets import FRAME_BYTES_MAX, LENGTH_BYTES, fra
 from quorate.protocols.gossip import Claim, Packet
 from quorate.protocols.gossip.messages import Look, Sync
 
-ANSWER_S = 3.0
+TIMEOUT_S = 3.0
 """The timeout of a query. A healthy member responds immediately."""
 OTHERS_MAX = 5
 """The number of other members that are tried if the last responding one fails. More would only delay the error."""
 
 
-class Observer:
+class GossipInspector:
     """Reads the membership of a gossip cluster from any reachable member in `join`. The caller must `close` it."""
 
     def __init__(self, join: Sequence[str], *, key_file: Path | None = None) -> None:
@@ -34,7 +34,7 @@ class Observer:
             self._keyring.reload()
         for address in self._addresses:
             try:
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     claims = await self._ask(address)
             except (OSError, EOFError, TimeoutError):
                 self.close()

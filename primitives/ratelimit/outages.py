@@ -16,8 +16,8 @@ from quorate.clock import Timing, to_ms
 from quorate.cluster.client.client import Client, internals_of
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
+from quorate.primitives.backends.inactivity import CHECK_COUNT, Watchdog
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.backends.silence import CHECK_COUNT, Watchdog
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ BACKLOG_MS = 30_000
 """The longest wait behind other decisions, unless the timeout is longer. Few callers still need a result after that."""
 
 
-class Locks:
+class KeyedLocks:
     """An asyncio lock for each key. It exists only while it is used, and so never outlives its event loop."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Locks:
         return self._locks.setdefault((asyncio.get_running_loop(), key), asyncio.Lock())
 
 
-class Contact:
+class OutageMonitor:
     """Records the cluster's responses to one limiter, and aborts the attempts that get no response."""
 
     def __init__(self, timing: Timing, timeout: float, clients: Sequence[Client]) -> None:
@@ -116,7 +116,7 @@ class Contact:
 class AttemptWatchdog(Watchdog):
     """Cancels one attempt after a whole timeout of silence, or at `due_ms` if the cluster responds only to other attempts."""
 
-    def __init__(self, contact: Contact, due_ms: int) -> None:
+    def __init__(self, contact: OutageMonitor, due_ms: int) -> None:
         Watchdog.__init__(self, contact._timing, contact._step_ms, lambda: contact.answer_count)
         self._contact = contact
         self._due_ms = due_ms

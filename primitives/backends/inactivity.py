@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from quorate.clock import Cancellable, Timing, to_ms
 from quorate.primitives.blocks import BlockCancellation
 
-SILENCE_S = 2.0
+INACTIVITY_S = 2.0
 """A Redis or ZooKeeper server that sends no response for this long counts as unreachable."""
 CHECK_COUNT = 4
 """The inactivity must span this many checks, so that one long stall of the event loop is not mistaken for an outage."""
@@ -52,9 +52,9 @@ class Watchdog(BlockCancellation):
 
 
 @asynccontextmanager
-async def unless_silent(timing: Timing, answer_count: Callable[[], int]) -> AsyncIterator[None]:
+async def inactivity_timeout(timing: Timing, answer_count: Callable[[], int]) -> AsyncIterator[None]:
     """Raises TimeoutError after SILENCE_S without a response. It is for calls that must not wait, such as `timeout=0` and a release."""
-    watchdog = Watchdog(timing, to_ms(SILENCE_S / CHECK_COUNT), answer_count)
+    watchdog = Watchdog(timing, to_ms(INACTIVITY_S / CHECK_COUNT), answer_count)
     try:
         yield
     except BaseException as error:
