@@ -1,11 +1,14 @@
-"""AT mode: plain SQL whose local transactions commit at once, and are undone from images of their rows if the whole is rolled back.
+"""AT mode, as in Seata: plain SQL whose local transactions commit immediately and are undone if the global transaction rolls back.
 
-    resource_manager                    local transactions, from their first statement to the end of their undo
-    interception, recorder, capturing/  phase one: run the application's statements and record their changes
-    record, undo_table                  the undo record, and the table that holds it
-    restoring/                          phase two: write the recorded rows back
+Each local transaction writes the before and after images of its rows to an undo log.
+
+    resource_manager                    manages each local transaction from its first statement to the end of its undo
+    interception, recorder, capturing/  phase one: runs the application's statements and records their changes
+    record, undo_table                  the undo record, and the undo log table that stores it
+    restoring/                          phase two: restores the before images
     syntax/, explanation                the clauses of a statement, and what AT mode would do with it
-    dialects/, sql, catalogue, rows     differences between databases, running SQL, definitions of tables, and rows by key
+    dialects/, sql, catalog, rows       differences between databases, SQL execution, table definitions, and row access by key
 
-The invariant: a local transaction commits only if all its writes are recorded, and an undo counts only what it has verified.
+Invariant: a local transaction commits only if all of its writes are recorded, and an undo reports a row as restored only after verifying
+it.
 """

@@ -14,13 +14,13 @@ from quorate.transactions.at.syntax.analysis import analyse
 from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, OnConflict
 
 ROWS_MAX = 5
-"""The number of selected rows whose keys are shown."""
+"""The maximum number of matching rows whose keys are shown."""
 PARAMETER = re.compile(r"(?<![:\w]):[A-Za-z_]\w*|\?|%s|\$\d")
 
 UNDONE = {
-    Kind.INSERT: "deletes the new rows, unless others have changed them",
-    Kind.UPDATE: "writes the old values back, unless others have changed them",
-    Kind.DELETE: "inserts the rows again, unless others have used their keys",
+    Kind.INSERT: "deletes the new rows, unless another writer has changed them",
+    Kind.UPDATE: "restores the old values, unless another writer has changed them",
+    Kind.DELETE: "reinserts the rows, unless another writer has used their keys",
 }
 
 
@@ -28,20 +28,20 @@ class Explanation(NamedTuple):
     kind: str
     table: str = ""
     locks: tuple[str, ...] = ()
-    """The columns of the key by which rows are locked until the transaction is decided."""
+    """The key columns by which rows are locked until the global transaction is decided."""
     keeps: tuple[str, ...] = ()
-    """The columns whose values are kept, and compared before the undo writes."""
+    """The columns whose values are saved in the undo log, and compared before the undo writes."""
     undo: str = ""
     rows: tuple[str, ...] | None = None
-    """Keys of the first rows that it finds now; None for new rows, and where it has parameters."""
+    """The keys of the first rows that currently match, or None for an INSERT or a statement with parameters."""
     counts_writes: bool = False
-    """True if a trigger or a function may write other rows, in which case the session is refused before its commit."""
+    """True if a trigger or a function may write other rows. If one does, the session is refused before it commits."""
     cascades: tuple[str, ...] = ()
-    """The tables whose rows foreign keys change directly. Those rows are locked and restored too."""
+    """The tables whose rows are changed directly by foreign key actions. Those rows are also locked and restored."""
 
     def lines(self) -> Iterator[str]:
         if not self.table:
-            yield "reads only: nothing is locked, and there is nothing to undo"
+            yield "read-only: nothing is locked, and there is nothing to undo"
         else:
             yield f"locks  rows of {self.table} by {', '.join(self.locks)}, until the transaction is decided"
         if self.undo:
@@ -56,7 +56,7 @@ class Explanation(NamedTuple):
 
 
 async def explained(address: str, text: str) -> Explanation:
-    """BadRequest says why the statement is refused."""
+    """Explains a statement for the database at `address`. Raises BadRequest with the reason if AT mode refuses the statement."""
     database = AutomaticDatabase("database", address, only_finishes=True)
     try:
         async with database.connections.control() as connection:
@@ -87,7 +87,7 @@ def _explain(database: AutomaticDatabase, connection: Connection, text: str) -> 
         rows = tuple(" ".join(map(str, row)) for row in capture.sql.rows(f"{search[0]} SELECT {names} {search[1]} LIMIT {ROWS_MAX + 1}"))
     undo = UNDONE.get(statement.kind, "")
     if isinstance(statement, Insert) and statement.on_conflict in (OnConflict.UPDATE, OnConflict.REPLACE):
-        undo = "deletes the new rows and writes the old values back, unless others have changed them"
+        undo = "deletes the new rows and restores the old values, unless another writer has changed them"
     kept = tuple(name for name in table.stored if (name not in table.key if assigned is None else name in assigned))
     cascades = _cascades(capture, table, assigned) if isinstance(statement, Modification) else ()
     counts_writes = may_write or table.may_write_elsewhere

@@ -1,4 +1,4 @@
-"""Passes the statements that SQLAlchemy would give to the driver to a transaction's recorder, and returns its results in their place."""
+"""Intercepts the statements that SQLAlchemy sends to the driver, runs them through the transaction's recorder, and returns its results."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -47,11 +47,11 @@ class FinishedCursor:
         self._rows.clear()
 
     async def _async_soft_close(self) -> None:
-        """SQLAlchemy calls this before it returns the result."""
+        """Does nothing. SQLAlchemy calls this method before it returns the result."""
 
 
 class BatchContext(DefaultExecutionContext):
-    """A batched INSERT ("insertmanyvalues") keeps reading from the cursor that it began with, so it must begin with ours."""
+    """Gives a batched INSERT ("insertmanyvalues") a FinishedCursor from the start, because it keeps reading from its initial cursor."""
 
     def create_cursor(self) -> Any:
         is_batch = self.execute_style is ExecuteStyle.INSERTMANYVALUES
@@ -64,7 +64,7 @@ def _with_batches(context_class: type) -> type:
 
 
 class WatchedConnection(AsyncConnection):
-    """The connection of an AT session. Writes on the driver's own connection, such as COPY, bypass the recorder and must be detected."""
+    """The connection of an AT session. Writes on the raw driver connection, such as COPY, bypass the recorder and must be detected."""
 
     __slots__ = ()
 
@@ -75,15 +75,16 @@ class WatchedConnection(AsyncConnection):
 
 
 def attach(transaction: OpenTransaction, recorder: Recorder) -> None:
-    """Passes the transaction's statements to the recorder."""
+    """Routes the transaction's statements to the recorder."""
     transaction.recorder = recorder
     transaction.connection.__class__ = WatchedConnection
 
 
 def install(engine: AsyncEngine) -> None:
-    """Passes the engine's statements to their recorder, if the connection has one. A second call for the same engine changes nothing."""
-    # `listen` ignores a duplicate. `event.contains` must not guard it: that function goes by `id(engine)`, and still finds the listeners of
-    # a collected engine with the same id while the ORM's statement cache keeps its dialect alive. Writes would then commit unrecorded.
+    """Routes the engine's statements to the recorder of their connection, if it has one. Calling this again has no effect."""
+    # `listen` ignores duplicates. Do not guard it with `event.contains`, which is keyed by `id(engine)`. While the ORM's statement cache
+    # keeps the dialect of a garbage-collected engine alive, that function still finds the old listeners for a new engine with the same id.
+    # Writes would then commit without being recorded.
     for name, listener in _LISTENERS.items():
         event.listen(engine.sync_engine, name, listener)
     context_class: type = engine.dialect.execution_ctx_cls
@@ -96,7 +97,7 @@ def _recorder_of(connection: Connection) -> Recorder | None:
 
 
 def _intercept(context: Any, run: Callable[[Recorder], Result | None]) -> bool:
-    """Returns False if SQLAlchemy is to execute the statement itself."""
+    """Runs a statement through the recorder. Returns False if SQLAlchemy should execute the statement itself."""
     if (recorder := _recorder_of(context.root_connection)) is None or (result := run(recorder)) is None:
         return False
     if not isinstance(context.cursor, FinishedCursor):

@@ -1,11 +1,11 @@
-"""The undo record of one local transaction: the rows before and after each statement.
+"""Encodes the undo record of one local transaction, which holds the before and after images of each statement.
 
-Format 2 is the msgpack array `[2, steps, null]`. A step is `[settings, tables]`, and a table is `[place, columns, key, written, changes]`.
-A change is `[before, after]`, each either null or a map from the index of a column to its image.
+Format 2 is the msgpack array `[2, steps, null]`. A step is `[settings, tables]`, and a table is `[qualified name, columns, key, written,
+changes]`. A change is `[before, after]`, where each item is either null or a map from a column index to its image.
 
-Format 1, which a process of an older release may have left in `quorate_undo`, is `[1, left, steps]`. `left` lists the final state of all
-rows as `[place, columns, rows, keys of deleted rows]`. `steps` lists `[kind, place, columns, rows before]` for each statement, the latest
-first. Every row begins with the table's primary key.
+An older release may have left records of format 1 in `quorate_undo`. That format is `[1, left, steps]`. `left` lists the final state of all
+rows as `[qualified name, columns, rows, keys of deleted rows]`. `steps` lists `[kind, qualified name, columns, before images]` for each
+statement, latest first. Every row begins with the table's primary key.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,20 +22,20 @@ FORMAT = 2
 
 
 class Change(NamedTuple):
-    """One row before and after a statement. An update that keeps the key has only the key and the changed columns."""
+    """The before and after images of one row. For an update that keeps the key, they contain only the key and the changed columns."""
 
     before: Row | None
     after: Row | None
 
 
 class TableChanges(NamedTuple):
-    """The changes of one statement in one table, with the table's definition at that time."""
+    """The changes that one statement made to one table, with the table's definition at that time."""
 
     place: Place
     columns: tuple[str, ...]
     key: tuple[str, ...]
     written: tuple[str, ...]
-    """The columns that the statement assigned. The database itself set any other column that an update changed."""
+    """The columns that the statement assigned. Any other column that an update changed was set by the database."""
     changes: list[Change]
 
 
@@ -47,9 +47,9 @@ class Step(NamedTuple):
 
 
 def pack(steps: Iterable[Step]) -> bytes:
-    """Encodes steps, which are in the order in which they were made."""
+    """Encodes the steps, which must be in execution order."""
     encoded = [(dict(step.settings), [_encoded(table) for table in step.tables]) for step in steps]
-    packed: bytes = packb((FORMAT, encoded, None), default=_extension)  # With three items, older releases can report the format.
+    packed: bytes = packb((FORMAT, encoded, None), default=_extension)  # Older releases need three items to report an unsupported format.
     return packed
 
 
@@ -57,12 +57,12 @@ def decode(data: bytes) -> tuple[int, Any, Any]:
     """Returns the format of a record and its two other items."""
     format, first, second = unpackb(data, ext_hook=_from_extension, use_list=False, strict_map_key=False)
     if format > FORMAT:
-        raise ValueError(f"the undo record has format {format}, and this release reads formats up to {FORMAT}")
+        raise ValueError(f"the undo record has format {format}, but this release reads only formats up to {FORMAT}")
     return format, first, second
 
 
 def steps_of(encoded: Sequence[Any]) -> list[Step]:
-    """Converts the second item of a record in format 2."""
+    """Decodes the steps of a format 2 record from its second item."""
     return [Step(settings, [_decoded(*table) for table in tables]) for settings, tables in encoded]
 
 
@@ -107,7 +107,7 @@ def _from_extension(code: int, data: bytes) -> object:
 
 
 def steps_of_format_1(catalogue: Catalogue, rows: Rows, left: Sequence[Any], steps: Sequence[Any], recorded_settings: str) -> list[Step]:
-    """Converts a record in format 1. The image after each statement is derived by walking back from the final state."""
+    """Converts a format 1 record to steps. The after image of each statement is derived by working backwards from the final state."""
 
     def row_of(table: Table, columns: Sequence[str], values: Sequence[Any]) -> Row:
         return {
@@ -134,7 +134,7 @@ def steps_of_format_1(catalogue: Catalogue, rows: Rows, left: Sequence[Any], ste
             else:
                 changes.append(Change(None, after) if kind == "insert" else Change(before, None))
                 state[key] = changes[-1].before
-        # The format does not say which columns the statement assigned, so every changed column is compared.
+        # Format 1 does not record which columns the statement assigned, so every changed column is compared.
         names = dict.fromkeys(name for change in changes for row in change for name in row or ())
         found.append(Step(settings, [TableChanges(place, tuple(names), table.key, tuple(names), changes)]))
     return found[::-1]

@@ -1,7 +1,7 @@
-"""Runs an application's statements in its local transaction, and records what undoes them.
+"""Runs an application's statements in its local transaction, and records the images that are needed to undo them.
 
 The application gets the same results as from a plain transaction. The local transaction may commit only if every write is recorded and the
-record is known to be usable.
+undo record is known to be usable.
 """
 
 import re
@@ -36,19 +36,21 @@ class Recorded(NamedTuple):
 
 
 class Recorder:
-    """The recorder of one local transaction."""
+    """Runs and records the statements of one local transaction."""
 
     def __init__(self, images: Images, connection: Connection, check_free: CheckFree) -> None:
         self.recorded: list[Recorded] = []
         self.refusal: Exception | None = None
-        """An error after a statement had written. Only a rollback to a savepoint clears it, even if the application catches it."""
+        """An error that occurred after a statement had written. Even if the application catches it, only a rollback to a savepoint clears
+        it.
+        """
         self._capture = Capture(images, connection)
         self._check_free = check_free
         self._savepoints: list[tuple[str, int]] = []
         """The name of each open savepoint, and the length of `recorded` when it was set."""
 
     def run(self, text: str, parameters: Any) -> Result | None:
-        """Runs a statement, or returns None if the caller is to run it unchanged."""
+        """Runs a statement, or returns None if the caller should run it unchanged."""
         capture = self._capture
         statement = self._analysed(text, parameters)
         if isinstance(statement, Insert | Modification):
@@ -83,21 +85,21 @@ class Recorder:
         try:
             return Result(None, [], sum(max(0, self._write(self._analysed(*run)).rowcount) for run in runs))
         except BadRequest as refusal:
-            if self._capture.write_count != write_count:  # A part of the batch has run.
+            if self._capture.write_count != write_count:  # Part of the batch has already run.
                 self.refusal = refusal
             raise
 
     def watch_driver(self) -> None:
-        """Audits the rest of the transaction, because the application has taken the driver's own connection."""
+        """Audits the rest of the transaction continuously, because the application has obtained the raw driver connection."""
         self._capture.audit.is_continuous = True
         self._capture.audit.start()
 
     def _analysed(self, text: str, parameters: Any) -> Statement:
-        """Analyses the statement, and makes its parameters the values of its markers."""
+        """Analyzes the statement, and binds its parameters to its markers."""
         sql = self._capture.sql
         dialect = sql.connection.dialect
         style = "" if parameters is None else dialect.paramstyle
-        escapes = getattr(dialect, "_backslash_escapes", True)  # SQLAlchemy has read sql_mode.
+        escapes = getattr(dialect, "_backslash_escapes", True)  # SQLAlchemy derives this attribute from sql_mode.
         statement, keys = analyse(text, self._capture.images.language, style, backslash_escapes=escapes)
         if self.refusal is not None and statement.kind is not Kind.ROLLBACK_TO:
             raise self.refusal
@@ -107,13 +109,14 @@ class Recorder:
                     parameters[key if isinstance(parameters, Mapping) or isinstance(key, int) else index] for index, key in enumerate(keys)
                 ]
             except LookupError as missing:
-                raise BadRequest(f"the statement has {len(keys)} parameters, and a value is missing: {missing}") from None
+                raise BadRequest(f"the statement has {len(keys)} parameters, but a value is missing: {missing}") from None
         return statement
 
     def _write(self, statement: Statement) -> Result:
         assert isinstance(statement, Insert | Modification), statement
         capture = self._capture
-        checks_each = capture.images.continues_after_errors  # Otherwise one check before each savepoint and before the commit suffices.
+        # If an error aborts the transaction, one check before each savepoint and before the commit is enough.
+        checks_each = capture.images.continues_after_errors
         if checks_each and capture.audit.has_unchecked:
             self._check_audit()
         write_count = capture.write_count
@@ -136,7 +139,7 @@ class Recorder:
 
     def _check_audit(self) -> None:
         if hidden := self._capture.audit.check():
-            self.refusal = BadRequest(f"AT mode cannot undo this session, so it does not commit: {hidden}")
+            self.refusal = BadRequest(f"AT mode cannot undo this session, so it will not commit: {hidden}")
             raise self.refusal
 
     def _on_savepoint(self, statement: Savepoint) -> None:
@@ -155,15 +158,17 @@ class Recorder:
             self._capture.catalogue.reset()
         del self._savepoints[index + (statement.kind is Kind.ROLLBACK_TO) :]
 
-    # The end of the local transaction
+    # Finishing the local transaction
 
     def locked_rows(self) -> Iterator[tuple[Table, Identity]]:
-        """Yields the rows that need a global lock."""
+        """Yields the rows that need a global row lock."""
         for table, _, changes in self._written():
             yield from ((table, identity(table, row)) for change in changes for row in change if row is not None)
 
     def steps(self) -> list[Step]:
-        """Returns the undo record. Consecutive statements of the same form on different rows become one step, which is faster to undo."""
+        """Returns the steps of the undo record. Consecutive statements of the same form on different rows are merged, which is faster to
+        undo.
+        """
         steps: list[Step] = []
         seen: set[Identity] = set()
         last_form: object = None
@@ -184,12 +189,12 @@ class Recorder:
 
     @property
     def needs_finishing(self) -> bool:
-        """Whether `finish` has to query the database."""
+        """True if `finish` has to query the database."""
         audit = self._capture.audit
         return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(needs_rehearsal, self._written()))
 
     def finish(self, steps: Sequence[Step]) -> None:
-        """Runs after the application's last statement. Raises BadRequest if the session cannot be undone."""
+        """Runs the final checks after the application's last statement. Raises BadRequest if the session cannot be undone."""
         capture = self._capture
         is_unproven = any(map(needs_rehearsal, self._written()))
         if is_unproven or self._has_deferred_work():

@@ -1,4 +1,4 @@
-"""A database in AT mode: its local transactions commit at once, each with a record that undoes it."""
+"""The resource manager for AT mode. Each local transaction commits immediately, together with its undo record."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -39,33 +39,33 @@ IMAGES: Mapping[str, type[Images]] = {
     "mariadb": MariaDBImages,
     "mysql": MariaDBImages,
 }
-"""The dialects by SQLAlchemy's name."""
+"""The dialect classes, keyed by SQLAlchemy's dialect name."""
 FORGET_S = 0.05
-"""How long an undo record that is not needed any more waits for others, to be removed in one transaction."""
+"""How long obsolete undo records are collected, so that they can be deleted in one transaction."""
 FORGOTTEN_MAX = 200
-"""In one statement."""
+"""The maximum number of undo records that one statement deletes."""
 
 Lock = Callable[[list[bytes]], Awaitable[int]]
-"""Takes the global locks of rows, and registers the branch; its place."""
+"""A function that acquires global row locks and registers the branch. It returns the branch's position in the global transaction."""
 
 
 class CheckFree(Protocol):
     async def __call__(self, keys: Sequence[bytes], *, wait_s: float) -> None:
-        """Waits until no other transaction holds these global locks, and raises Refused after `wait_s`."""
+        """Waits until no other transaction holds these global row locks. Raises Refused after `wait_s` seconds."""
 
 
 class AutomaticDatabase(SqlDatabase, UndoingResource):
-    """Made from an address, or from an AsyncEngine, which is left open."""
+    """A database in AT mode. It is created from a URL, or from an AsyncEngine, which it does not close."""
 
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, only_finishes: bool = False) -> None:
-        """`only_finishes`: what needs an undo table has made it."""
+        """With `only_finishes`, the undo table is neither created nor cleaned up, because the application that needs it has created it."""
         super().__init__(name, database, mode="at")
         self._only_finishes = self.settles = only_finishes
         self.images = IMAGES[self.engine.dialect.name]()
         self._undo: UndoTable | None = None
         self._undo_isolation: str | None = None
         self._open_blocks: dict[tuple[str, asyncio.Task[object] | None], LocalWork] = {}
-        """The open `session` blocks, by transaction and task."""
+        """The open `session` blocks, keyed by global transaction id and task."""
         self._forgotten: dict[BranchId, asyncio.Future[None]] = {}
         self._forgetting: asyncio.Task[None] | None = None
         if not only_finishes:
@@ -86,32 +86,34 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
     @property
     def undo_table(self) -> UndoTable:
         if self._undo is None:
-            raise self.connections.bad("it is not open yet")
+            raise self.connections.bad("the database is not open yet")
         return self._undo
 
     def lock_keys(self, rows: Iterable[tuple[Table, Identity]]) -> list[bytes]:
-        """Returns the global locks of these rows."""
+        """Returns the keys of the global row locks for these rows."""
         return list(dict.fromkeys(row_key(self.name, table.name, [image for _, image in identity]) for table, identity in rows))
 
     # Phase one
 
     @asynccontextmanager
     async def session(self, transaction: Participation) -> AsyncIterator[AsyncSession]:
-        """Runs the block in a local transaction that commits at its end. A block inside another of the same task joins that one."""
+        """Runs the block in a local transaction that commits when the block ends. A nested block in the same task joins the outer one."""
         key = transaction.gid, asyncio.current_task()
         try:
             if (around := self._open_blocks.get(key)) is not None:
                 yield around.session
                 return
             await transaction.participants.open(self, transaction.log.id)
-            transaction.check_open()  # nothing is awaited between this and at_work, for which the end of the block waits
+            # Nothing may be awaited between this check and the `async with` below, which the end of the global transaction's block waits
+            # for.
+            transaction.check_open()
             branch = transaction.next_branch(self.name)
 
             async with transaction.at_work():
                 work = self._open_blocks[key] = await self.work(branch, timeout=transaction.left, check_free=transaction.check_free)
                 try:
                     yield work.session
-                except GeneratorExit:  # a generator that was left early has not failed, unless it has written something
+                except GeneratorExit:  # A generator that is closed early counts as failed only if it has written something.
                     await work.abandon()
                     if not work.has_written:
                         return
@@ -130,7 +132,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         """Begins a local transaction."""
         row(branch, Mark.TRY)
         transaction = await self.begin_for_application(None, timeout)
-        assert transaction.connection.sync_connection is not None, "it has connected"
+        assert transaction.connection.sync_connection is not None, "the transaction must be connected"
 
         def check(rows: list[tuple[Table, Identity]], wait_s: float) -> None:
             if rows:
@@ -150,7 +152,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         except Refused as error:
             if "FOREIGN KEY constraint failed" not in str(error):
                 raise
-            await self._locally(rollback.give_up)  # SQLite checks a deferred foreign key only at the commit.
+            await self._locally(rollback.give_up)  # SQLite checks a deferred foreign key only at commit time.
             return f"not undone: {error}"
 
     async def forget(self, branch: BranchId) -> None:
@@ -160,7 +162,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         await asyncio.shield(done)
 
     async def _forget(self) -> None:
-        """Undo records are removed together: each commit costs a write to the disk."""
+        """Deletes obsolete undo records in batches, because each commit costs a disk write."""
         try:
             while self._forgotten:
                 await asyncio.sleep(FORGET_S)
@@ -171,7 +173,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
                 except Exception as error:
                     for done in branches.values():
                         done.set_exception(self.connections.explained(error))
-                        done.exception()  # whoever waited may be gone
+                        done.exception()  # Mark the exception as retrieved, because the waiter may have been cancelled.
                 else:
                     for done in branches.values():
                         done.set_result(None)
@@ -179,7 +181,9 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
             self._forgetting = None
 
     async def _locally(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
-        """In a transaction of ours. May be repeated, also after its commit."""
+        """Runs `work` in an internal local transaction. `work` must be idempotent, because it may be retried even after it has
+        committed.
+        """
         transaction = await self.connections.begin(None, isolation=self._undo_isolation, timeout=RUN_S)
         try:
             result = await work(await transaction.session.connection())
@@ -197,7 +201,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
 
 
 class LocalWork:
-    """One local transaction of an application, until it has committed."""
+    """One local transaction of an application, from its start until it commits."""
 
     def __init__(self, database: AutomaticDatabase, branch: BranchId, transaction: OpenTransaction, recorder: Recorder) -> None:
         self.branch = branch
@@ -214,7 +218,9 @@ class LocalWork:
         return bool(self._recorder.recorded)
 
     async def commit(self, lock: Lock) -> None:
-        """Take the global locks, then commit. After an error nothing of it is done; Uncertain if that is not known."""
+        """Acquires the global row locks and commits. An error means that nothing was committed, except for Uncertain, which means that it
+        is unknown.
+        """
         database, transaction = self._database, self._transaction
         last = ""
         try:
@@ -242,7 +248,7 @@ class LocalWork:
             raise self._database.connections.explained(error) from error
 
     async def _has_committed(self) -> bool:
-        """After the answer was lost."""
+        """Determines whether the transaction committed, after the response to its COMMIT was lost."""
         database = self._database
         if not self.has_written:
             return True

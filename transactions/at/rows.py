@@ -1,7 +1,7 @@
 """Reads and writes rows by their identity.
 
-A row is identified by its key. A row without a key, or with a NULL in it, is *anonymous*: it is identified by all its values, and identical
-anonymous rows are interchangeable.
+A row is identified by its key. A row that has no key, or whose key contains NULL, is *anonymous*. It is identified by all of its values,
+and identical anonymous rows are interchangeable.
 """
 
 import re
@@ -16,13 +16,13 @@ T = TypeVar("T")
 
 BATCH_ROWS_MAX = 500
 BATCH_VALUES_MAX = 30_000
-"""Drivers allow about 32,000 parameters in a statement."""
+"""The maximum number of values in one statement. Drivers allow about 32,000 parameters."""
 UNLIMITED = 2**62
-"""An explicit LIMIT overrides MariaDB's sql_select_limit."""
+"""A LIMIT that is never reached. An explicit LIMIT is needed to override MariaDB's sql_select_limit."""
 _COMPARABLE = re.compile(r"(^|\.)((small|medium|big)?int(\d|eger)?|uuid|text|varchar|date|datetime|timestamptz)$", re.IGNORECASE)
 
 Row = dict[str, Any]
-"""Images by column name."""
+"""The image of a row, which maps each column name to the image of its value."""
 Identity = tuple[tuple[str, Any], ...]
 """The columns that identify a row, with their images."""
 
@@ -49,19 +49,19 @@ def any_of(conditions: Sequence[str]) -> str:
 
 
 class Rows:
-    """Generates and runs the statements on one connection."""
+    """Generates and runs the statements that read and write rows on one connection."""
 
     def __init__(self, images: Images, sql: Sql) -> None:
         self.images = images
         self.sql = sql
-        # Where foreign keys are checked at the end of a statement, rows that refer to each other should be written together.
+        # If foreign keys are checked at the end of a statement, rows that reference each other should be written together.
         self._write_rows_max = BATCH_ROWS_MAX if images.checks_each_row else BATCH_VALUES_MAX
 
     def column(self, name: str, qualifier: str = "") -> str:
         return f"{qualifier}.{self.images.quoted(name)}" if qualifier else self.images.quoted(name)
 
     def expressions(self, table: Table, names: Iterable[str], qualifier: str = "") -> list[str]:
-        """Returns the SQL that reads these columns for `decoded`."""
+        """Returns the SQL expressions that read these columns in the form that `decoded` expects."""
         return [self.images.read(table.columns[name], self.column(name, qualifier)) for name in names]
 
     def decoded(self, table: Table, names: Sequence[str], values: Sequence[Any]) -> Row:
@@ -122,14 +122,16 @@ class Rows:
         return [self.sql.execute(head + ", ".join(batch)).rowcount for batch in batches(tuples, len(names), self._write_rows_max)]
 
     def update(self, table: Table, identity: Identity, values: Row) -> int:
-        """Sets these values. ON UPDATE CURRENT_TIMESTAMP columns that are not among them keep theirs."""
+        """Updates a row with these values. Other ON UPDATE CURRENT_TIMESTAMP columns keep their current values."""
         assigned = {name: self.column(name) for name, column in table.columns.items() if column.is_stamped}
         assigned |= {name: self.value(table, name, image) for name, image in values.items() if not table.columns[name].is_computed}
         assignments = ", ".join(f"{self.column(name)} = {value}" for name, value in assigned.items())
         return self.sql.execute(f"UPDATE {table.sql} SET {assignments} WHERE {self.matching(table, [identity])}").rowcount
 
     def delete(self, table: Table, identities: Sequence[Identity]) -> list[int]:
-        """Deletes all rows with these identities, in this order where it matters. Returns the affected rows of each statement."""
+        """Deletes all rows with these identities, in this order if the order matters. Returns the number of affected rows for each
+        statement.
+        """
         rows_max = 1 if self.images.checks_each_row and table.key else self._write_rows_max
         return [
             self.sql.execute(f"DELETE FROM {table.sql} WHERE {self.matching(table, batch)}").rowcount
@@ -142,5 +144,5 @@ class Rows:
 
 
 def labelled(expressions: Iterable[str]) -> str:
-    """Joins result columns under names that cannot be mistaken for the application's in ORDER BY."""
+    """Joins result columns, giving them aliases that an ORDER BY clause cannot confuse with the application's columns."""
     return ", ".join(f"{expression} AS quorate_{index}" for index, expression in enumerate(expressions))

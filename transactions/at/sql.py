@@ -1,7 +1,8 @@
 """Runs SQL text on the driver's cursor, independently of the driver's parameter style.
 
-In the text that this package handles, every bound parameter is a *marker*: an identifier that contains the index of its value. Fragments
-of a statement can therefore be repeated, omitted and reordered as plain strings. `Sql.execute` converts the markers back to placeholders.
+In the text that this package handles, every bound parameter is a *marker*, which is an identifier that contains the index of its value.
+Fragments of a statement can therefore be repeated, omitted and reordered as plain strings. `SqlExecutor.execute` converts the markers back
+to placeholders.
 """
 
 import re
@@ -12,7 +13,7 @@ from typing import Any, NamedTuple
 from sqlalchemy.engine import Connection
 
 _PREFIX = f"quorate{secrets.token_hex(6)}_"
-"""Random, so that no string literal of an application contains it."""
+"""The prefix of markers. It is random, so that it does not occur in an application's string literals."""
 MARKER = re.compile(rf"{_PREFIX}(\d+)")
 
 
@@ -37,7 +38,7 @@ class Result(NamedTuple):
 
 
 class Sql:
-    """Runs statements on one connection. It bypasses SQLAlchemy's events, so errors are the driver's own."""
+    """Runs statements on one connection. It bypasses SQLAlchemy's events, so it raises the driver's errors unwrapped."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection

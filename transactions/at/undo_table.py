@@ -1,6 +1,6 @@
-"""`quorate_undo`: one row for each local transaction that has changed something, written in it.
+"""The undo log table, `quorate_undo`. Each local transaction that changes data inserts one row into it before committing.
 
-A row without changes is a tombstone: the branch was rolled back before it committed, and now cannot.
+A row without changes is a tombstone. It records that the branch was rolled back before it committed, and prevents a late commit.
 """
 
 from collections.abc import Sequence
@@ -17,20 +17,20 @@ from quorate.transactions.sql.dialect import Dialect, Failure, verbatim
 from quorate.transactions.sql.tables import Tables, remove_old_rows
 
 PARKED = -1
-"""The place of a branch that an operator has to resolve: no other waits for it."""
+"""The position of a branch that an operator has to resolve. No other branch waits for a parked branch."""
 
 
 class Found(NamedTuple):
     place: int
-    """Among the branches of its transaction, as the coordinator has registered them."""
+    """The position of the branch in its global transaction, in the order of registration with the coordinator."""
     settings: str
-    """Used only by records of format 1."""
+    """The session settings, which only records of format 1 store in this column."""
     changes: bytes
-    """Empty for a tombstone."""
+    """The encoded undo record, or empty bytes for a tombstone."""
 
 
 class UndoTable:
-    """In one schema."""
+    """Reads and writes the undo log table of one schema."""
 
     def __init__(self, dialect: Dialect, images: Images, tables: Tables) -> None:
         self.name = f"{tables.schema}quorate_undo"
@@ -43,12 +43,12 @@ class UndoTable:
         )
         uses = ("INSERT INTO {0} SELECT * FROM {0}", "UPDATE {0} SET place = 0", "DELETE FROM {0}")
         self.probes = [f"{use.format(self.name)} WHERE 1 = 0" for use in uses]
-        """Statements that change nothing, and together need every privilege that AT mode needs on the table."""
+        """Statements that change nothing, but together require every privilege that AT mode needs on the table."""
         self._images = images
         self._locks = images.locks
 
     async def open(self, connection: AsyncConnection) -> None:
-        """Make it if it is not there."""
+        """Creates the table if it does not exist, and checks the user's privileges on it."""
         try:
             await self._dialect.ensure_table(connection, self.name, self.create)
             for probe in self.probes:
@@ -63,14 +63,16 @@ class UndoTable:
         return self._tables.missing_privileges(self.create, grant)
 
     def adding(self, branch: BranchId, place: int, changes: bytes) -> str:
-        """The last statement of the transaction that it undoes. Fails if there is a tombstone."""
+        """Returns the INSERT of an undo record, which is the last statement of its local transaction. The INSERT fails if there is a
+        tombstone.
+        """
         return (
             f"INSERT INTO {self.name} (gid, branch, place, settings, changes) "
             f"VALUES ('{branch.gid}', '{branch.branch}', {place}, '', {self._images.blob_literal(changes)})"
         )
 
     async def bury(self, connection: AsyncConnection, branch: BranchId) -> bool:
-        """A tombstone. False if the branch has committed. Waits for one that is committing."""
+        """Inserts a tombstone. Returns False if the branch has already committed. If the branch is committing, it waits for the outcome."""
         values: dict[str, str | int | bytes] = {"gid": branch.gid, "branch": branch.branch, "place": 0, "changes": b""}
         insert = f"INSERT INTO {self.name} (gid, branch, place, settings, changes) VALUES (:gid, :branch, :place, '', :changes)"
         return await self._dialect.insert(connection, insert, values)
@@ -94,5 +96,5 @@ class UndoTable:
         await connection.exec_driver_sql(f"DELETE FROM {self.name} WHERE {chosen}")
 
     async def remove_old(self, connection: AsyncConnection, now_ms: int) -> int:
-        """Removes tombstones, and what an operator has resolved."""
+        """Deletes old tombstones, and the records of branches that an operator has resolved."""
         return await remove_old_rows(connection, self.name, now_ms)

@@ -1,1 +1,1 @@
-"""Runs each kind of statement so that its rows are known before and after, and checks that it wrote nothing else."""
+"""Runs each kind of statement so that its before and after images are captured, and checks that it wrote no other rows."""

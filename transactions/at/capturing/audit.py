@@ -1,6 +1,6 @@
-"""Detects writes that AT mode did not record, by comparing the database's own counters with what the statements account for.
+"""Detects writes that AT mode did not record, by comparing the database's write counters with the writes that the statements explain.
 
-This needs no knowledge of triggers, functions or views, so it also finds those that the user is not allowed to see.
+The audit needs no knowledge of triggers, functions or views, so it also detects writes by those that the user is not allowed to see.
 """
 
 from collections import Counter
@@ -12,22 +12,22 @@ from quorate.transactions.at.sql import Sql
 
 
 class Audit:
-    """The audit of one connection. It covers the statements between `start` and `stop`."""
+    """Audits the writes of one connection between calls to `start` and `stop`."""
 
     def __init__(self, images: Images, sql: Sql) -> None:
         self._images = images
         self._sql = sql
         self._expected: Counter[Hashable] | None = None
-        """The highest counts that the statements account for, or None while the audit is stopped."""
+        """The highest counter values that the statements can explain, or None while the audit is stopped."""
         self._reinserting: set[Hashable] = set()
         self.has_unchecked = False
-        """True if something may have written since the last check."""
+        """True if a write may have happened since the last check."""
         self.is_continuous = False
-        """True if the application can write at any time without a statement, so that the audit must have no gap."""
+        """True if the application can write directly through the driver at any time, so the audit must not have a gap."""
         self._has_gap = False
 
     def start(self, tables: Iterable[Table] = ()) -> None:
-        """Begins to count before a statement that writes these tables, unless it cannot have hidden writes."""
+        """Starts counting before a statement that writes to these tables, unless the statement cannot cause hidden writes."""
         if self._images.has_hidden_writes or self.is_continuous or any(table.may_write_elsewhere for table in tables):
             self.has_unchecked = True
             if self._expected is None:
@@ -39,30 +39,32 @@ class Audit:
         self._expected, self.has_unchecked = None, False
 
     def expect(self, table: Table, row_count: int, *, deleted_count: int = 0, statement_count: int = 1) -> None:
-        """Accounts for written rows, of which some were deleted. Rows that a foreign key changed have no statement of their own."""
+        """Records expected writes, of which `deleted_count` are deletions. Rows changed by a foreign key have a `statement_count` of 0."""
         if self._expected is not None:
             self._expected[table.counter] += statement_count if self._images.counts_statements else row_count
             self._expected[Deleted(table.counter)] += deleted_count
 
     def allow(self, table: Table, row_count: int) -> None:
-        """Tolerates writes that foreign keys may or may not make. Where all tables share one counter, that could hide a trigger's."""
+        """Tolerates writes that foreign keys may or may not cause. It does nothing if all tables share a counter, as that could hide a
+        trigger.
+        """
         if table.counter is not None:
             self.expect(table, row_count, statement_count=0)
 
     def allow_reinsertions(self, table: Table) -> None:
-        """Tolerates pairs of an insertion and a deletion, which PostgreSQL counts when an upsert loses a race."""
+        """Tolerates pairs of one insertion and one deletion, which PostgreSQL counts when an upsert loses a race."""
         self._reinserting.add(table.counter)
 
     def check(self) -> str:
-        """Describes the writes that nothing accounts for. The result is empty if there are none."""
+        """Returns a description of the unexplained writes, or an empty string if there are none."""
         if self._has_gap:
-            return "a statement failed or was rolled back, so writes on the driver's own connection cannot be ruled out"
+            return "a statement failed or was rolled back, so writes on the raw driver connection cannot be ruled out"
         if self._expected is None or not self.has_unchecked:
             self.stop()
             return ""
         counted = self._images.count_writes(self._sql)
         excess, self._expected, self.has_unchecked = counted - self._expected, counted, self.is_continuous
-        unit = "writing statement" if self._images.counts_statements else "row"
+        unit = "write statement" if self._images.counts_statements else "row"
         parts = [
             f"{count} {unit}{'s' * (count > 1)}{f' of {table}' if table else ''}"
             for table, count in excess.items()
@@ -71,5 +73,5 @@ class Audit:
         self._reinserting.clear()
         if not parts:
             return ""
-        cause = "the driver's own connection or a trigger" if self.is_continuous else "a trigger, a function or a foreign key"
-        return f"{cause} {'ran' if self._images.counts_statements else 'wrote'} {' and '.join(parts)}, which no statement shows"
+        cause = "the raw driver connection or a trigger" if self.is_continuous else "a trigger, a function or a foreign key"
+        return f"{cause} {'ran' if self._images.counts_statements else 'wrote'} {' and '.join(parts)}, which AT mode did not record"

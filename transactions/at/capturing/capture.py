@@ -1,4 +1,4 @@
-"""What the code that captures an INSERT, UPDATE or DELETE has in common."""
+"""Code that is shared by the capture of INSERT, UPDATE and DELETE statements."""
 
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
@@ -15,7 +15,7 @@ from quorate.transactions.at.sql import Result, Sql
 
 
 class Written(NamedTuple):
-    """The rows that a statement wrote in one table, including those whose values stayed the same."""
+    """The rows that a statement wrote in one table, including rows whose values did not change."""
 
     table: Table
     columns: Collection[str]
@@ -25,12 +25,12 @@ class Written(NamedTuple):
 
 class Captured(NamedTuple):
     result: Result
-    """What the application's statement would have returned by itself."""
+    """The result that the application's statement would have returned without AT mode."""
     written: list[Written]
 
 
 class Capture:
-    """The tools for one local transaction."""
+    """Holds the SQL executor, row access, catalog and audit of one local transaction."""
 
     def __init__(self, images: Images, connection: Connection) -> None:
         self.images = images
@@ -39,10 +39,10 @@ class Capture:
         self.catalogue = Catalogue(images, self.sql)
         self.audit = Audit(images, self.sql)
         self.write_count = 0
-        """The number of the application's writing statements that have run."""
+        """The number of write statements that the application has run."""
 
     def write(self, table: Table, text: str, *, row_count: int = 0, deletes: bool = False) -> Result:
-        """Runs the application's statement under the audit. `row_count` is used if the driver does not report the written rows."""
+        """Runs the application's statement under the audit. `row_count` is used if the driver does not report a row count."""
         self.audit.start([table])
         result = self.sql.execute(text + table.comment)
         self.write_count += 1
@@ -51,16 +51,19 @@ class Capture:
         return result
 
     def check_no_cascade(self, table: Table, changes: Sequence[Change], followed: Collection[str]) -> None:
-        """Refuses an update that has cascaded from a column other than those whose foreign keys were followed beforehand."""
+        """Refuses an update that cascaded from a column whose foreign keys were not followed before the statement ran."""
         others = table.referenced.difference(followed)
         changed = {name for before, after in changes if before and after for name in others if before[name] != after[name]}
         for reference in self.catalogue.references(table) if changed else ():
             if reference.on_update is not Action.NONE and not changed.isdisjoint(reference.referenced):
-                why = f"an upsert, a trigger or a generated column changed a value to which {reference.table[1]} refers with ON UPDATE"
+                why = (
+                    f"an upsert, a trigger or a generated column changed a value that {reference.table[1]} references with an ON "
+                    "UPDATE action"
+                )
                 raise refused(table.name, why)
 
     def read_back(self, dependents: dict[Table, Dependents]) -> list[Written]:
-        """Finds out what the statement has done to the rows that foreign keys reach."""
+        """Rereads the dependent rows and returns the changes that foreign key actions made to them."""
         found = []
         for table, reached in dependents.items():
             before = [row for rows in reached.rows.values() for row in rows]
@@ -74,7 +77,7 @@ class Capture:
 
 
 def differences(table: Table, before: Sequence[Row], after: Sequence[Row]) -> list[Change]:
-    """Pairs rows by identity. A row without a partner was deleted or inserted."""
+    """Pairs before and after images by row identity. An unpaired row was deleted or inserted."""
     unpaired = by_identity(table, after)
     changes = []
     for each, rows in by_identity(table, before).items():

@@ -1,4 +1,4 @@
-"""Finds and locks the rows that foreign keys with CASCADE, SET NULL or SET DEFAULT change together with a parent row."""
+"""Finds and locks the rows that a CASCADE, SET NULL or SET DEFAULT foreign key changes together with a parent row."""
 
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence, Set
@@ -11,7 +11,7 @@ from quorate.transactions.records import KEYS_MAX
 
 
 class Affected(NamedTuple):
-    """Rows of one table that are deleted, or in which some columns are updated."""
+    """The rows of one table that are deleted, or in which some columns are updated."""
 
     table: Table
     rows: Sequence[Row]
@@ -21,16 +21,16 @@ class Affected(NamedTuple):
 
 @dataclass
 class Dependents:
-    """The rows of one table that foreign keys reach."""
+    """The rows of one table that foreign key actions can change."""
 
     rows: dict[Identity, list[Row]] = field(default_factory=dict)
     written: set[str] = field(default_factory=set)
     reached: Counter[Identity] = field(default_factory=Counter)
-    """How many times the database may write each row. Several foreign keys can reach the same row."""
+    """The number of times that the database may write each row. Several foreign keys can affect the same row."""
 
 
 def children(catalogue: Catalogue, rows: Rows, parent: Affected) -> Iterator[Affected]:
-    """Yields the rows that refer directly to the parent rows and would be changed with them. The parent rows must be locked."""
+    """Yields the rows that directly reference the parent rows and would be changed with them. The parent rows must be locked."""
     if not parent.rows or (parent.written is not None and not parent.written & parent.table.referenced):
         return
     for reference in catalogue.references(parent.table):
@@ -58,7 +58,7 @@ def _referring(rows: Rows, parent: Affected, reference: Reference, child: Table,
 
 
 def dependents(catalogue: Catalogue, rows: Rows, parents: Sequence[Affected]) -> dict[Table, Dependents]:
-    """Returns the rows on all levels, with parents before their children. Raises BadRequest if their change could not be undone."""
+    """Returns the dependent rows at all levels, with parents before their children. Raises BadRequest if their changes cannot be undone."""
     found: dict[Table, Dependents] = {}
     followed: set[tuple[Table, Identity, Set[str] | None]] = set()
     queue = deque(parents)
@@ -78,7 +78,7 @@ def dependents(catalogue: Catalogue, rows: Rows, parents: Sequence[Affected]) ->
 
 
 def by_identity(table: Table, rows: Sequence[Row]) -> dict[Identity, list[Row]]:
-    """Groups rows by identity. Only anonymous rows can share one."""
+    """Groups rows by identity. Only anonymous rows can share an identity."""
     grouped: dict[Identity, list[Row]] = {}
     for row in rows:
         grouped.setdefault(identity(table, row), []).append(row)
@@ -87,4 +87,4 @@ def by_identity(table: Table, rows: Sequence[Row]) -> dict[Identity, list[Row]]:
 
 def check_row_count(table: Table, count: int) -> None:
     if count > KEYS_MAX:
-        raise refused(table.name, f"a session can change at most {KEYS_MAX:,} rows, including those that foreign keys change")
+        raise refused(table.name, f"a session may change at most {KEYS_MAX:,} rows, including rows changed by foreign keys")

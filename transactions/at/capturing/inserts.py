@@ -1,7 +1,7 @@
 """Captures INSERT, upserts and REPLACE.
 
-The new rows come from RETURNING. Which existing row an upsert updates is known only while it runs, so its update clause copies the old
-image into a session variable. That takes no lock beyond the statement's own, and works with any kind of unique index.
+The after images come from RETURNING. The existing row that an upsert updates is known only while the statement runs, so its update clause
+copies the before image into a session variable. This takes no additional locks, and works with any kind of unique index.
 """
 
 import json
@@ -33,7 +33,7 @@ def insert(capture: Capture, statement: Insert) -> Captured:
     else:
         before = _rows_that_sqlite_updates(capture, statement, table) if assigned else []
         result, after = _run_returning(capture, statement, table, statement.text)
-        if capture.images.language == "sqlite" and (table.has_triggers or assigned):  # RETURNING does not show the work of triggers.
+        if capture.images.language == "sqlite" and (table.has_triggers or assigned):  # RETURNING does not show changes made by triggers.
             after = _read_again(capture, table, after)
         changes = differences(table, before, after)
     _check_updates(capture, table, changes, is_upsert=bool(assigned))
@@ -57,7 +57,7 @@ def _read_again(capture: Capture, table: Table, rows: Sequence[Row]) -> list[Row
 
 
 def _check_updates(capture: Capture, table: Table, changes: Sequence[Change], *, is_upsert: bool) -> None:
-    """An upsert's rows are not known beforehand, so the rows that refer to them cannot be captured."""
+    """Refuses an upsert that changed a key or cascaded. Its rows are not known in advance, so their dependents cannot be captured."""
     for before, after in changes if is_upsert else ():
         if before and (after is None or is_anonymous(table.key, before) or identity(table, before) != identity(table, after)):
             raise refused(table.name, "an upsert changed the key of a row, or updated a row that has no key")
@@ -65,7 +65,10 @@ def _check_updates(capture: Capture, table: Table, changes: Sequence[Change], *,
 
 
 def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
-    """PostgreSQL evaluates the condition and then RETURNING for one row at a time, and RETURNING clears the variable."""
+    """Captures an upsert on PostgreSQL, using a session variable for the before image.
+
+    PostgreSQL evaluates the condition and then RETURNING for one row at a time. The condition sets the variable, and RETURNING clears it.
+    """
     rows, names = capture.rows, table.imaged
     images = rows.expressions(table, names, statement.target.qualifier)
     copy = f"set_config('quorate.before', to_json(ARRAY[{', '.join(images)}])::text, true) IS NOT NULL"
@@ -81,7 +84,7 @@ def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table) -> 
         after = rows.decoded(table, names, values)
         before = rows.decoded(table, names, json.loads(copied)) if copied else None
         if before and identity(table, before) != identity(table, after) and rows.read(table, [identity(table, before)], "") == [before]:
-            before = None  # A trigger skipped the update of an earlier row, whose image stayed in the variable.
+            before = None  # A trigger skipped the update of an earlier row, whose image remained in the variable.
         changes.append(Change(before, after))
     if table.has_triggers:
         capture.sql.execute("SELECT set_config('quorate.before', '', true)")
@@ -89,7 +92,10 @@ def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table) -> 
 
 
 def _rows_that_sqlite_updates(capture: Capture, statement: Insert, table: Table) -> list[Row]:
-    """SQLite has no variables, but a trial run has no lasting effect there, not even on generated keys."""
+    """Finds the rows that an upsert will update, by running it and rolling it back.
+
+    SQLite has no session variables, but a dry run has no lasting effect on SQLite, not even on generated keys.
+    """
     sql, rows = capture.sql, capture.rows
     # `id = excluded.id` changes nothing if the key is the only thing that can conflict.
     changing = {
@@ -99,7 +105,7 @@ def _rows_that_sqlite_updates(capture: Capture, statement: Insert, table: Table)
         if any(key != table.key for key in table.unique) or re.sub(r'["\s]', "", assignment.value).lower() != f"excluded.{name.lower()}"
     }
     if not table.key or any(name in changing or table.columns[name].is_computed for name in table.key):
-        raise refused(table.name, "on SQLite an upsert needs a table with a key, and must not be able to change that key")
+        raise refused(table.name, "on SQLite, an upsert requires a table with a key, and must not be able to change that key")
     capture.audit.stop()
     sql.execute("SAVEPOINT quorate_trial")
     try:
@@ -123,7 +129,7 @@ def _insert_in_mariadb(capture: Capture, statement: Insert, table: Table) -> tup
     result, returned = _run_returning(capture, statement, table, text)
     copies = _copied_rows(capture, table) if statement.assignments else []
     events = list(_paired_with_copies(table, returned, copies, table.named(each.column for each in statement.assignments)))
-    if not statement.returning:  # With a result set, MariaDB reports neither the row count nor the insert id. A changed row counts twice.
+    if not statement.returning:  # With a result set, MariaDB reports neither the row count nor the insert id. An updated row counts twice.
         rowcount = sum(1 if before is None or before == after else 2 for before, after in events)
         result = result._replace(rowcount=rowcount, lastrowid=_insert_id(capture, statement, table, events))
     if not copies:
@@ -141,7 +147,10 @@ def _insert_in_mariadb(capture: Capture, statement: Insert, table: Table) -> tup
 
 
 def _paired_with_copies(table: Table, returned: Sequence[Row], copies: Sequence[Row], assigned: Sequence[str]) -> Iterator[Change]:
-    """A row is returned each time that it is written, and copied each time that it is updated, in the same order."""
+    """Pairs the returned rows with their before images.
+
+    A row is returned each time it is written and copied each time it is updated, and both sequences are in the same order.
+    """
     waiting = list(reversed(copies))
     compared = [name for name in table.stored if name in assigned or not table.columns[name].is_stamped]
     inserted = Counter(identity(table, row) for row in returned) - Counter(identity(table, row) for row in copies)
@@ -155,7 +164,9 @@ def _paired_with_copies(table: Table, returned: Sequence[Row], copies: Sequence[
 
 
 def _copying_old_rows(capture: Capture, statement: Insert, table: Table) -> str:
-    """Returns the upsert with a first assignment that changes nothing, and appends the old row to a variable in hexadecimal."""
+    """Returns the upsert with an extra first assignment, which changes nothing but appends the before image to a variable in
+    hexadecimal.
+    """
     qualifier = statement.target.qualifier
     images = ", ".join(f"IFNULL(HEX({image}), '-')" for image in capture.rows.expressions(table, table.imaged, qualifier))
     column = capture.rows.column((table.key or table.stored)[0], qualifier)
@@ -171,7 +182,9 @@ def _copied_rows(capture: Capture, table: Table) -> list[Row]:
     [(copied,)] = capture.sql.rows("SELECT CAST(@quorate_before AS BINARY)")
     rows = [row.split(",") for row in (copied or b"").decode().split(";")[:-1]]
     if copied is None or any(len(row) != len(table.imaged) for row in rows):
-        raise refused(table.name, "the rows that an upsert updated exceed max_allowed_packet in hexadecimal; write fewer at a time")
+        raise refused(
+            table.name, "the hexadecimal images of the rows that an upsert updated exceed max_allowed_packet; write fewer rows at a time"
+        )
     return [capture.rows.decoded(table, table.imaged, [None if text == "-" else bytes.fromhex(text) for text in row]) for row in rows]
 
 
@@ -191,16 +204,18 @@ def _insert_id(capture: Capture, statement: Insert, table: Table, events: Sequen
 
 
 def _replace(capture: Capture, statement: Insert, table: Table) -> Captured | None:
-    """Reads the rows that REPLACE deletes by their unique keys. Returns None if it cannot conflict with any row."""
+    """Captures a REPLACE by looking up the rows that it deletes through their unique keys. Returns None if no conflict is possible."""
     rows, given = capture.rows, constant_rows(capture, statement, table)
     names = given_columns(statement, table)
     keys = [key for key in table.unique if not any(name and table.columns[name].is_auto_increment and name not in names for name in key)]
     if not keys:
         return None
     if Kind.INSERT in table.triggered:
-        raise refused(table.name, "its trigger could change which rows REPLACE deletes; use an upsert")
+        raise refused(table.name, "a trigger could change which rows REPLACE deletes; use an upsert")
     if statement.returning or not given or any(name not in row for row in given for key in keys for name in key):
-        raise refused(table.name, "REPLACE needs a parameter or literal for every unique column, and no RETURNING; use an upsert")
+        raise refused(
+            table.name, "REPLACE requires a parameter or literal for every unique column, and must not use RETURNING; use an upsert"
+        )
     condition = any_of([equal_to(capture, row, key) for row in given for key in keys])
     before = rows.select(table, condition, capture.images.locks)
     reached = dependents(capture.catalogue, rows, [Affected(table, before, None)])

@@ -1,7 +1,7 @@
-"""Runs SELECT ... FOR UPDATE and FOR SHARE, which return only rows that no undecided transaction has written.
+"""Runs SELECT ... FOR UPDATE and FOR SHARE so that they return only rows that no undecided global transaction has written.
 
-The statement runs with its own locking clause and with the keys as further columns. The global locks are checked afterwards: if their
-holder commits, the rows that were read are final, and if it rolls back, the read is refused.
+The statement runs with its own locking clause and with the keys as extra columns. The global row locks are checked afterwards. If the
+holder of a lock commits, the rows that were read are final. If it rolls back, the read is refused.
 """
 
 from collections.abc import Callable
@@ -15,10 +15,10 @@ from quorate.transactions.at.sql import Result
 from quorate.transactions.at.syntax.statement import LockingRead
 
 SKIPS_MAX = 100
-"""How often SKIP LOCKED is repeated to pass rows that have global locks."""
+"""The maximum number of times that a SKIP LOCKED query is repeated to skip rows that have global row locks."""
 
 CheckFree = Callable[[list[tuple[Table, Identity]], float], None]
-"""Waits for up to so many seconds until no other transaction holds these rows, and otherwise raises Refused."""
+"""A function that waits up to the given number of seconds until no other transaction locks the rows. It raises Refused on timeout."""
 
 
 class LockedRow(NamedTuple):

@@ -1,7 +1,7 @@
 """Captures UPDATE and DELETE.
 
-In general the rows are read and locked first, together with those that foreign keys reach. The statement then runs restricted to exactly
-these rows, and they are read again. On PostgreSQL, the common cases need only one statement, which returns the images.
+In the general case, the rows and their foreign key dependents are read and locked first. The statement then runs restricted to exactly
+those rows, and they are read again. On PostgreSQL, the common cases need only one statement, which returns the images.
 """
 
 import json
@@ -24,7 +24,7 @@ class Target(NamedTuple):
 
     @property
     def has_actions(self) -> bool:
-        """Whether foreign keys may change other rows."""
+        """True if foreign key actions may change other rows."""
         return bool(self.table.referenced if self.assigned is None else self.table.referenced & self.assigned.keys())
 
 
@@ -53,7 +53,7 @@ def targets_of(capture: Capture, statement: Modification, *, is_written: bool = 
     targets = [Target(source, catalogue.table(source[:2], is_written=is_written), columns) for source, columns in assigned.items()]
     for target in targets:
         if not target.table.key:
-            raise refused(target.table.name, "it has no primary key or unique key, so its rows can only be inserted and deleted")
+            raise refused(target.table.name, "the table has no primary key or unique key, so its rows can only be inserted and deleted")
     return targets
 
 
@@ -84,7 +84,10 @@ def _delete_returning(capture: Capture, statement: Modification, target: Target)
 
 
 def _update_returning(capture: Capture, statement: Modification, source: Source, table: Table, assigned: dict[str, str]) -> Captured:
-    """The common table expression locks the rows, so it returns their latest versions even after it has waited for another writer."""
+    """Captures a simple UPDATE on PostgreSQL in one statement.
+
+    The common table expression locks the rows, so it returns their latest versions even after waiting for another writer.
+    """
     rows = capture.rows
     names = _updated_columns(table, assigned)
     images = rows.expressions(table, names, source.qualifier)
@@ -99,12 +102,12 @@ def _update_returning(capture: Capture, statement: Modification, source: Source,
     count = len(names)
     changes = [Change(rows.decoded(table, names, row[-2 * count :]), rows.decoded(table, names, row[-count:])) for row in result.rows]
     if len({identity(table, before) for before, _ in changes if before}) < len(changes):  # A deferred key may have duplicates.
-        raise refused(table.name, "its key does not identify the rows that the statement wrote")
+        raise refused(table.name, "the table's key does not uniquely identify the rows that the statement wrote")
     return Captured(result.without_last(2 * count), [Written(table, assigned, changes)])
 
 
 def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
-    """Returns a column that can be assigned its own value. A unique column comes last, because assigning it can take a stronger lock."""
+    """Returns a column that can be assigned its own value. It avoids unique columns, because assigning one can take a stronger lock."""
     spare = [
         name for name, column in table.columns.items() if name not in assigned and not (column.is_computed or column.is_auto_increment)
     ]
@@ -114,8 +117,10 @@ def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
 def _joined_update_returning(
     capture: Capture, statement: Modification, source: Source, table: Table, assigned: dict[str, str], spare: str
 ) -> Captured:
-    """Evaluates the join only once, as a job queue with SKIP LOCKED needs. An assignment that changes nothing copies each old row into a
-    variable just before its update, and RETURNING reads the variable just after."""
+    """Captures an UPDATE with a join on PostgreSQL. The join is evaluated only once, which a job queue with SKIP LOCKED requires.
+
+    A no-op assignment copies each before image into a variable just before the row is updated, and RETURNING reads the variable just after.
+    """
     rows = capture.rows
     names = _updated_columns(table, assigned)
     images = rows.expressions(table, names, source.qualifier)
@@ -143,7 +148,7 @@ def _find(capture: Capture, statement: Modification, target: Target) -> Found:
     source, table, assigned = target
     key_values = {name: assigned[name] for name in table.key if name in assigned} if assigned else {}
     if any(value.upper() in ("", "DEFAULT") for value in key_values.values()):
-        raise refused(table.name, "the statement must assign a plain expression to each column of the key that it changes")
+        raise refused(table.name, "the statement must assign a plain expression to each key column that it changes")
     columns = rows.expressions(table, table.imaged, source.qualifier)
     columns += [images.evaluated(table.columns[name], f"({value})") for name, value in key_values.items()]
     locks = images.locks if assigned is None else images.update_locks
@@ -158,18 +163,20 @@ def _find(capture: Capture, statement: Modification, target: Target) -> Found:
         row = rows.decoded(table, table.imaged, values)
         old = identity(table, row)
         if statement.is_joined and (old in new_keys or all(image is None for image in row.values())):
-            continue  # A join can repeat a row, and an outer join can have none.
+            continue  # A join can repeat a row, and an outer join can produce no row from this table.
         if assigned is not None and is_anonymous(table.key, row):
-            raise refused(table.name, "it has no primary key, and the unique key of an updated row contains NULL")
+            raise refused(table.name, "the table has no primary key, and the unique key of an updated row contains NULL")
         found.append(row)
         new_keys[old] = identity(table, row | dict(zip(key_values, values[len(table.imaged) :])))
     check_row_count(table, len(found))
     if assigned is None and table.has_row_security:
         [(count,)] = capture.sql.rows(f"{statement.with_clause} SELECT count(DISTINCT {source.qualifier}::text) {statement.search}")
         if count > len(found):
-            raise refused(table.name, "row-level security allows deleting rows that AT mode may not lock; add a policy for UPDATE")
+            raise refused(
+                table.name, "row-level security allows deleting rows that AT mode is not allowed to lock; add a policy for UPDATE"
+            )
     if statement.is_joined and any(is_anonymous(table.key, row) for row in found):
-        found = rows.read(table, new_keys, images.locks)  # Identical rows are all selected, or none of them is.
+        found = rows.read(table, new_keys, images.locks)  # A join selects either all identical rows or none of them.
     return Found(target, found, {old: new for old, new in new_keys.items() if new != old})
 
 
@@ -186,7 +193,7 @@ def _modify_locked_rows(capture: Capture, statement: Modification, found: list[F
         if len(found) > 1:  # One table may have no row in an outer join.
             condition += f" OR ({' AND '.join(f'{rows.column(name, source.qualifier)} IS NULL' for name in table.key or table.stored)})"
         conditions.append(f"({condition})")
-        # Rows that the statement leaves alone can have one of the new keys, or be identical to a selected row.
+        # A row that the statement does not touch can have one of the new keys, or be identical to a selected row.
         if new_keys or any(is_anonymous(table.key, row) for row in before):
             order = {each: index for index, each in enumerate(selected)}
             before = sorted(rows.read(table, identities, images.locks), key=lambda row: order.get(identity(table, row), -1))
@@ -195,7 +202,8 @@ def _modify_locked_rows(capture: Capture, statement: Modification, found: list[F
             for each in selected:
                 reached[table].rows.pop(each, None)
     if images.language == "mysql" and statement.returning and not found[0].rows:
-        conditions = [f"({statement.where or 1})", "RAND() < 0"]  # MariaDB returns no result set if it sees that the condition is false.
+        # MariaDB returns no result set if it can determine that the condition is always false.
+        conditions = [f"({statement.where or 1})", "RAND() < 0"]
     tables = [each.target.table for each in found]
     capture.audit.start([*tables, *reached])
     text = f"{statement.head} WHERE {' AND '.join(conditions)} {statement.tail}"
@@ -206,17 +214,18 @@ def _modify_locked_rows(capture: Capture, statement: Modification, found: list[F
     count = len(found[0].rows)
     if len(found) == 1 and result.rowcount not in (-1, count) and not (may_skip_rows and result.rowcount < count):
         raise Refused(
-            f"AT mode selected {count} rows of {tables[0].name}, and the statement then wrote {result.rowcount}; retry the transaction"
+            f"AT mode selected {count} rows of {tables[0].name}, but the statement then wrote {result.rowcount}; retry the transaction"
         )
     written = []
     for ((_, table, assigned), _, new_keys), (identities, before) in zip(found, watched):
         after = rows.read(table, identities, images.update_locks)
         changes = differences(table, before, after) if assigned is None else _updates(table, before, after, new_keys)
         if any(change.before is None for change in changes):
-            raise refused(table.name, "its key does not identify the rows that the statement wrote")
+            raise refused(table.name, "the table's key does not uniquely identify the rows that the statement wrote")
         columns = {*(assigned or ()), *(reached[table].written if table in reached else ())}
         capture.check_no_cascade(table, changes, columns)
-        capture.audit.expect(table, len(new_keys) * table.is_partitioned, statement_count=0)  # A row that moves counts twice.
+        # A row that moves to another partition counts twice.
+        capture.audit.expect(table, len(new_keys) * table.is_partitioned, statement_count=0)
         written.append(Written(table, columns, changes))
     return Captured(result, written + capture.read_back(reached))
 
@@ -227,10 +236,10 @@ def _changed_columns(found: Found) -> frozenset[str] | None:
 
 
 def _updates(table: Table, before: list[Row], after: list[Row], new_keys: dict[Identity, Identity]) -> list[Change]:
-    """Pairs the old and new rows. One row may be paired by elimination, because the database may have converted its new key."""
+    """Pairs the before and after images. One row may be paired by elimination, because the database may have converted its new key."""
     unpaired = {identity(table, row): row for row in after}
     changes = [Change(row, unpaired.pop(new_keys.get(key := identity(table, row), key), None)) for row in before]
     missing_count = sum(change.after is None for change in changes)
     if len(after) != len(before) or missing_count != len(unpaired) or missing_count > bool(new_keys):
-        raise refused(table.name, "the updated rows do not have distinct keys that follow from the statement")
+        raise refused(table.name, "the updated rows do not have distinct keys that can be derived from the statement")
     return [change if change.after else Change(change.before, *unpaired.values()) for change in changes]

@@ -1,1 +1,1 @@
-"""What AT mode needs from each kind of database."""
+"""The database-specific parts of AT mode."""

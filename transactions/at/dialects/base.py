@@ -1,4 +1,4 @@
-"""What AT mode needs from each kind of database: definitions of tables, images of values, and counts of written rows."""
+"""The interface that AT mode needs from each database: table definitions, images of values, and counts of written rows."""
 
 from abc import abstractmethod
 from collections import Counter
@@ -11,29 +11,31 @@ from quorate.transactions.at.sql import Sql
 
 
 class Deleted(NamedTuple):
-    """The key under which `count_writes` reports the deletions among a table's written rows, if the database counts them."""
+    """The key under which `count_writes` reports how many of a table's written rows were deleted, if the database counts deletions."""
 
     counter: Hashable
 
 
 class Images(SchemaReader):
-    """The dialect of one database. An *image* is a value in a form that can be stored, compared and written back without loss."""
+    """The AT mode dialect of one database. An *image* is a value in a form that can be stored, compared and written back without loss."""
 
     language: str
-    """sqlglot's name of the dialect."""
+    """The name of the dialect in sqlglot."""
     blob = "BLOB"
     """The type of the column that holds undo records."""
     quote = '"'
     locks = " FOR UPDATE"
-    """The clause that locks rows as DELETE does. It is empty if the database has a single writer."""
+    """The clause that takes the same row locks as DELETE. It is empty if the database has a single writer."""
     update_locks = " FOR UPDATE"
-    """The clause that locks rows as UPDATE does."""
+    """The clause that takes the same row locks as UPDATE."""
     wait_s = 1.0
-    """How long a session waits for a global lock. It holds the row's database lock meanwhile, which the holder needs for an undo."""
+    """How long a session waits for a global row lock. Meanwhile it holds the row's database lock, which the other transaction needs for an
+    undo.
+    """
     has_hidden_writes = True
     """True if any statement can write through a function, or through a trigger or foreign key that the user cannot see."""
     continues_after_errors = True
-    """True if a transaction stays usable after a failed statement, whose writes the counters then include."""
+    """True if a transaction remains usable after a failed statement. The counters then include the writes of that statement."""
     checks_each_row = False
     """True if foreign keys are checked after each row rather than at the end of the statement."""
     counts_statements = False
@@ -42,7 +44,7 @@ class Images(SchemaReader):
     """The clause before VALUES that allows writing identity columns."""
 
     def quoted(self, *names: str) -> str:
-        """Returns the names quoted and joined with dots, without empty ones."""
+        """Returns the nonempty names, quoted and joined with dots."""
         return ".".join(f"{self.quote}{name.replace(self.quote, self.quote * 2)}{self.quote}" for name in names if name)
 
     def blob_literal(self, data: bytes) -> str:
@@ -55,7 +57,7 @@ class Images(SchemaReader):
     # Values
 
     def read(self, column: Column, expression: str) -> str:
-        """Returns the SQL that reads an expression of the column's type for `decoded`."""
+        """Returns the SQL that reads an expression of the column's type in the form that `decoded` expects."""
         return expression
 
     def decoded(self, column: Column, value: Any) -> Any:
@@ -63,16 +65,16 @@ class Images(SchemaReader):
         return value
 
     def evaluated(self, column: Column, expression: str) -> str:
-        """Returns the SQL that reads an arbitrary expression for `value`."""
+        """Returns the SQL that reads an arbitrary expression in the form that `value` expects."""
         return expression
 
     def value(self, sql: Sql, column: Column, image: Any) -> str:
-        """Returns the SQL that has the value of an image again."""
+        """Returns an SQL expression that evaluates to the value of an image."""
         return sql.bind(image)
 
     @abstractmethod
     def is_exactly(self, sql: Sql, column: Column, expression: str, image: Any) -> str:
-        """Returns a condition that compares with an image that is not NULL, regardless of collations and for all types."""
+        """Returns a condition that tests for exact equality with a non-NULL image. It works for all types and ignores collations."""
 
     @abstractmethod
     def delete_one(self, table: Table, condition: str) -> str:
@@ -97,11 +99,11 @@ class Images(SchemaReader):
 
     @abstractmethod
     def count_writes(self, sql: Sql) -> Counter[Hashable]:
-        """Reads the database's own counters of this connection's writes. Only differences between two readings have a meaning."""
+        """Reads the database's counters of this connection's writes. Only the difference between two readings is meaningful."""
 
     def defer_constraints(self, sql: Sql, *, deferred: bool) -> None:
         """Defers all deferrable constraints and triggers, or runs those that are pending."""
 
     @abstractmethod
     def is_transient(self, error: Exception) -> bool:
-        """Whether a driver's error describes the state of the server rather than the statement, so that a retry can succeed."""
+        """Returns True if a driver error is caused by the state of the server rather than by the statement, so that a retry can succeed."""

@@ -1,7 +1,7 @@
 """AT mode on MariaDB and MySQL.
 
 Values are read as bytes and written as literals, so that images do not depend on the connection's character set, time zone or converters.
-An ordinary user cannot see triggers, so every table is treated as if it had some.
+An ordinary user cannot see triggers, so every table is assumed to have them.
 """
 
 import re
@@ -23,12 +23,14 @@ from quorate.transactions.sql.mariadb import CLIENT_ERRORS
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 ZERO_TIMESTAMP = "0000-00-00 00:00:00"
 UNDO_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
-"""This mode accepts every value that a table can hold. The undo verifies the values afterwards, so it does not need strict mode."""
+"""The SQL mode of an undo, which accepts every value that a table can hold. The undo verifies the values, so it does not need
+strict mode.
+"""
 TRANSIENT = {1021, 1030, 1037, 1038, 1041, 1047, 1053, 1114, 1180, 1197, 1205, 1206, 1213, 1290, 1317, 1412, 1792, 1836, 1927, 1969, 3024}
-"""The errors for a full disk, lack of memory, a shutdown, lock waits, a read-only server, and interrupted statements."""
+"""The error numbers for a full disk, lack of memory, a shutdown, lock waits, a read-only server, and interrupted statements."""
 WRITE_COUNTERS = "insert", "insert_select", "replace", "replace_select", "update", "update_multi", "delete", "delete_multi"
 COUNTS = f"SHOW SESSION STATUS WHERE variable_name IN ({', '.join(repr(f'Com_{name}') for name in WRITE_COUNTERS)})"
-"""These counters include the statements inside triggers and stored functions, and need no privilege."""
+"""The query for the write counters. They include statements inside triggers and stored functions, and reading them needs no privilege."""
 
 TABLE = """
 SELECT table_schema, table_name, DATABASE(), engine FROM information_schema.tables
@@ -90,7 +92,7 @@ class MariaDBImages(Images):
     counts_statements = checks_each_row = True
 
     def undo_isolation(self, sql: Sql) -> str | None:
-        """InnoDB refuses to write in READ COMMITTED with a statement-based binary log."""
+        """Returns READ COMMITTED, except with a statement-based binary log, where InnoDB refuses writes at that level."""
         found = dict(sql.rows("SHOW VARIABLES WHERE variable_name IN ('log_bin', 'binlog_format')"))
         return "REPEATABLE READ" if found == {"log_bin": "ON", "binlog_format": "STATEMENT"} else "READ COMMITTED"
 
@@ -101,7 +103,7 @@ class MariaDBImages(Images):
         # MariaDB prints the default of a binary column as raw bytes, which drivers cannot decode.
         definition = sql.rows(f"/*M! SET STATEMENT character_set_results = ascii FOR */ SHOW CREATE TABLE {name}")[0][1]
         if definition.startswith("CREATE TEMPORARY"):
-            raise refused(place[1], "it is a temporary table")
+            raise refused(place[1], "the table is temporary")
         if sql.default_schema is None:
             [(sql.default_schema,)] = sql.rows("SELECT DATABASE()")
         return Version(
@@ -165,8 +167,11 @@ class MariaDBImages(Images):
         return found
 
     def _check_foreign_keys_are_visible(self, sql: Sql, table: Table, visible: dict[Place, list[tuple[Any, ...]]]) -> None:
-        """InnoDB does not count the rows that a foreign key changes, and the server shows a foreign key only to users who have a privilege
-        other than SELECT on the referencing table."""
+        """Refuses the table if a foreign key that references it may be hidden from the user.
+
+        InnoDB does not count the rows that a foreign key changes, and the server shows a foreign key only to users who have a privilege
+        other than SELECT on the referencing table.
+        """
         grants = [grant for (line,) in sql.rows("SHOW GRANTS") if (grant := _GRANT.match(line))]
         schemas = [grant["schema"] for grant in grants if _REVEALS_FOREIGN_KEYS & set(grant["privileges"].split(", "))]
         if None in schemas:
@@ -181,14 +186,14 @@ class MariaDBImages(Images):
         user, _, host = account.rpartition("@")
         raise refused(
             table.name,
-            f"the server hides from {user} which foreign keys refer to it. As an administrator, run: "
-            f"GRANT REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
+            f"the server does not show {user} which foreign keys reference the table. As an administrator, run: GRANT "
+            f"REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
         )
 
     def read(self, column: Column, expression: str) -> str:
         match column.type:
             case "float" | "double":
-                expression = f"CAST({expression} AS DOUBLE)"  # The usual text of a FLOAT has lost digits.
+                expression = f"CAST({expression} AS DOUBLE)"  # The default text form of a FLOAT loses digits.
             case "json":
                 expression = (
                     f"CAST(CAST({expression} AS CHAR) AS JSON)"  # MySQL keeps the scale of a DECIMAL only until it is parsed again.
@@ -213,7 +218,7 @@ class MariaDBImages(Images):
         match image:
             case str():
                 return f"_utf8mb4 x'{image.encode().hex()}'"
-            case int():  # Older versions of asyncmy cannot send every BIGINT UNSIGNED.
+            case int():  # Older versions of asyncmy cannot send all BIGINT UNSIGNED values.
                 return f"{image:d}"
             case bytes():
                 return f"_binary x'{image.hex()}'"
@@ -236,7 +241,7 @@ class MariaDBImages(Images):
 
     @contextmanager
     def using(self, sql: Sql, settings: Settings) -> Iterator[None]:
-        """These settings outlast the transaction, and the connection returns to a pool, so they are restored even after an error."""
+        """Applies the settings and restores them even after an error, because they outlast the transaction and the connection is pooled."""
         timeout = "max_statement_time" if getattr(sql.connection.dialect, "is_mariadb", False) else "max_execution_time"
         zone = {"time_zone": settings["time_zone"]} if settings else {}
         wanted: dict[str, object] = {**zone, "sql_mode": UNDO_SQL_MODE, "sql_safe_updates": 0, timeout: 0}
@@ -247,7 +252,7 @@ class MariaDBImages(Images):
         try:
             yield
         except CancelledError:
-            # The driver has given up the connection, and the error of the next statement must not replace the cancellation.
+            # The driver has abandoned the connection, and the error of the next statement must not replace the cancellation.
             ignored = (sql.connection.dialect.loaded_dbapi.Error,)
             raise
         finally:
@@ -258,7 +263,7 @@ class MariaDBImages(Images):
         return {"time_zone": "+00:00"}
 
     def image_of_format_1(self, sql: Sql, column: Column, image: Any, recorded: str) -> Any:
-        """Format 1 holds a TIMESTAMP as local time in the recorded time zone."""
+        """Converts a TIMESTAMP, which format 1 stores as local time in the recorded time zone."""
         if column.type != "timestamp" or not isinstance(image, datetime):
             return image
         [(in_utc,)] = sql.rows("SELECT CAST(CONVERT_TZ({0}, {1}, '+00:00') AS CHAR)", image, recorded)
@@ -289,11 +294,11 @@ def _opens_unknown_tables(sql: Sql, table: Table, visible: dict[Place, list[tupl
         sql.execute("DEALLOCATE PREPARE quorate_plan")
         return sum(int(count) for _, count in sql.rows(OPENED_TABLES)) - before
 
-    return all(opened_count() > 1 + len(reachable) for _ in range(2))  # The first attempt may also open the tables of statistics.
+    return all(opened_count() > 1 + len(reachable) for _ in range(2))  # The first attempt may also open the statistics tables.
 
 
 def _matches(pattern: str, schema: str) -> bool:
-    """Whether the database name in a GRANT, which may contain the wildcards of LIKE, covers the schema."""
+    """Returns True if the database name in a GRANT, which may contain LIKE wildcards, matches the schema."""
     wildcards = {"%": ".*", "_": "."}
     expression = "".join(wildcards.get(part, re.escape(part[-1])) for part in re.findall(r"\\.|.", pattern))
     return re.fullmatch(expression, schema) is not None

@@ -12,15 +12,15 @@ from quorate.transactions.at.sql import Sql
 from quorate.transactions.at.syntax.statement import Kind
 
 SETTINGS = "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output", "lc_monetary", "search_path", "role"
-"""The settings that determine the text of images, the tables that triggers mean, and privileges."""
+"""The settings that affect the text form of images, the resolution of table names in triggers, and privileges."""
 TRIGGER_EVENTS = {Kind.INSERT: 4, Kind.DELETE: 8, Kind.UPDATE: 16}
-"""The bits of pg_trigger.tgtype."""
+"""The bit of pg_trigger.tgtype for each kind of statement."""
 ACTIONS = {"c": Action.CASCADE, "n": Action.SET, "d": Action.SET}
 TRANSIENT = "08", "25006", "25P", "40", "53", "55P03", "55006", "57", "58"
 """The SQLSTATEs for lost connections, read-only servers, deadlocks, lack of resources, lock waits, shutdowns and I/O errors."""
 
-# Every change of a definition replaces a row of these catalogues, which gives the row a new xmin. A foreign key to the table adds triggers.
-# has_column_privilege reads the current catalogue, so it reveals a column that is newer than a REPEATABLE READ snapshot.
+# Every change to a definition replaces a row in these catalogs, which gives the row a new xmin. A foreign key to the table adds triggers.
+# has_column_privilege reads the current catalog, so it reveals a column that is newer than a REPEATABLE READ snapshot.
 VERSION = f"""
 SELECT concat_ws(':', c.oid, c.xmin, c.relnamespace::regnamespace, current_user,
         (SELECT sum(xmin::text::bigint) FROM pg_attribute WHERE attrelid = c.oid),
@@ -69,7 +69,7 @@ SELECT {_names("indrelid", "(indkey::int2[])[0:indnkeyatts - 1]")} FROM pg_index
 WHERE indrelid = CAST({{0}} AS bigint) AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
 ORDER BY indisprimary DESC, indexrelid
 """
-# A foreign key of a partitioned table is repeated for each partition. Rows that the user may not lock are left to the audit.
+# A foreign key of a partitioned table is repeated for each partition. Changes to rows that the user may not lock are caught by the audit.
 REFERENCES = f"""
 SELECT n.nspname::text, c.relname::text, {_names("k.conrelid", "k.conkey")}, {_names("k.confrelid", "k.confkey")},
     k.confdeltype::text, k.confupdtype::text
@@ -88,7 +88,7 @@ SELECT DISTINCT (regexp_matches(source, $$current_setting\s*\(\s*'(\w+(?:\.\w+)+
     WHERE prokind = 'f' AND pronamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
 ) AS code (source) ORDER BY 1
 """
-# The system catalogues are included, so that TRUNCATE, DDL and large objects in a function are noticed too.
+# The system catalogs are included, so that TRUNCATE, DDL and large-object writes in a function are also detected.
 COUNTS = """
 SELECT coalesce(pg_partition_root(oid), oid)::bigint, coalesce(pg_partition_root(oid), oid::regclass)::text, n,
     pg_stat_get_xact_tuples_deleted(oid)
@@ -100,7 +100,7 @@ FROM (
 
 
 class TableId(int):
-    """The OID of a table, which prints as the table's name."""
+    """The OID of a table. Converting it to a string gives the table's name."""
 
     name = ""
 
@@ -123,13 +123,14 @@ class PostgreSQLImages(Images):
 
     def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
         name = self.quoted(*place)
-        # Naming the table takes a lock before the query's snapshot. A trigger that is created after this query is left to the audit.
+        # Naming the table takes a lock before the query takes its snapshot. A trigger that is created after this query is caught by the
+        # audit.
         found = sql.rows(f"{VERSION} WHERE c.oid = to_regclass({sql.bind(name)}) AND NOT EXISTS (SELECT FROM ONLY {name} WHERE false)")
         if not found or not found[0][1]:
             raise Refused(f"the definition of {place[1]} changed after this transaction took its snapshot; retry the transaction")
         definition, _, *values = found[0]
         settings = dict(zip(SETTINGS, values))
-        if int(settings["extra_float_digits"]) < 1:  # The text of a float would be rounded.
+        if int(settings["extra_float_digits"]) < 1:  # Otherwise the text form of a float would be rounded.
             sql.execute("SET LOCAL extra_float_digits = 3")
             settings["extra_float_digits"] = "3"
         return Version(definition, settings)
@@ -141,7 +142,7 @@ class PostgreSQLImages(Images):
         if not is_ordinary:
             raise refused(name, "it is a view, a foreign or temporary table, or a table with rules")
         if has_children:
-            raise refused(name, "other tables inherit from it")
+            raise refused(name, "other tables inherit from the table")
         rows = sql.rows(COLUMNS, oid)
         columns = {
             column: Column(column, type, is_nullable, is_computed, is_auto_increment=is_identity)
@@ -172,7 +173,7 @@ class PostgreSQLImages(Images):
         ]
 
     def read(self, column: Column, expression: str) -> str:
-        if column.is_in_key and column.type == "pg_catalog.timestamptz":  # A global lock must not depend on the session's time zone.
+        if column.is_in_key and column.type == "pg_catalog.timestamptz":  # A global row lock must not depend on the session's time zone.
             return rf"regexp_replace(({expression} AT TIME ZONE 'UTC')::text, '(:[0-9.]+)( BC)?$', E'\\1+00\\2')"
         return f"{expression}::text"
 
@@ -205,11 +206,11 @@ class PostgreSQLImages(Images):
                 calls = (f"set_config({sql.bind(name)}, {sql.bind(value or '')}, true)" for name, value in values.items())
                 sql.execute(f"SELECT {', '.join(calls)}")
 
-        # An undo that timed out would time out again on every retry. Compiling its long conditions takes longer than running them.
+        # An undo that timed out would time out again on every retry. JIT compilation of its long conditions takes longer than running them.
         settings = {**settings, "statement_timeout": "0", "jit": "off"}
         different = {name: value for name, value in self._current(sql, tuple(settings)).items() if value != settings[name]}
         apply({name: settings[name] for name in different})
-        yield  # After an error the transaction is rolled back, and the settings with it.
+        yield  # After an error, rolling back the transaction also restores the settings.
         apply(different)
 
     def settings_of_format_1(self, recorded: str) -> Settings:

@@ -1,4 +1,4 @@
-"""AT mode on SQLite. Images are the driver's values. A transaction is the only writer, so it needs no locks on rows or tables."""
+"""AT mode on SQLite. Images are the values that the driver returns. SQLite has a single writer, so no row or table locks are needed."""
 
 import re
 import sqlite3
@@ -45,7 +45,7 @@ class SQLiteImages(Images):
 
     def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
         if place[0].lower() not in ("", "main"):
-            raise refused(".".join(place), "it is not in the main database")
+            raise refused(".".join(place), "the table is not in the main database")
         [version] = sql.rows("SELECT * FROM pragma_schema_version, pragma_foreign_keys")
         return Version((place[1].lower(), version))
 
@@ -56,7 +56,9 @@ class SQLiteImages(Images):
         [(name, definition)] = found
         triggers = [text for (text,) in sql.rows(TRIGGERS, name)]
         if clause := _KEEPS_PARTIAL_WORK.search(" ".join([definition, *triggers])):
-            raise refused(name, f"its definition has {clause[0].upper()}, with which SQLite changes rows that it does not report")
+            raise refused(
+                name, f"the table or one of its triggers uses {clause[0].upper()}, with which SQLite changes rows without reporting them"
+            )
         rows = sql.rows(COLUMNS, name)
         columns = {column: Column(column, type, not (not_null or pk), hidden in GENERATED) for column, type, not_null, pk, hidden in rows}
         primary = tuple(column for column, _, _, pk, _ in sorted(rows, key=lambda row: row[3]) if pk)
@@ -88,13 +90,16 @@ class SQLiteImages(Images):
         return found
 
     def read(self, column: Column, expression: str) -> str:
-        """Without the operator, RETURNING in SQLite 3.40 converts all integers to floats if the table's first column is REAL."""
+        """Adds a unary plus. Without it, RETURNING in SQLite 3.40 converts all integers to floats if the table's first column is REAL."""
         return f"+{expression}"
 
     def decoded(self, column: Column, value: Any) -> Any:
-        """A column without affinity distinguishes 1.0 from 1, which are equal in Python. There a float's image is a tuple."""
+        """Converts a value to an image.
+
+        A column without affinity distinguishes 1.0 from 1, which are equal in Python. In such a column, the image of a float is a tuple.
+        """
         if isinstance(value, int) and _REAL_AFFINITY.match(column.type):
-            return float(value)  # RETURNING shows a whole number as it is stored.
+            return float(value)  # RETURNING shows a whole number in its storage form, which is an integer.
         return (value,) if isinstance(value, float) and not column.is_in_key and column.type.upper() in NO_AFFINITY else value
 
     def value(self, sql: Sql, column: Column, image: Any) -> str:
@@ -119,8 +124,11 @@ class SQLiteImages(Images):
 
 
 def _writes_only_its_row(trigger: Tokens, table: Table, referenced: frozenset[str]) -> bool:
-    """SQLite's triggers cannot assign to NEW, so they maintain `updated_at` by an UPDATE of the same row. The database counts the rows of
-    all tables together, so such a trigger is recognized by its text."""
+    """Returns True if a trigger writes only the row that fired it.
+
+    SQLite's triggers cannot assign to NEW, so they maintain columns such as `updated_at` with an UPDATE of the same row. SQLite has one
+    write counter for all tables, so such a trigger must be recognized by its text.
+    """
     for tokens in trigger.part(trigger.find("BEGIN") + 1, -1).split(";"):
         if tokens.word(0) in ("", "SELECT"):
             continue

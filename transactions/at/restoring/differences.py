@@ -1,4 +1,4 @@
-"""Describes for an operator why rows were not restored."""
+"""Builds the messages that tell an operator why rows were not restored."""
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -8,20 +8,20 @@ from quorate.transactions.at.record import Change
 from quorate.transactions.at.rows import Row, identity
 
 SHOWN_MAX = 5
-"""The number of rows that a description lists."""
+"""The maximum number of rows that a message lists."""
 VALUE_LENGTH_MAX = 40
 
 
 class Difference(NamedTuple):
     text: str
     is_by_others: bool
-    """True if another writer has changed the row, and False if the database rejected the undo or did something else."""
+    """True if another writer has changed the row. False if the database rejected the undo or produced a different result."""
 
 
 def described(differences: Sequence[Difference]) -> str:
     if not differences:
         return ""
-    cause = "changed by others since, so not undone" if all(each.is_by_others for each in differences) else "not undone"
+    cause = "changed by another writer, so not undone" if all(each.is_by_others for each in differences) else "not undone"
     more = f"; and {len(differences) - SHOWN_MAX} more rows" if len(differences) > SHOWN_MAX else ""
     return f"{cause}: {'; '.join(each.text for each in differences[:SHOWN_MAX])}{more}"
 
@@ -31,16 +31,16 @@ def row_name(table: Table, row: Row) -> str:
 
 
 def changed_by_others(table: Table, change: Change, now: Row | None, names: Iterable[str] = ()) -> Difference:
-    """`names` are the columns that differ from what the transaction wrote."""
+    """Describes a row that another writer has changed. `names` lists the columns that differ from the after image."""
     before, after = change
     name = row_name(table, after or before or {})
     if now is None:
         hidden = " or is hidden by row-level security" * table.has_row_security
-        return Difference(f"{name} is missing{hidden}, and this transaction left it as {_values(after or {})}", True)
+        return Difference(f"{name} is missing{hidden}, but this transaction left it as {_values(after or {})}", True)
     if after is None:
-        return Difference(f"{name} exists again as {_values(now)}, and this transaction deleted {_values(before or {})}", True)
+        return Difference(f"{name} exists again as {_values(now)}, but this transaction deleted {_values(before or {})}", True)
     columns = (
-        f"{each} is {shown(now[each])}, and this transaction wrote {shown(after[each])}"
+        f"{each} is {shown(now[each])}, but this transaction wrote {shown(after[each])}"
         + (f" over {shown(before[each])}" if before else "")
         for each in names
     )
@@ -50,9 +50,9 @@ def changed_by_others(table: Table, change: Change, now: Row | None, names: Iter
 def not_restored(table: Table, change: Change, why: str) -> Difference:
     before, after = change
     if before is None or after is None:
-        state = "is still there" if before is None else f"is still deleted, and was {_values(before)}"
+        state = "still exists" if before is None else f"is still deleted, and its original values were {_values(before)}"
     else:
-        state = f"still has {_values({name: image for name, image in after.items() if image != before[name]})}, and had "
+        state = f"still has {_values({name: image for name, image in after.items() if image != before[name]})} instead of "
         state += _values({name: image for name, image in before.items() if image != after[name]})
     return Difference(f"{row_name(table, after or before or {})} {state}: {why}", False)
 

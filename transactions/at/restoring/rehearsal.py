@@ -1,4 +1,6 @@
-"""Tries the undo of a session before it commits, so that a change which cannot be undone is refused rather than reported later."""
+"""Performs a dry run of a session's undo before it commits, so that a change that cannot be undone is refused rather than
+reported later.
+"""
 
 from collections.abc import Collection, Hashable, Sequence
 
@@ -19,34 +21,38 @@ def forms_of(written: Written) -> set[Hashable]:
 
 
 def needs_rehearsal(written: Written) -> bool:
-    """An undo can fail for lack of a privilege, or fire triggers that the statement did not fire. One success for each form of change
-    rules this out, except where the result depends on the rows."""
+    """Returns True if the undo of these changes has to be tested with a dry run.
+
+    An undo can fail for lack of a privilege, or fire triggers that the statement did not fire. One successful dry run for each form of
+    change rules this out, unless the result depends on the rows.
+    """
     table, forms = written.table, forms_of(written)
     return bool(forms) and (table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.rehearsed)
 
 
 def _is_plain_log(table: Table) -> bool:
-    """Whether the table has no key to find a row, and nothing that makes the undo depend on the row."""
+    """Returns True if the table has no key, and no trigger or row-level security that makes the undo depend on the row."""
     return not (table.key or table.triggered or table.has_row_security)
 
 
 def rehearse(capture: Capture, steps: Sequence[Step], written: Sequence[Written]) -> None:
-    """Raises BadRequest if the undo would fail now."""
+    """Performs a dry run of the undo. Raises BadRequest if the undo would currently fail."""
     inserted = {each.table for each in written if Kind.DELETE in forms_of(each)}
     logs = set(filter(_is_plain_log, inserted))
-    # The rows of a log stay during the trial, so the new rows to which they may refer must stay too.
+    # The rows of a keyless log table are kept during the dry run, so the new rows that they may reference must be kept too.
     if problem := _trial(capture, steps, inserted if any(table.foreign for table in logs) else logs):
         names = ", ".join(dict.fromkeys(each.table.name for each in written))
-        raise refused(names, f"the session does not commit, because a trial of its undo failed: {problem}")
+        raise refused(names, f"the session will not commit, because a dry run of its undo failed: {problem}")
     for each in written:
         each.table.rehearsed.update(forms_of(each))
 
 
 def _trial(capture: Capture, steps: Sequence[Step], keeping: Collection[Table]) -> str:
-    """Undoes the steps, and then rolls the undo back. Returns what it could not restore, if anything.
+    """Undoes the steps and then rolls the undo back. Returns a description of the first row that could not be restored, if any.
 
-    The new rows of the tables in `keeping` stay, because finding them would scan and lock other rows. For these tables it only checks that
-    a DELETE is allowed."""
+    The new rows of the tables in `keeping` are not deleted, because finding them would scan and lock other rows. For these tables, the
+    function only checks that a DELETE is allowed.
+    """
     try:
         for table in keeping:
             with attempt(capture):

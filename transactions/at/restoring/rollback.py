@@ -1,4 +1,8 @@
-"""Rolls back one branch: finds its record in `quorate_undo`, undoes it, and removes it or keeps what remains, in one local transaction."""
+"""Rolls back one branch in a single local transaction.
+
+The rollback finds the branch's record in `quorate_undo` and applies it. It then deletes the record, or keeps the changes that were not
+undone.
+"""
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection
@@ -14,7 +18,7 @@ from quorate.transactions.resources import BranchId
 
 
 class BranchRollback:
-    """The rollback of one branch. It may be repeated, also by several processes at once."""
+    """The rollback of one branch. It is idempotent, even if several processes run it concurrently."""
 
     def __init__(self, images: Images, table: UndoTable, branch: BranchId) -> None:
         self._images = images
@@ -22,13 +26,15 @@ class BranchRollback:
         self._branch = branch
 
     async def run(self, connection: AsyncConnection) -> str:
-        """Returns a description of the rows that were not restored, if there are any."""
+        """Rolls the branch back. Returns a description of the rows that were not restored, or an empty string if all were."""
         table, branch = self._table, self._branch
-        # The undo of a later branch may update this record, so it must not find the record locked by an undo that waits for its rows.
+        # The undo of a later branch may update this record. Check the order first, so that the record is not locked while waiting for that
+        # branch's rows.
         places = dict(await table.branches(connection, branch.gid, after=PARKED - 1))
         place = places.pop(branch.branch, PARKED)
         self._check_latest([name for name, other in places.items() if other > place != PARKED])
-        # A tombstone that fails as a duplicate takes a shared lock in InnoDB, with which two undos of one branch would deadlock.
+        # Look for the record first. In InnoDB, a tombstone insert that fails as a duplicate takes a shared lock, which would deadlock two
+        # undos of the same branch.
         found = await table.find(connection, branch)
         if found is None and not await table.bury(connection, branch):
             found = await table.find(connection, branch)  # The branch has committed in the meantime.
@@ -52,7 +58,7 @@ class BranchRollback:
         return done.description
 
     async def give_up(self, connection: AsyncConnection) -> None:
-        """Leaves the whole record to an operator."""
+        """Parks the whole undo record for an operator to resolve."""
         if (found := await self._table.find(connection, self._branch)) is not None:
             await self._check_still_latest(connection, found)
             await self._table.rewrite(connection, self._branch, PARKED, found.changes)
@@ -62,7 +68,7 @@ class BranchRollback:
         return undo(capture, _steps(capture, found), [step for each in parked for step in _steps(capture, each)])
 
     async def _adjust(self, connection: AsyncConnection, earlier: BranchId, done: Undo) -> None:
-        """Tells an earlier branch's record which values triggers have set during this undo."""
+        """Updates an earlier branch's undo record with the values that triggers set during this undo."""
         found = await self._table.find(connection, earlier)
         if found is not None and found.changes:
             steps = await connection.run_sync(lambda connection: _steps(Capture(self._images, connection), found))
@@ -71,7 +77,9 @@ class BranchRollback:
                 await self._table.rewrite(connection, earlier, found.place, pack(adjusted))
 
     async def _check_still_latest(self, connection: AsyncConnection, found: Found) -> None:
-        """Another process may have committed a later branch that builds on these rows, until the undo has locked them."""
+        """Checks again that no later branch exists. Until the undo has locked the rows, another process can commit one that depends on
+        them.
+        """
         if found.place != PARKED:
             later = await self._table.branches(connection, self._branch.gid, after=found.place, locked=True)
             self._check_latest([name for name, _ in later])

@@ -1,7 +1,7 @@
-"""Undoes the steps of a local transaction that has committed, the latest first.
+"""Undoes the steps of a committed local transaction in reverse order.
 
-A row is written only if it is as the transaction left it, and the write stands only if writer.py has verified it. Every other row stays
-as it is and is reported, so that the outcome is `mixed`.
+A row is restored only if it still matches its after image, and the write is kept only if writer.py has verified it. Every other row is left
+unchanged and reported, which makes the outcome `mixed`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,16 +17,19 @@ from quorate.transactions.at.restoring.writer import NotRestored, Overridden, Re
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 
 FAILED_ATTEMPTS_MAX = 5_000
-"""Bounds the search for an order of rows that the constraints accept, and for the rows that the database rejects."""
+"""The maximum number of failed attempts in the search for a row order that satisfies the constraints, and for the rows that are
+rejected.
+"""
 
 Failure = tuple[Restoration, str]
 
 
 def undo(capture: Capture, steps: Sequence[Step], later: Sequence[Step] = ()) -> "Undo":
-    """Undoes the steps within the connection's transaction. Errors that a retry can cure propagate.
+    """Undoes the steps within the connection's transaction. Transient errors propagate, so that the caller can retry.
 
-    `later` are the changes of later branches that were not undone."""
-    for step in steps[:-1]:  # Other sessions lock these rows in the order of the statements, and the reverse order would deadlock.
+    `later` holds the changes of later branches that were not undone.
+    """
+    for step in steps[:-1]:  # Lock the rows in statement order, as other sessions do. Locking them in reverse order would cause deadlocks.
         with suppress(NotRestored), attempt(capture), capture.images.using(capture.sql, step.settings):
             for recorded in step.tables:
                 if recorded.key:
@@ -37,7 +40,7 @@ def undo(capture: Capture, steps: Sequence[Step], later: Sequence[Step] = ()) ->
 def undo_locked(capture: Capture, steps: Sequence[Step], later: Sequence[Step]) -> "Undo":
     """Undoes the steps after setting the savepoint `quorate_undo`."""
     capture.sql.execute("SAVEPOINT quorate_undo")
-    # The statements may have relied on deferred constraints. If one fails at the end, only an immediate check shows which row causes it.
+    # The statements may have relied on deferred constraints. If a constraint fails at the end, only an immediate check identifies the row.
     capture.images.defer_constraints(capture.sql, deferred=True)
     done = Undo(capture, later).run(steps)
     if capture.images.language != "postgres":
@@ -58,7 +61,7 @@ def undo_locked(capture: Capture, steps: Sequence[Step], later: Sequence[Step]) 
 
 
 class Undo:
-    """One pass over the steps of a record."""
+    """One pass over the steps of an undo record."""
 
     def __init__(self, capture: Capture, later: Sequence[Step]) -> None:
         self.differences: list[Difference] = []
@@ -67,7 +70,7 @@ class Undo:
         self.has_fired_triggers = False
         self._capture = capture
         self._stuck = {key for step in later for table in step.tables for key in _keys(table)}
-        """Rows with a change that was not undone. Their earlier changes must stay too."""
+        """The rows that have a change that was not undone. Their earlier changes must not be undone either."""
         self._overridden: dict[tuple[Place, Identity], dict[str, Overridden]] = {}
         self._failed_count = 0
 
@@ -86,7 +89,9 @@ class Undo:
         return any(self._overridden.values())
 
     def adjusted(self, step: Step) -> Step:
-        """Returns an earlier step with the values that triggers set during this undo, so that they are not taken for another writer's."""
+        """Returns an earlier step, updated with the values that triggers set during this undo so that they are not mistaken for dirty
+        writes.
+        """
         if not self.has_overridden:
             return step
 
@@ -130,7 +135,7 @@ class Undo:
                     self._keep(rest, table, change, outcome)
         for restoration, why in self._restore_in_any_order(pending):
             table, change = restoration[:2]
-            table.rehearsed.clear()  # Something that no version covers has changed, such as a privilege.
+            table.rehearsed.clear()  # Something outside the schema version has changed, such as a privilege.
             self._keep(origins[id(restoration)], table, change, not_restored(table, change, why))
         if kept := [rest for rest in kept if rest.changes]:
             self.remaining.insert(0, Step(step.settings, kept))
@@ -142,18 +147,20 @@ class Undo:
     def _keep(self, rest: TableChanges, table: Table, change: Change, difference: Difference) -> None:
         rest.changes.append(change)
         if difference.text or not self.differences:
-            self.differences.append(difference if difference.text else not_restored(table, change, "a later change of it was not undone"))
+            self.differences.append(
+                difference if difference.text else not_restored(table, change, "a later change to the row was not undone")
+            )
         self._stuck.update((table.place, identity(table, row)) for row in change if row is not None)
 
     def _compare(self, table: Table, change: Change, current: list[Row], written: Sequence[str]) -> Restoration | Difference | None:
-        """Returns what to write, or why the row must stay, or None if there is nothing to do."""
+        """Returns the values to restore, or the reason why the row must be left unchanged, or None if there is nothing to do."""
         before, after = change
         row = after or before or {}
         anonymous = is_anonymous(table.key, row)
         if not anonymous and (table.place, identity(table, row)) in self._stuck:
             return Difference("", True)
         if len(current) > 1 and not anonymous:
-            return not_restored(table, change, "several rows have its key now")
+            return not_restored(table, change, "several rows now have the same key")
         now = current[0] if current else None
         if after is None:
             if now is None or anonymous:
@@ -170,7 +177,9 @@ class Undo:
         return Restoration(table, change, now, values, frozenset(written)) if values else None
 
     def _restore_in_any_order(self, pending: list[Restoration]) -> list[Failure]:
-        """Constraints decide in which order rows can be written. Rows that fail are tried again in reverse for as long as that helps."""
+        """Restores the rows in an order that the constraints accept. Rows that fail are retried in reverse order while that
+        makes progress.
+        """
         if not pending or not self._restore(pending):
             return []
         while True:
@@ -182,7 +191,7 @@ class Undo:
             pending = [restoration for restoration, _ in failures]
 
     def _restore_parts(self, group: list[Restoration]) -> list[Failure]:
-        """Halves a group that fails, down to single rows."""
+        """Restores a group of rows. If that fails, it bisects the group down to single rows and returns those that fail."""
         if not (why := self._restore(group)):
             return []
         if len(group) == 1 or self._failed_count > FAILED_ATTEMPTS_MAX:
@@ -190,7 +199,7 @@ class Undo:
         return self._restore_parts(group[: len(group) // 2]) + self._restore_parts(group[len(group) // 2 :])
 
     def _restore(self, group: Sequence[Restoration], *, breaks_cycles: bool = False) -> str:
-        """Returns the reason if the group was not restored."""
+        """Restores a group of rows. Returns the reason for a failure, or an empty string on success."""
         try:
             with attempt(self._capture):
                 overridden = restore(self._capture, group, breaks_cycles=breaks_cycles)
@@ -206,7 +215,9 @@ class Undo:
 
 
 def _lock(capture: Capture, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
-    """Reads the current rows. The stronger lock prevents new references to them."""
+    """Reads and locks the current rows. If a row may be deleted or a referenced column restored, the stronger lock prevents new
+    references.
+    """
     images = capture.images
     is_referenced = any(change.before is None for change in changes) or not table.referenced.isdisjoint(written)
     wanted = [identity(table, row) for before, after in changes if (row := after or before) and (after or not is_anonymous(table.key, row))]
@@ -222,14 +233,15 @@ def _keys(table: TableChanges) -> Iterator[tuple[Place, Identity]]:
 
 
 def _changed_columns(written: Row, now: Row) -> list[str]:
-    """Returns the columns that another writer has changed since. This safeguard keeps the undo from overwriting them."""
+    """Returns the columns that another writer has changed since the commit. This check keeps the undo from overwriting them."""
     return [name for name, image in written.items() if now[name] != image]
 
 
 def _current_table(capture: Capture, recorded: TableChanges) -> Table:
-    """Returns the table's definition, which a migration may have changed, limited to what the record knows.
+    """Returns the table's current definition, which a migration may have changed, restricted to the columns in the undo record.
 
-    Columns that were dropped since the record was written need no value."""
+    Columns that were dropped after the record was written need no value.
+    """
     table = capture.catalogue.table(recorded.place)
     if table.stored == recorded.columns and table.key == recorded.key:
         return table

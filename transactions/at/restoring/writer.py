@@ -1,7 +1,7 @@
-"""Writes a group of rows back, and verifies the result before it may stand.
+"""Restores a group of rows, and verifies the result before it is kept.
 
-The verification has four parts: no row of another transaction depends on the rows, each statement affects the expected number of rows, the
-rows read back with their old values, and the database has counted no other write.
+The verification checks four conditions. No row of another transaction depends on the rows. Each statement affects the expected number of
+rows. The rows have their old values when they are read back. The database has counted no other write.
 """
 
 import re
@@ -23,14 +23,14 @@ from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 from quorate.transactions.sql.dialect import first_line
 
 NOW_TOLERANCE_S = 24 * 3600
-"""A time without a zone may be local time anywhere."""
+"""The tolerance for recognizing the current time. A timestamp without a time zone may be the local time of any zone."""
 INCREMENTS = 1, 2
-"""The undo updates a row twice if a foreign key cascades to it."""
+"""The amounts by which a trigger may increment a counter. The undo updates a row twice if a foreign key cascades to it."""
 _AUTHOR = re.compile(r"(by|_id)$", re.IGNORECASE)
 
 
 class NotRestored(Exception):
-    """Rows cannot be restored, now or later. The message is the reason."""
+    """Raised when rows cannot be restored and a retry would not help. The message gives the reason."""
 
 
 @contextmanager
@@ -53,7 +53,7 @@ def attempt(capture: Capture) -> Iterator[None]:
 
 
 class Restoration(NamedTuple):
-    """One row to write back. It is locked, and as the transaction left it."""
+    """One row to restore. The row is locked and still matches its after image."""
 
     table: Table
     change: Change
@@ -78,9 +78,10 @@ class Overridden(NamedTuple):
 
 
 def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bool = False) -> list[Overridden]:
-    """Raises NotRestored or the driver's error, after which the caller must roll back to a savepoint.
+    """Restores the rows. On failure it raises NotRestored or a driver error, and the caller must then roll back to a savepoint.
 
-    With `breaks_cycles`, rows are inserted without their nullable foreign keys, which are set afterwards."""
+    With `breaks_cycles`, rows are inserted without their nullable foreign keys, which are set afterwards.
+    """
     tables: dict[Table, list[Restoration]] = {}
     for each in group:
         tables.setdefault(each.table, []).append(each)
@@ -108,7 +109,7 @@ def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bo
                     capture.audit.expect(table, 1, statement_count=0)  # A row that moves to another partition counts twice.
     overridden = [column for table, restorations in tables.items() for column in _verify(capture, table, restorations)]
     if hidden := capture.audit.check():
-        raise NotRestored(f"during the undo {hidden}")
+        raise NotRestored(f"during the undo, {hidden}")
     return overridden
 
 
@@ -120,7 +121,7 @@ def _count(capture: Capture, table: Table, count: int, expected: int, *, may_be_
 
 
 def _own_dependents(capture: Capture, tables: dict[Table, list[Restoration]]) -> Counter[tuple[Place, Identity]]:
-    """Returns the rows that foreign keys will change. They must all belong to the group."""
+    """Returns the rows that foreign key actions will change. Raises NotRestored unless all of them belong to the group."""
     own = {(table.place, identity(table, each.now)) for table, group in tables.items() for each in group if each.now is not None}
     reached: Counter[tuple[Place, Identity]] = Counter()
     for table, group in tables.items():
@@ -132,7 +133,7 @@ def _own_dependents(capture: Capture, tables: dict[Table, list[Restoration]]) ->
             for child, found, _ in children(capture.catalogue, capture.rows, Affected(table, rows, written)):
                 for row in found:
                     if (child.place, identity(child, row)) not in own:
-                        raise NotRestored(f"{row_name(child, row)} refers to it, and the undo would change that row too")
+                        raise NotRestored(f"{row_name(child, row)} references the row, so the undo would change it too")
                     reached[child.place, identity(child, row)] += 1
     return reached
 
@@ -143,7 +144,7 @@ def _verify(capture: Capture, table: Table, group: Sequence[Restoration]) -> Ite
     deleted = {identity(table, each.now) for each in group if each.values is None and each.now and not is_anonymous(table.key, each.now)}
     found = {identity(table, row): row for row in rows.read(table, [*wanted, *deleted], locks)}
     if not deleted.isdisjoint(found.keys() - wanted.keys()):
-        raise NotRestored("the row exists after the undo deleted it")
+        raise NotRestored("the row still exists after the undo deleted it")
     for key, (each, row) in wanted.items():
         if (actual := found.get(key)) is None:
             raise NotRestored("the row is missing after the undo wrote it")
@@ -154,14 +155,15 @@ def _verify(capture: Capture, table: Table, group: Sequence[Restoration]) -> Ite
         for name in table.stored:
             if name in row and actual[name] != row[name]:
                 if not _trigger_may_set(table, name, (each.now or row)[name], actual[name], is_assigned=name in assigned):
-                    raise NotRestored(f"the undo wrote {shown(row[name])} to {name}, and the database stored {shown(actual[name])}")
+                    raise NotRestored(f"the undo wrote {shown(row[name])} to {name}, but the database stored {shown(actual[name])}")
                 yield Overridden(table.place, key, name, row[name], actual[name])
 
 
 def _trigger_may_set(table: Table, name: str, previous: object, actual: object, *, is_assigned: bool) -> bool:
-    """Whether a trigger may have stored `actual` instead of the restored value, so that the undo still counts as complete.
+    """Returns True if a trigger may have stored `actual` instead of the restored value, in which case the undo still counts as complete.
 
-    `previous` is the value before the undo. docs/guides/transactions/at.md lists the same cases."""
+    `previous` is the value before the undo. docs/guides/transactions/at.md lists the same cases.
+    """
     if not table.has_triggers:
         return False
     if _is_current_time(actual):
@@ -171,7 +173,8 @@ def _trigger_may_set(table: Table, name: str, previous: object, actual: object, 
     number, previous_number = _number(actual), _number(previous)
     if number is None or name in table.foreign or _AUTHOR.search(name):
         return True
-    return previous_number is not None and number - previous_number in INCREMENTS  # Any other number may be an amount.
+    # Any other number may be business data, such as an amount.
+    return previous_number is not None and number - previous_number in INCREMENTS
 
 
 def _is_current_time(image: object) -> bool:
@@ -185,7 +188,7 @@ def _is_current_time(image: object) -> bool:
 
 
 def _number(image: object) -> Decimal | None:
-    """On PostgreSQL every image is text, and an amount of type money has a currency symbol."""
+    """Parses an image as a number, or returns None. On PostgreSQL, every image is text, and a money value has a currency symbol."""
     with suppress(InvalidOperation):
         if (number := Decimal(re.sub(r"[$€£,]", "", str(image)))).is_finite():
             return number

@@ -1,1 +1,1 @@
-"""Finds the clauses of a SQL statement, or the reason why AT mode refuses it."""
+"""Splits an SQL statement into its clauses, or determines why AT mode refuses it."""

@@ -1,4 +1,4 @@
-"""Splits a statement into its clauses. A statement that is not recognized is refused with the reason, before it runs."""
+"""Splits a statement into its clauses. An unrecognized statement is refused with a reason before it runs."""
 
 from dataclasses import replace
 from functools import lru_cache
@@ -21,13 +21,13 @@ from quorate.transactions.at.syntax.statement import (
 from quorate.transactions.at.syntax.tokens import ParameterKey, Token, Tokens, Unsupported, tokenize
 
 ON_DUPLICATE_WORD_COUNT = 4
-"""The words in ON DUPLICATE KEY UPDATE."""
+"""The number of words in ON DUPLICATE KEY UPDATE."""
 CACHED_MAX = 2_000
-"""The number of statements whose analysis is cached."""
+"""The maximum number of statements whose analysis is cached."""
 TEXT_LENGTH_MAX = 100_000
-"""Longer statements are not cached."""
+"""The maximum length of a statement whose analysis is cached."""
 SHOWN_MAX = 200
-"""The number of characters of a statement that an error shows."""
+"""The maximum number of characters of a statement that an error message shows."""
 
 _READS = "SELECT", "VALUES", "TABLE", "("
 _WRITES = "INSERT", "REPLACE", "UPDATE", "DELETE", "MERGE"
@@ -52,7 +52,7 @@ class Analysis(NamedTuple):
 
 
 def analyse(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> Analysis:
-    """Analyses a statement in the language that sqlglot calls `dialect`. Raises BadRequest if AT mode cannot undo it."""
+    """Analyzes a statement. `dialect` is the name of the SQL dialect in sqlglot. Raises BadRequest if AT mode cannot undo the statement."""
     return (_cached if len(text) <= TEXT_LENGTH_MAX else _analyse)(text, dialect, style, backslash_escapes)
 
 
@@ -66,7 +66,7 @@ def _analyse(text: str, dialect: str, style: str, backslash_escapes: bool) -> An
     except Unsupported as reason:
         shown = " ".join(text.split())
         raise BadRequest(
-            f"AT mode cannot undo this statement, so it did not run: {reason}. {shown[:SHOWN_MAX]}{'...' * (len(shown) > SHOWN_MAX)}"
+            f"AT mode cannot undo this statement, so it was not run: {reason}. {shown[:SHOWN_MAX]}{'...' * (len(shown) > SHOWN_MAX)}"
         ) from None
 
 
@@ -74,14 +74,14 @@ _cached = lru_cache(CACHED_MAX)(_analyse)
 
 
 class Analyser:
-    """Analyses statements of one SQL dialect. Its methods raise Unsupported."""
+    """Analyzes the statements of one SQL dialect. Its methods raise Unsupported for a statement that AT mode cannot undo."""
 
     def __init__(self, dialect: str) -> None:
         self._dialect = dialect
 
     def statement(self, tokens: Tokens) -> Statement:
         for group in tokens.groups():
-            if group.word(0) in _WRITES and len(group) > 2 and group[1].name:  # These words also name functions and columns.
+            if group.word(0) in _WRITES and len(group) > 2 and group[1].name:  # These words can also be the names of functions and columns.
                 raise Unsupported(f"it has {group.word(0)} inside another statement")
         start = _verb_index(tokens)
         verb = tokens.word(start)
@@ -156,7 +156,8 @@ class Analyser:
         )
         columns = tokens.part(start, from_index)
         has_aggregate = any(each.has(*(f"{name}+(" for name in _AGGREGATES)) for each in (columns, *columns.groups()))
-        if self._dialect == "mysql" and (has_aggregate or tokens.has("GROUP BY", "SELECT+DISTINCT")):  # PostgreSQL rejects these.
+        # PostgreSQL rejects these clauses in a locking read.
+        if self._dialect == "mysql" and (has_aggregate or tokens.has("GROUP BY", "SELECT+DISTINCT")):
             ungrouped = replace(read, head=f"{tokens.part(0, start).text} SELECT 1", tail=lock.text)
             return replace(read, sources=(), probes=(ungrouped,))
         return read
@@ -186,7 +187,7 @@ class Analyser:
         if conflict.word(1) == "DUPLICATE":
             cut = tail_index = conflict_index + ON_DUPLICATE_WORD_COUNT
             assignments += self._assignments(tokens.part(cut, end))
-        for clause in conflict.split("DO")[1:]:  # SQLite allows several.
+        for clause in conflict.split("DO")[1:]:  # SQLite allows several ON CONFLICT clauses.
             if clause.word(0) == "UPDATE":
                 assignments += self._assignments(clause.part(2, clause.find("WHERE", "ON+CONFLICT")))
                 cut = min(tokens.find("WHERE", start=tokens.find("DO+UPDATE")), end)
@@ -234,14 +235,14 @@ class Analyser:
             written, others = body.part(int(body.word(0) == "FROM"), separator), body.part(separator + 1)
         targets = self._sources(written, tokens.part(0, start))
         tables = [written, others]
-        if self._dialect == "mysql" and others:  # Here the first list only refers to tables of the second.
+        if self._dialect == "mysql" and others:  # In this form, the first table list only refers to tables in the second list.
             aliases = {target.name for target in targets}
             targets, tables = [source for source in self._sources(others, tokens.part(0, start)) if source.alias in aliases], [others]
         if not targets or (is_update and not assignments):
             raise Unsupported("it cannot be parsed, because it names no table or column to write")
         where = tokens.part(where_index + 1, tail_index)
         if any(level.has(":=") for each in (*tables, where) for level in (each, *each.groups())):
-            raise Unsupported("it assigns a variable while it selects its rows, which AT mode does twice")
+            raise Unsupported("it assigns a variable while selecting its rows, and AT mode selects the rows twice")
         is_joined = bool(others) or written.has(*_JOINS, "(")
         aliases = {each.alias for each in assignments} if is_update else {target.alias for target in targets}
         if self._dialect == "mysql" and is_joined and "" not in aliases:
@@ -280,8 +281,11 @@ class Analyser:
         return Tokens(found)
 
     def _reading_latest(self, tokens: Tokens) -> str:
-        """Returns the text for use in a SELECT. In InnoDB, a subquery of a write reads the latest rows with shared locks, whereas a
-        subquery of a SELECT reads the transaction's snapshot unless it has a locking clause."""
+        """Returns the text of the tokens, rewritten so that its subqueries read the latest rows when it is used in a SELECT.
+
+        In InnoDB, a subquery of a write reads the latest rows with shared locks, whereas a subquery of a SELECT reads the transaction's
+        snapshot unless it has a locking clause.
+        """
         if self._dialect != "mysql":
             return tokens.text
         pieces: list[str] = []
@@ -323,7 +327,7 @@ class Analyser:
         return index
 
     def _sources(self, tokens: Tokens, with_clause: Tokens) -> list[Source]:
-        """Returns the tables of a FROM clause, without subqueries, functions and common table expressions."""
+        """Returns the tables of a FROM clause, excluding subqueries, functions and common table expressions."""
         common = {self._name(each[each.word(0) == "RECURSIVE"]) for each in with_clause.part(1).split(",") if each}
         found = []
         for item in tokens.split(*_JOINS):
@@ -336,7 +340,7 @@ class Analyser:
         return found
 
     def _source(self, tokens: Tokens, start: int, *, needs_as: bool) -> tuple[Source | None, int]:
-        """Reads a table name and its alias. Returns the table, if there is one, and the index after it."""
+        """Parses a table name and its alias. Returns the table, if there is one, and the index of the next token."""
         end = start + 1
         while tokens.word(end) == "." and end + 1 < len(tokens) and tokens[end + 1].name:
             end += 2
@@ -352,7 +356,7 @@ class Analyser:
         return Source(schema, self._name(name), self._name(alias), qualifier), end
 
     def _name(self, token: Token) -> str:
-        """PostgreSQL converts unquoted names to lower case."""
+        """Returns the name of an identifier. PostgreSQL folds unquoted names to lowercase."""
         return token.name.translate(_FOLDED) if self._dialect == "postgres" and token.name == token.text else token.name
 
 
@@ -366,7 +370,7 @@ def _group_at(tokens: Tokens, index: int) -> Tokens | None:
 
 
 def _calls_function(tokens: Tokens) -> bool:
-    """Whether the tokens call anything but an aggregate."""
+    """Returns True if the tokens call any function other than an aggregate."""
     return any(
         token.name and level.word(index + 1) == "(" and token.word not in _AGGREGATES and token.word not in _NO_FUNCTIONS
         for level in (tokens, *tokens.groups())

@@ -29,22 +29,22 @@ class OnConflict(Enum):
 
 
 class Source(NamedTuple):
-    """A table that a statement names. The schema and name are spelled as the database stores them."""
+    """A table that a statement references. The schema and name are spelled as the database stores them."""
 
     schema: str
     name: str
     alias: str
     """The name by which the statement refers to the table."""
     qualifier: str
-    """The SQL that qualifies its columns."""
+    """The SQL prefix that qualifies the table's columns."""
 
 
 class Assignment(NamedTuple):
     alias: str
-    """Empty unless the column is qualified with its table."""
+    """The table that qualifies the column, or an empty string if the column is unqualified."""
     column: str
     value: str
-    """Empty if the assignment sets only a part of the column, or several columns from one subquery."""
+    """The assigned expression. It is empty if the assignment sets only part of the column, or several columns from one subquery."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +55,7 @@ class Statement:
     is_query: bool = True
     """False for SET, SHOW and LOCK on PostgreSQL, which cannot write and must not be preceded by a query that takes the snapshot."""
     sets: tuple[str, ...] = ()
-    """The names of the settings that it changes, or markers for them."""
+    """The names of the settings that the statement changes, or the markers of parameters that hold those names."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,33 +65,35 @@ class Savepoint(Statement):
 
 @dataclass(frozen=True, kw_only=True)
 class LockingRead(Statement):
-    """A SELECT with FOR UPDATE or FOR SHARE. Its text is `head`, `tables`, `where` and `tail` with their keywords."""
+    """A SELECT with FOR UPDATE or FOR SHARE. Its text consists of `head`, `tables`, `where` and `tail`, joined by FROM and WHERE."""
 
     head: str
     tables: str
     where: str
     tail: str
     sources: tuple[Source, ...]
-    """The tables whose rows it locks."""
+    """The tables whose rows the statement locks."""
     waits: bool
     skips_locked: bool
     probes: tuple["LockingRead", ...]
-    """Queries that lock the rows whose keys the statement itself cannot return: those of subqueries and of aggregates."""
+    """Additional queries that lock the rows whose keys the statement itself cannot return, because they are read by subqueries or
+    aggregates.
+    """
 
     def text(self, *, columns: str = "", condition: str = "") -> str:
-        """Returns the statement with further result columns and a further condition."""
+        """Returns the statement with additional result columns and an additional condition."""
         conditions = " AND ".join(f"({each})" for each in (self.where, condition) if each)
-        separator = " " if self.head.upper().endswith("SELECT") else ", "  # PostgreSQL allows an empty list.
+        separator = " " if self.head.upper().endswith("SELECT") else ", "  # PostgreSQL allows an empty select list.
         return f"{self.head}{columns and separator + columns} FROM {self.tables} {conditions and f'WHERE {conditions}'} {self.tail}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Write(Statement):
     text: str
-    """The whole statement."""
+    """The text of the whole statement."""
     assignments: tuple[Assignment, ...]
     returning: str
-    """The list after RETURNING."""
+    """The expression list of the RETURNING clause."""
 
     def returning_also(self, columns: str, text: str = "") -> str:
         """Appends result columns to the statement, or to `text`, which is a rewritten form with the same RETURNING clause."""
@@ -107,9 +109,9 @@ class Insert(Write):
     query: str
     on_conflict: OnConflict
     head: str
-    """For an upsert: the text up to the condition of DO UPDATE, or up to the assignments of ON DUPLICATE KEY UPDATE."""
+    """For an upsert, the text before the condition of DO UPDATE, or before the assignments of ON DUPLICATE KEY UPDATE."""
     tail: str
-    """For an upsert: that condition, or those assignments."""
+    """For an upsert, the condition of DO UPDATE, or the assignments of ON DUPLICATE KEY UPDATE."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,11 +127,11 @@ class Modification(Write):
     tail: str
     """The text after the condition."""
     targets: tuple[Source, ...]
-    """The tables that it may write."""
+    """The tables that the statement may write."""
     is_joined: bool
     is_repeatable: bool
     """True if the condition has no function, subquery or clock, so that it selects the same rows when it is evaluated again."""
     search: str
-    """The clauses from FROM on of a SELECT that finds the same rows."""
+    """The FROM and WHERE clauses of a SELECT that finds the same rows."""
     order: str
-    """ORDER BY and LIMIT."""
+    """The ORDER BY and LIMIT clauses."""

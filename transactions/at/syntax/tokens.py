@@ -1,7 +1,7 @@
-"""SQL text as a tree of tokens, in which each pair of parentheses is one node.
+"""Represents SQL text as a tree of tokens, in which each pair of parentheses is one node.
 
 Only sqlglot's tokenizer is used. AT mode needs to know where the clauses of a statement begin, not what its expressions mean, and it must
-accept every expression that the database accepts. The text of a fragment is always the application's own.
+accept every expression that the database accepts. A fragment always keeps the application's original text.
 """
 
 import re
@@ -28,17 +28,17 @@ class Unsupported(Exception):
 
 class Token(NamedTuple):
     gap: str
-    """The white space and comments before the token."""
+    """The whitespace and comments before the token."""
     text: str
     word: str
-    """The text in upper case if the token can be a keyword or a symbol. For a group it is the opening bracket."""
+    """The text in uppercase if the token can be a keyword or a symbol. For a group, it is the opening bracket."""
     name: str = ""
-    """The identifier without its quotes, if the token can be one."""
+    """The unquoted name if the token can be an identifier."""
     inner: "Tokens | None" = None
 
 
 class Tokens(tuple[Token, ...]):
-    """A run of tokens on one level of nesting."""
+    """A sequence of tokens at one level of nesting."""
 
     @property
     def text(self) -> str:
@@ -51,7 +51,9 @@ class Tokens(tuple[Token, ...]):
         return Tokens(self[start:end])
 
     def find(self, *phrases: str, start: int = 0) -> int:
-        """Returns the index at which the first of these phrases begins, or the length if there is none. Phrases join words with `+`."""
+        """Returns the index of the first occurrence of any phrase, or the number of tokens if none occurs. A phrase joins its words with
+        `+`.
+        """
         wanted = [phrase.split("+") for phrase in phrases]
         for index in range(start, len(self)):
             if self.word(index) == "FROM" and self.word(index - 1) == "DISTINCT":
@@ -68,7 +70,7 @@ class Tokens(tuple[Token, ...]):
         return [self.part(start + 1, end) for start, end in zip([-1, *cuts], [*cuts, len(self)])] if self else []
 
     def groups(self) -> Iterator["Tokens"]:
-        """Yields the contents of the brackets on all levels."""
+        """Yields the contents of the brackets at all levels of nesting."""
         for token in self:
             if token.inner is not None:
                 yield token.inner
@@ -78,13 +80,15 @@ class Tokens(tuple[Token, ...]):
 def tokenize(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> tuple[Tokens, tuple[ParameterKey, ...]]:
     """Returns the tokens, with a marker in place of each placeholder, and the parameter that each marker stands for.
 
-    `dialect` is sqlglot's name of the language. `style` is the driver's parameter style, or empty if the statement has no parameters."""
+    `dialect` is the name of the SQL dialect in sqlglot. `style` is the driver's parameter style, or empty if the statement has no
+    parameters.
+    """
     keys: dict[ParameterKey, int] = {}
 
     def marked(key: ParameterKey | None) -> str:
         return marker(keys.setdefault(len(keys) if key is None else key, len(keys)))
 
-    if style in ("format", "pyformat"):  # These drivers substitute inside quotes and comments too.
+    if style in ("format", "pyformat"):  # These drivers also substitute parameters inside quotes and comments.
         text = _FORMAT_PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else f" {marked(found[1])} ", text)
     flat: list[Token] = []
     for token in _flat(text, dialect, backslash_escapes):
@@ -102,7 +106,8 @@ def tokenize(text: str, dialect: str, style: str = "", *, backslash_escapes: boo
 
 @cache
 def _tokenizer(dialect: str, backslash_escapes: bool) -> type[Tokenizer]:
-    options: dict[str, object] = {"COMMANDS": set()}  # By default, all that follows REPLACE, SHOW and similar words is one string.
+    # By default, sqlglot treats everything after REPLACE, SHOW and similar keywords as one string.
+    options: dict[str, object] = {"COMMANDS": set()}
     if dialect == "mysql" and not backslash_escapes:
         options["STRING_ESCAPES"] = ["'", '"']
     return type("StatementTokenizer", (Dialect.get_or_raise(dialect).tokenizer_class,), options)
@@ -118,7 +123,8 @@ def _flat(text: str, dialect: str, backslash_escapes: bool) -> Iterator[Token]:
         raw = text[token.start : token.end + 1]
         if token.token_type is TokenType.HINT or token.start < end:
             continue
-        if token.token_type is TokenType.IDENTIFIER or raw.startswith('"'):  # With ANSI_QUOTES, MariaDB quotes names in this way too.
+        # With ANSI_QUOTES, MariaDB also accepts double quotes around names.
+        if token.token_type is TokenType.IDENTIFIER or raw.startswith('"'):
             word, name = "", token.text
         else:
             name = raw if _NAME.fullmatch(raw) else ""
@@ -130,12 +136,12 @@ def _flat(text: str, dialect: str, backslash_escapes: bool) -> Iterator[Token]:
 
 def _checked(gap: str, dialect: str) -> str:
     if dialect == "mysql" and ("/*!" in gap or "/*M!" in gap):
-        raise Unsupported("the server executes the contents of a comment with an exclamation mark")
+        raise Unsupported("it contains an executable comment, which begins with /*! or /*M!")
     return gap
 
 
 def _nested(flat: Iterator[Token], closing: str) -> tuple[Tokens, str]:
-    """Consumes tokens up to the closing bracket. Returns them and their text with that bracket."""
+    """Consumes tokens up to the closing bracket. Returns the tokens, and their text including that bracket."""
     found: list[Token] = []
     for token in flat:
         if closing and token.word == closing:
