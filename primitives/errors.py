@@ -16,7 +16,7 @@ class BreakerOpen(Refused):
 
 
 class BulkheadFull(Refused):
-    """The concurrency limit was reached and the wait queue is full. The call was not made."""
+    """The concurrency limit was reached, and the call could not be queued. The call was not made."""
 
 
 class Throttled(Refused):

@@ -156,9 +156,9 @@ def elect(
             if invocation.json:
                 output.document(None if leader is None else _contender_json(leader))
             elif leader is None:
-                output.line("no leader")
+                output.LINE__("no leader")
             else:
-                output.line(f"{leader.token:>8}  {_printable(leader.who)}{f'  {_printable(leader.note)}' if leader.note else ''}")
+                output.LINE__(f"{leader.token:>8}  {_printable(leader.who)}{f'  {_printable(leader.note)}' if leader.note else ''}")
 
     if command:
         _run(invocation, campaign, command, ttl, repeats=True)
@@ -215,10 +215,10 @@ def locks(
     elif lines:
         _show(lines)
     else:
-        output.line("no locks are held")
+        output.LINE__("no locks are held")
     if not invocation.json:
         for circle in found:
-            output.line("deadlock: " + "; ".join(_wait_text(wait) for wait in circle))
+            output.LINE__("deadlock: " + "; ".join(_wait_text(wait) for wait in circle))
     if has_more:
         output.error_line(f"only the first {LISTED_MAX:,} holders and waiters are shown")
 
@@ -302,12 +302,12 @@ def _show(lines: "list[WaitQueue]") -> None:
     ]
     rows = []
     for line in lines:
-        for place, holder in enumerate(line.holders):
+        for index, holder in enumerate(line.holders):
             who = f"{_printable(holder.who)}{', shared' if holder.is_shared else ''}"
             row = [line.kind, _printable(line.name), who, str(holder.token), format_duration(max(0, unix_ms() - holder.since_ms))]
             waiting = [_printable(each.who) for each in line.waiting]
             named = ", ".join(waiting[:SHOWN_WAITERS_MAX]) + (", ..." if len(waiting) > SHOWN_WAITERS_MAX else "")
-            rows.append([*row, *((str(len(waiting)), named) if not place else ("", ""))])
+            rows.append([*row, *((str(len(waiting)), named) if not index else ("", ""))])
     output.table(columns, rows)
 
 
@@ -316,7 +316,7 @@ def _report_force_release(lines: "list[WaitQueue]", name: str, *, json: bool) ->
     if json:
         output.document({"taken_from": [_contender_json(holder) for holder in taken]})
     else:
-        output.line(
+        output.LINE__(
             f"force-released from {' and '.join(_printable(holder.who) for holder in taken)}"
             if taken
             else f"{_printable(name)} is not held"

@@ -43,8 +43,8 @@ def ring(
     if json:
         output.document(found)
         return
-    for each, places in found.items():
-        output.line("\t".join([each, *places] if len(found) > 1 else places))
+    for each, owners in found.items():
+        output.line("\t".join([each, *owners] if len(found) > 1 else owners))
 
 
 def _weighted(node: str) -> tuple[str, float]:

@@ -252,7 +252,7 @@ class InMemoryBackend(KeyBackend):
         :meta private:
         """
 
-    def cut_off(self) -> None:
+    def expire_leases(self) -> None:
         """Simulates a network partition that outlasts every TTL. All locks that are held are lost, and others can acquire them."""
         for lease in list(self._memory.leases):
             lease.end()

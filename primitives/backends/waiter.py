@@ -151,7 +151,7 @@ def contender_of(description: str | bytes, token: int) -> Contender:
             note=str(value["note"]),
         )
     except (ValueError, TypeError, LookupError, OverflowError, RecursionError):
-        return Contender("somebody", token)
+        return Contender("an unknown process", token)
 
 
 def busy_error(wanted: LockRequest, first: Contender | None, ahead_count: int) -> Busy:

@@ -311,7 +311,7 @@ class Party:
 
     def _late(self) -> Busy:
         parties = self._barrier.parties
-        done, doing = (self._count, "come") if self._count < parties else (self._count - parties, "ended")
+        done, doing = (self._count, "arrived") if self._count < parties else (self._count - parties, "finished")
         bound = "at least " if self._is_chained else ""
         return Busy(
             f"barrier {self._barrier.name}: timed out after {self._barrier.timeout:g} s; {bound}{done} of {parties} parties have {doing}"

@@ -127,8 +127,8 @@ def _blocked_waiters(line: WaitQueue, tasks: set[str]) -> Iterator[tuple[Contend
     The caller may remove tasks from the set during the iteration.
     """
     older: list[Contender] = []
-    for place, (_, each) in enumerate(line.queue):
-        if place >= line.holder_count and each.task in tasks:
+    for position, (_, each) in enumerate(line.queue):
+        if position >= line.holder_count and each.task in tasks:
             yield each, older
         if each.task in tasks:
             older.append(each)

@@ -69,9 +69,9 @@ class GossipMap(_Named, MutableMapping[str, Value]):
         return decode_value(data)
 
     def __setitem__(self, key: str, value: Value) -> None:
-        place, data = key_of(key), bytes_of(value)
+        encoded_key, data = key_of(key), bytes_of(value)
         self._check_room()
-        self._store.put(self.name, place, data)
+        self._store.put(self.name, encoded_key, data)
 
     def __delitem__(self, key: str) -> None:
         if key not in self:

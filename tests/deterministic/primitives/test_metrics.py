@@ -29,7 +29,7 @@ async def test_waits_and_losses_are_counted_by_the_beginning_of_the_name(registr
         async with Lock("invoice/42", on=here) as grant:
             with pytest.raises(Busy):
                 await Lock("invoice/42", on=here, timeout=0).acquire()
-            here.cut_off()
+            here.expire_leases()
             await grant.lost.wait()
     async with Lock("invoice/43", on=here):
         pass

@@ -113,7 +113,7 @@ async def test_a_cancelled_party_leaves_nothing_behind(here: InMemoryBackend, tu
 async def test_a_process_that_is_cut_off_does_not_wait_on(here: InMemoryBackend) -> None:
     waiting = asyncio.create_task(enter(Barrier("epoch", parties=2, on=here)))
     await spin()
-    here.cut_off()
+    here.expire_leases()
 
     with pytest.raises(BarrierBroken):
         await waiting

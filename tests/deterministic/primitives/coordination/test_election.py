@@ -56,7 +56,7 @@ async def test_who_loses_the_leadership_is_cancelled_and_called_again(here: InMe
     worker = Worker()
     async with Election("scheduler", on=here).leading(worker.lead):
         before = await worker.leads_again()
-        here.cut_off()
+        here.expire_leases()
         after = await worker.leads_again()
 
         assert 1 == worker.cancelled_count
@@ -116,7 +116,7 @@ async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_no_failure(he
     async def write(term: LeaderTerm) -> None:
         tokens.append(term.token)
         if len(tokens) == 1:
-            here.cut_off()
+            here.expire_leases()
             _ = term.token
 
     async with Election("scheduler", on=here).leading(write):
@@ -137,7 +137,7 @@ async def test_a_function_that_returns_leads_on(here: InMemoryBackend) -> None:
             await asyncio.sleep(0)
 
         assert calls == [contender.token for contender in await here.contenders("election", "scheduler")]
-        here.cut_off()
+        here.expire_leases()
         await until(lambda: len(calls) == 2)
 
 
@@ -201,7 +201,7 @@ async def test_no_end_is_told_without_its_start(here: InMemoryBackend) -> None:
         first = await worker.leads_again()
         events = election.events()  # begins while it leads
         told = [await anext(events)]
-        here.cut_off()
+        here.expire_leases()
         second = await worker.leads_again()
         told += [await anext(events), await anext(events)]
     told.append(await anext(events))

@@ -14,7 +14,7 @@ async def here() -> InMemoryBackend:
 
 
 def lose_soon(here: InMemoryBackend) -> None:
-    asyncio.get_running_loop().call_soon(here.cut_off)
+    asyncio.get_running_loop().call_soon(here.expire_leases)
 
 
 async def turns() -> None:
@@ -57,7 +57,7 @@ async def test_a_cancellation_from_outside_wins(here: InMemoryBackend) -> None:
 
     task = asyncio.create_task(work())
     await inside.wait()
-    here.cut_off()
+    here.expire_leases()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -130,7 +130,7 @@ async def test_a_cancellation_during_the_release_releases_once(here: InMemoryBac
 
 async def test_where_only_an_event_is_wanted_the_block_goes_on_and_its_token_does_not(here: InMemoryBackend) -> None:
     async with Lock("x", on=here, on_loss="event") as grant:
-        here.cut_off()
+        here.expire_leases()
         await grant.lost.wait()
         with pytest.raises(LockLost):
             _ = grant.token
@@ -177,7 +177,7 @@ async def test_a_delay_follows_a_dead_holder_and_no_release() -> None:
     lock = Lock("x", on=here, delay=5)
     await (await lock.acquire()).release()
     await lock.acquire()
-    here.cut_off()
+    here.expire_leases()
     following = asyncio.create_task(lock.acquire())
     for seconds, is_in in ((0, False), (4.9, False), (0.1, True)):
         clock.advance(seconds)
@@ -264,7 +264,7 @@ async def test_a_lost_lock_in_a_generator_does_not_cancel_the_consumer_between_i
 
     reading = rows()
     await anext(reading)
-    here.cut_off()
+    here.expire_leases()
     await turns()
 
     with pytest.raises(LockLost):

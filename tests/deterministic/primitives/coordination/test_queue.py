@@ -67,7 +67,7 @@ async def test_a_job_whose_worker_is_cut_off_goes_to_another_and_the_block_ends(
     await spin()
     with pytest.raises(Busy):
         await queue.get(timeout=0)
-    here.cut_off()
+    here.expire_leases()
 
     assert [(b"1", 2)] == await take_all(Queue("mail", on=here))
     with pytest.raises(JobLost, match="queue mail: this process was cut off for 10 s"):

@@ -126,7 +126,7 @@ async def test_a_cancelled_job_is_back_at_once_and_keeps_its_attempts(here: InMe
         await spin()
         working.cancel()
         await asyncio.wait([working])
-        here.cut_off()  # As closing the client does.
+        here.expire_leases()  # As closing the client does.
 
     assert [(b"1", 3), (b"2", 1)] == await take_all(queue)
     assert 2 == (await here.store.range(prefix="_quorate/")).total, "only the counts are left"
@@ -176,7 +176,7 @@ async def test_attempts_whose_worker_crashed_count(here: InMemoryBackend) -> Non
     await queue.put("2")
     for _ in range(2):
         assert b"kills its worker" == (await queue.get()).value
-        here.cut_off()
+        here.expire_leases()
 
     assert [(b"2", 1)] == await take_all(queue)
     [letter] = await queue.dead_letters()

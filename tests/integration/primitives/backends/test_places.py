@@ -26,7 +26,7 @@ class HereWorld:
 
     @contextmanager
     def cut_off(self, place: Backend) -> Iterator[None]:
-        self._here.cut_off()
+        self._here.expire_leases()
         yield
 
 

@@ -29,7 +29,7 @@ class TestHere(CoordinationContract, CoordinationScalingContract):
 
         @contextmanager
         def cut_off(place):
-            here.cut_off()
+            here.expire_leases()
             yield
 
         with counting_in_memory() as total:

@@ -19,7 +19,7 @@ async def test_a_registration_whose_lease_was_lost_is_made_again() -> None:
     billing = ServiceClient("billing", on=here)
     async with Registration("billing", address="10.0.0.1:80", on=here):
         assert ["10.0.0.1:80"] == await addresses(billing)
-        here.cut_off()
+        here.expire_leases()
         assert ["10.0.0.1:80"] == await addresses(billing)
 
     assert [] == await addresses(billing)
