@@ -19,7 +19,7 @@ class Reader(Generic[E]):
     def __init__(self, first: Iterable[E]) -> None:
         self.unread: deque[E | None] = deque(first)
         """The buffered events. None marks the point at which the reader fell behind."""
-        self.has_news = asyncio.Event()
+        self.has_events = asyncio.Event()
         self.loop = asyncio.get_running_loop()
 
 
@@ -29,12 +29,12 @@ class Events(Generic[E]):
     def __init__(self) -> None:
         self._readers: dict[Reader[E], None] = {}
 
-    def tell(self, event: E) -> None:
+    def publish(self, event: E) -> None:
         """Publishes an event without waiting."""
         for reader in self._readers.copy():
             is_behind = len(reader.unread) >= UNREAD_MAX
             reader.unread.append(None if is_behind else event)
-            if not call_in_loop(reader.loop, reader.has_news.set) or is_behind:
+            if not call_in_loop(reader.loop, reader.has_events.set) or is_behind:
                 self._readers.pop(reader, None)
 
     async def read(self, first: Iterable[E] = ()) -> AsyncIterator[E]:
@@ -44,8 +44,8 @@ class Events(Generic[E]):
         try:
             while True:
                 while not reader.unread:
-                    await reader.has_news.wait()
-                    reader.has_news.clear()
+                    await reader.has_events.wait()
+                    reader.has_events.clear()
                 if (event := reader.unread.popleft()) is None:
                     raise Overloaded(f"the reader fell {UNREAD_MAX:,} events behind, and later events were dropped; call events() again")
                 yield event

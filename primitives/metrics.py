@@ -89,7 +89,7 @@ class BalancerMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self._events = Counter("quorate_balancer_events", "load balancer events", ("name", "event"), registry=registry)
 
-    def told(self, name: str, event: BalancerEvent) -> None:
+    def record_event(self, name: str, event: BalancerEvent) -> None:
         self._events.labels(name.partition("/")[0], type(event).__name__).inc()
 
 

@@ -59,6 +59,13 @@ EXPORTS = {
 MEMBERS: dict[str, dict[str, str]] = {
     # cluster/
     # primitives/
+    "Backend": {"enter": "acquire", "promise": "caveat"},
+    "Barrier": {"place": "backend"},
+    "DistributedRateLimiter": {"most": "max_per_period"},
+    "InMemoryBackend": {"cut_off": "expire_leases"},
+    "Job": {"cut_off": "on_session_lost", "give_back": "requeue"},
+    "LockHandle": {"is_certain": "is_valid", "why": "loss_reason"},
+    "Registration": {"cut_off": "on_session_lost"},
     # testkit/
     # transactions/
 }
@@ -66,6 +73,9 @@ MEMBERS: dict[str, dict[str, str]] = {
 
 ARGUMENTS: dict[str, dict[str, str]] = {
     # primitives/
+    "ConcurrencyLimiter": {"least": "minimum", "most": "maximum"},
+    "Retry": {"pause": "backoff", "pause_max": "backoff_max"},
+    "retry": {"pause": "backoff"},
     # transactions/
 }
 """For each function that is decorated with `renamed_arguments`, its old keyword-only arguments, with the current name of each."""

@@ -26,15 +26,15 @@ def send_signal(group: int, number: signal.Signals) -> None:
 def main() -> None:
     unread = b""
     group = term_at = kill_at = 0
-    is_told = False
+    has_sent_term = False
     while True:
         now = time.clock_gettime_ns(CLOCK) // 1_000_000
         if group and now >= kill_at:
             return send_signal(group, signal.SIGKILL)
-        if group and now >= term_at and not is_told:
-            is_told = True
+        if group and now >= term_at and not has_sent_term:
+            has_sent_term = True
             send_signal(group, signal.SIGTERM)
-        next_at = kill_at if is_told else term_at
+        next_at = kill_at if has_sent_term else term_at
         if not select.select([0], [], [], (next_at - now) / 1000 if group else None)[0]:
             continue
         if not (data := os.read(0, 4096)):

@@ -61,22 +61,22 @@ def gossip(
         raise UsageError(f"--join: {error}") from None
 
     async def work() -> None:
-        observer = GossipInspector(join, key_file=key_file)
+        inspector = GossipInspector(join, key_file=key_file)
         try:
             if json:
-                await _print_events(observer)
+                await _print_events(inspector)
             elif sys.stdout.isatty():
-                await _watch(observer)
+                await _watch(inspector)
             else:
-                output.table(COLUMNS, _rows(await observer.look()))
+                output.table(COLUMNS, _rows(await inspector.query()))
         finally:
-            observer.close()
+            inspector.close()
 
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         asyncio.run(work())
 
 
-async def _watch(observer: "GossipInspector") -> None:
+async def _watch(inspector: "GossipInspector") -> None:
     import asyncio
 
     from rich.console import Group
@@ -86,16 +86,16 @@ async def _watch(observer: "GossipInspector") -> None:
     def shown(claims: "Sequence[Claim]") -> Group:
         rows = _rows(claims)
         count = sum(claim.is_live for claim in claims)
-        heading = Text(f"{counted(count, 'member')}, as seen by {observer.asked}; press Ctrl-C to exit")
+        heading = Text(f"{counted(count, 'member')}, as seen by {inspector.responder}; press Ctrl-C to exit")
         return Group(heading, output.rich_table(COLUMNS, rows, [STYLES[row[2]] for row in rows]))
 
-    with Live(shown(await observer.look()), auto_refresh=False) as live:
+    with Live(shown(await inspector.query()), auto_refresh=False) as live:
         while True:
             await asyncio.sleep(REFRESH_S)
-            live.update(shown(await observer.look()), refresh=True)
+            live.update(shown(await inspector.query()), refresh=True)
 
 
-async def _print_events(observer: "GossipInspector") -> None:
+async def _print_events(inspector: "GossipInspector") -> None:
     import asyncio
     from random import Random
 
@@ -103,7 +103,7 @@ async def _print_events(observer: "GossipInspector") -> None:
 
     seen = Membership("", "", rng=Random())
     while True:
-        for claim in await observer.look():
+        for claim in await inspector.query():
             seen.hear(claim)
         for event in seen.take_events():
             output.document(_event_json(event))

@@ -72,7 +72,7 @@ class Deadlines:
 
     def __init__(self, hold: KeyHandle, ttl: float) -> None:
         self._hold = hold
-        self._to_end_ms = round(ttl * 1000 * GRACE_SHARE)
+        self._grace_ms = round(ttl * 1000 * GRACE_SHARE)
         self._clock = BootClock()
         self._kill_at = 0
 
@@ -81,9 +81,9 @@ class Deadlines:
         now = self._clock.now_ms()
         if left_ms := self._hold.left_ms:
             self._kill_at = now + left_ms
-            term_at = self._kill_at - self._to_end_ms
+            term_at = self._kill_at - self._grace_ms
         else:  # The lock was force-released or has expired.
-            term_at, self._kill_at = now, min(self._kill_at, now + self._to_end_ms)
+            term_at, self._kill_at = now, min(self._kill_at, now + self._grace_ms)
         return term_at, self._kill_at
 
 
@@ -109,14 +109,14 @@ async def run_held(
             signals.group = 0
             if has_terminal:
                 _take_terminal()
-        is_certain = hold.is_certain
+        is_valid = hold.is_valid
         with suppress(BrokenPipeError):
             guard.stdin.write(b"0 0 0\n")
-        said, _ = guard.communicate()
-    if said:
+        sent_signals, _ = guard.communicate()
+    if sent_signals:
         _signal(command.pid, signal.SIGKILL)  # Kill any child processes that the command has left behind.
     code = ending.result()
-    return CommandResult(code if code >= 0 else 128 - code, is_lost=bool(said) or not is_certain)
+    return CommandResult(code if code >= 0 else 128 - code, is_lost=bool(sent_signals) or not is_valid)
 
 
 async def run_bound(words: Sequence[str], *, environment: Mapping[str, str], signals: SignalForwarder) -> int:

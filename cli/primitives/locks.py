@@ -104,17 +104,17 @@ def lock(
     if shared and permits is not None:
         raise UsageError("--shared and --permits cannot be combined, because a semaphore has no shared holders")
 
-    def enter(place: "KeyBackend") -> "Awaitable[Grant]":
+    def acquire(backend: "KeyBackend") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.locks import BaseLock, Lock, ReadWriteLock, Semaphore
 
-        admission: BaseLock = Lock(name, on=place, ttl=ttl, timeout=timeout)
+        primitive: BaseLock = Lock(name, on=backend, ttl=ttl, timeout=timeout)
         if permits is not None:
-            admission = Semaphore(name, permits=permits, on=place, ttl=ttl, timeout=timeout)
+            primitive = Semaphore(name, permits=permits, on=backend, ttl=ttl, timeout=timeout)
         elif shared:
-            admission = ReadWriteLock(name, on=place, ttl=ttl, timeout=timeout).read()
-        return admission.acquire()
+            primitive = ReadWriteLock(name, on=backend, ttl=ttl, timeout=timeout).read()
+        return primitive.acquire()
 
-    _run(invocation, enter, command, ttl)
+    _run(invocation, acquire, command, ttl)
 
 
 @common_options(timeout=None)
@@ -144,10 +144,10 @@ def elect(
     if watch == bool(command):
         raise UsageError("specify either a command after -- or --watch")
 
-    def campaign(place: "KeyBackend") -> "Awaitable[Grant]":
+    def campaign(backend: "KeyBackend") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.election import Election
 
-        return Election(name, on=place, ttl=ttl).campaign()
+        return Election(name, on=backend, ttl=ttl).campaign()
 
     async def look(client: "Client") -> None:
         from quorate.primitives.coordination.election import Election
@@ -156,9 +156,9 @@ def elect(
             if invocation.json:
                 output.document(None if leader is None else _contender_json(leader))
             elif leader is None:
-                output.LINE__("no leader")
+                output.line("no leader")
             else:
-                output.LINE__(f"{leader.token:>8}  {_printable(leader.who)}{f'  {_printable(leader.note)}' if leader.note else ''}")
+                output.line(f"{leader.token:>8}  {_printable(leader.who)}{f'  {_printable(leader.note)}' if leader.note else ''}")
 
     if command:
         _run(invocation, campaign, command, ttl, repeats=True)
@@ -194,38 +194,43 @@ def locks(
         raise UsageError(f"--kind must be one of {', '.join(KINDS)}, got {kind!r}")
 
     async def work(client: "Client") -> "tuple[list[WaitQueue], bool]":
-        lines, has_more = await list_wait_queues(ClientStore(client))
-        lines = [line for line in lines if kind in (None, line.kind) and take in (None, line.name)]
+        wait_queues, has_more = await list_wait_queues(ClientStore(client))
+        wait_queues = [wait_queue for wait_queue in wait_queues if kind in (None, wait_queue.kind) and take in (None, wait_queue.name)]
         if take is not None:
-            if len(lines) > 1:
-                raise UsageError(f"the name exists as {' and '.join(line.kind for line in lines)}; choose one with --kind")
-            for line in lines:
-                await force_release(ClientStore(client), line)
-        return lines, has_more
+            if len(wait_queues) > 1:
+                raise UsageError(
+                    f"the name exists as {' and '.join(wait_queue.kind for wait_queue in wait_queues)}; choose one with --kind"
+                )
+            for wait_queue in wait_queues:
+                await force_release(ClientStore(client), wait_queue)
+        return wait_queues, has_more
 
-    lines, has_more = invocation.with_client(work)
+    wait_queues, has_more = invocation.with_client(work)
     if take is not None:
-        _report_force_release(lines, take, json=invocation.json)
+        _report_force_release(wait_queues, take, json=invocation.json)
         return
-    found = deadlock_cycles(lines)
+    found = deadlock_cycles(wait_queues)
     if invocation.json:
         output.document(
-            {"locks": [_wait_queue_json(line) for line in lines], "deadlocks": [[_wait_json(wait) for wait in each] for each in found]}
+            {
+                "locks": [_wait_queue_json(wait_queue) for wait_queue in wait_queues],
+                "deadlocks": [[_wait_json(edge) for edge in each] for each in found],
+            }
         )
-    elif lines:
-        _show(lines)
+    elif wait_queues:
+        _show(wait_queues)
     else:
-        output.LINE__("no locks are held")
+        output.line("no locks are held")
     if not invocation.json:
-        for circle in found:
-            output.LINE__("deadlock: " + "; ".join(_wait_text(wait) for wait in circle))
+        for cycle in found:
+            output.line("deadlock: " + "; ".join(_wait_text(edge) for edge in cycle))
     if has_more:
         output.error_line(f"only the first {LISTED_MAX:,} holders and waiters are shown")
 
 
 def _run(
     invocation: Invocation,
-    enter: "Callable[[KeyBackend], Awaitable[Grant]]",
+    acquire: "Callable[[KeyBackend], Awaitable[Grant]]",
     command: list[str],
     ttl: float,
     *,
@@ -240,14 +245,14 @@ def _run(
         from quorate.primitives.backends.keys.backend import KeyBackend
         from quorate.primitives.backends.keys.store import ClientStore
 
-        place = KeyBackend(ClientStore(client))
+        backend = KeyBackend(ClientStore(client))
         if inherited := os.environ.get(TASK_VARIABLE):
-            place.id = inherited
+            backend.id = inherited
         if task := asyncio.current_task():
             task.set_name("command")
         with SignalForwarder() as signals:
             try:
-                while (code := await _run_with_grant(await enter(place), command, ttl, place.id, signals)) is None:
+                while (code := await _run_with_grant(await acquire(backend), command, ttl, backend.id, signals)) is None:
                     if not repeats:
                         return CommandExit.NO_LOCK
                 return code
@@ -256,7 +261,7 @@ def _run(
                     raise
                 return 128 + signals.received
             finally:
-                await place.sessions.close()
+                await backend.sessions.close()
 
     try:
         code = invocation.with_client(working)
@@ -283,14 +288,14 @@ async def _run_with_grant(grant: "Grant", command: list[str], ttl: float, task: 
         ended = await run_held(command, grant.hold, ttl=ttl, environment=environment, signals=signals)
         if not ended.is_lost:
             return ended.code
-        loss = grant.loss() if not grant.hold.is_certain else f"{grant.name} could not be renewed in time"
+        loss = grant.loss() if not grant.hold.is_valid else f"{grant.name} could not be renewed in time"
         output.error_line(f"error: {loss}\n  next: the command was interrupted; check how much of its work it completed")
         return None
     finally:
         await grant.release()
 
 
-def _show(lines: "list[WaitQueue]") -> None:
+def _show(wait_queues: "list[WaitQueue]") -> None:
     columns = [
         Column("KIND"),
         Column("NAME"),
@@ -301,22 +306,28 @@ def _show(lines: "list[WaitQueue]") -> None:
         Column("NEXT"),
     ]
     rows = []
-    for line in lines:
-        for index, holder in enumerate(line.holders):
+    for wait_queue in wait_queues:
+        for index, holder in enumerate(wait_queue.holders):
             who = f"{_printable(holder.who)}{', shared' if holder.is_shared else ''}"
-            row = [line.kind, _printable(line.name), who, str(holder.token), format_duration(max(0, unix_ms() - holder.since_ms))]
-            waiting = [_printable(each.who) for each in line.waiting]
+            row = [
+                wait_queue.kind,
+                _printable(wait_queue.name),
+                who,
+                str(holder.token),
+                format_duration(max(0, unix_ms() - holder.since_ms)),
+            ]
+            waiting = [_printable(each.who) for each in wait_queue.waiting]
             named = ", ".join(waiting[:SHOWN_WAITERS_MAX]) + (", ..." if len(waiting) > SHOWN_WAITERS_MAX else "")
             rows.append([*row, *((str(len(waiting)), named) if not index else ("", ""))])
     output.table(columns, rows)
 
 
-def _report_force_release(lines: "list[WaitQueue]", name: str, *, json: bool) -> None:
-    taken = [holder for line in lines for holder in line.holders]
+def _report_force_release(wait_queues: "list[WaitQueue]", name: str, *, json: bool) -> None:
+    taken = [holder for wait_queue in wait_queues for holder in wait_queue.holders]
     if json:
         output.document({"taken_from": [_contender_json(holder) for holder in taken]})
     else:
-        output.LINE__(
+        output.line(
             f"force-released from {' and '.join(_printable(holder.who) for holder in taken)}"
             if taken
             else f"{_printable(name)} is not held"
@@ -325,21 +336,22 @@ def _report_force_release(lines: "list[WaitQueue]", name: str, *, json: bool) ->
         raise ExitWith(Exit.NO)
 
 
-def _wait_queue_json(line: "WaitQueue") -> dict[str, Json]:
-    holders, waiting = ([_contender_json(each) for each in part] for part in (line.holders, line.waiting))
-    return {"kind": line.kind, "name": line.name, "holders": holders, "waiting": waiting}
+def _wait_queue_json(wait_queue: "WaitQueue") -> dict[str, Json]:
+    holders, waiting = ([_contender_json(each) for each in part] for part in (wait_queue.holders, wait_queue.waiting))
+    return {"kind": wait_queue.kind, "name": wait_queue.name, "holders": holders, "waiting": waiting}
 
 
 def _contender_json(who: "Contender") -> dict[str, Json]:
     return {"who": who.who, "token": who.token, "since_ms": who.since_ms, "shared": who.is_shared, "note": who.note}
 
 
-def _wait_json(wait: "WaitEdge") -> dict[str, Json]:
-    return {"who": wait.who.who, "kind": wait.line.kind, "name": wait.line.name, "for": wait.blocker.who}
+def _wait_json(edge: "WaitEdge") -> dict[str, Json]:
+    return {"who": edge.who.who, "kind": edge.wait_queue.kind, "name": edge.wait_queue.name, "for": edge.blocker.who}
 
 
-def _wait_text(wait: "WaitEdge") -> str:
-    return f"{_printable(wait.who.who)} waits for {wait.line.kind} {_printable(wait.line.name)} behind {_printable(wait.blocker.who)}"
+def _wait_text(edge: "WaitEdge") -> str:
+    queue = edge.wait_queue
+    return f"{_printable(edge.who.who)} waits for {queue.kind} {_printable(queue.name)} behind {_printable(edge.blocker.who)}"
 
 
 def _printable(text: str) -> str:

@@ -18,13 +18,13 @@ CHECK_COUNT = 4
 class Watchdog(BlockCancellation):
     """Cancels a block once `response_count()` has not changed for CHECK_COUNT steps of `step_ms`."""
 
-    def __init__(self, timing: Timing, step_ms: int, answer_count: Callable[[], int]) -> None:
+    def __init__(self, timing: Timing, step_ms: int, response_count: Callable[[], int]) -> None:
         # `super()` is slower, and this runs for every decision of a distributed rate limiter.
         BlockCancellation.__init__(self, may_yield=False)
         self._timing = timing
         self._step_ms = step_ms
-        self._answer_count = answer_count
-        self._seen_count = answer_count()
+        self._response_count = response_count
+        self._seen_count = response_count()
         self._silent_count = 0
         self._timer: Cancellable | None = timing.call_later(step_ms, self._check)
 
@@ -38,23 +38,23 @@ class Watchdog(BlockCancellation):
             self._timer = None  # The timer refers to this object, and only the garbage collector would free the cycle.
         return BlockCancellation.end(self, error)
 
-    def _on_answered(self) -> bool:
+    def _on_response(self) -> bool:
         """Handles a check that finds new responses. Returns whether to cancel the block anyway."""
         return False
 
     def _check(self) -> None:
-        seen_count, self._seen_count = self._seen_count, self._answer_count()
+        seen_count, self._seen_count = self._seen_count, self._response_count()
         self._silent_count = self._silent_count + 1 if seen_count == self._seen_count else 0
-        if self.is_silent if self._silent_count else self._on_answered():
+        if self.is_silent if self._silent_count else self._on_response():
             self.interrupt()
         else:
             self._timer = self._timing.call_later(self._step_ms, self._check)
 
 
 @asynccontextmanager
-async def inactivity_timeout(timing: Timing, answer_count: Callable[[], int]) -> AsyncIterator[None]:
+async def inactivity_timeout(timing: Timing, response_count: Callable[[], int]) -> AsyncIterator[None]:
     """Raises TimeoutError after SILENCE_S without a response. It is for calls that must not wait, such as `timeout=0` and a release."""
-    watchdog = Watchdog(timing, to_ms(INACTIVITY_S / CHECK_COUNT), answer_count)
+    watchdog = Watchdog(timing, to_ms(INACTIVITY_S / CHECK_COUNT), response_count)
     try:
         yield
     except BaseException as error:

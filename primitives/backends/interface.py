@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from quorate._renamed import RenamedMembers
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest
@@ -96,7 +97,7 @@ class QueueState(NamedTuple):
     """The token of the queried contender if it has been admitted, and otherwise 0."""
 
 
-class LockHandle(ABC):
+class LockHandle(RenamedMembers, ABC):
     """A backend's handle for one acquisition of a lock, valid until the lock is released or lost.
 
     Applications normally use the `Grant` that wraps it.
@@ -108,7 +109,7 @@ class LockHandle(ABC):
     def __init__(self, token: int) -> None:
         self.token = token
         self.lost = asyncio.Event()
-        self.why = ""
+        self.loss_reason = ""
         """The reason why the lock was lost, or an empty string."""
         self.on_lost: list[Callable[[], None]] = []
 
@@ -119,14 +120,14 @@ class LockHandle(ABC):
             why: The reason, as a phrase that follows the name of the lock, such as "was not renewed for 10 s".
         """
         if not self.lost.is_set():
-            self.why = why
+            self.loss_reason = why
             self.lost.set()
             for callback in list(self.on_lost):
                 callback()
 
     @property
     @abstractmethod
-    def is_certain(self) -> bool:
+    def is_valid(self) -> bool:
         """True if the lock is certainly still held. The clock is read on each access, because timers are late after a machine
         is suspended.
         """
@@ -151,17 +152,17 @@ class LockHandle(ABC):
         raise BadRequest("this backend does not support notes")
 
 
-class Backend(ABC):
+class Backend(RenamedMembers, ABC):
     """The base class for the storage of locks, semaphores and elections: a Quorate cluster, Redis, ZooKeeper or this process's memory.
 
     Pass a backend as the `on` argument of a primitive. A `Client` can be passed directly, and stands for its cluster.
     """
 
-    promise = ""
+    caveat = ""
     """A description of the guarantees that this backend lacks, shown in `repr`. It is empty if the backend provides all of them."""
 
     @abstractmethod
-    async def enter(self, wanted: LockRequest) -> LockHandle:
+    async def acquire(self, wanted: LockRequest) -> LockHandle:
         """Waits until the lock is acquired.
 
         Args:

@@ -11,6 +11,7 @@ from random import Random
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
+from quorate._renamed import RenamedMembers
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
 from quorate.cluster.client.scheduling import BackgroundTasks
@@ -213,7 +214,7 @@ class MemoryWatch(MemoryStream[WatchEvent]):
         raise AssertionError(f"an in-memory watch cannot fall behind: {error}")
 
 
-class InMemoryBackend(KeyBackend):
+class InMemoryBackend(KeyBackend, RenamedMembers):
     """A backend that keeps its state in the memory of this process, for tests.
 
     It supports the same primitives as a cluster. Each instance is independent, so primitives that should interact must share one instance.
@@ -229,7 +230,7 @@ class InMemoryBackend(KeyBackend):
         ```
     """
 
-    promise = "within this process only"
+    caveat = "within this process only"
     """A reminder, shown in `repr`, that other processes are not excluded."""
     rules = None
     """An unused attribute that is kept for compatibility.

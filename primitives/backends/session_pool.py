@@ -28,7 +28,7 @@ SWEEP_MS = 3_000
 class Dependent(Protocol):
     """A holder, a waiter or any other object whose keys or nodes are deleted when its session ends."""
 
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         """Handles the loss of the session."""
 
 

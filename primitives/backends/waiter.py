@@ -54,32 +54,32 @@ class Waiter(ABC):
         self._task = f"{process}/{task.get_name() if task is not None else ''}"
         self._first: Contender | None = None
         self._ahead_count = 0
-        self._is_cut_off = False
+        self._is_session_lost = False
         self._interruption = BlockCancellation(task, may_yield=False)
 
-    def enter(self) -> Awaitable[LockHandle]:
+    def acquire(self) -> Awaitable[LockHandle]:
         """Waits for the lock, and raises Busy after the timeout. A wait that fails or is cancelled leaves nothing behind."""
-        return self._enter() if observer is None else self._enter_observed(observer)
+        return self._acquire_in_time() if observer is None else self._acquire_observed(observer)
 
-    async def _enter_observed(self, observer: LockObserver) -> LockHandle:
+    async def _acquire_observed(self, observer: LockObserver) -> LockHandle:
         began_ms, hold = self._timing.now_ms(), None
         try:
-            hold = await self._enter()
+            hold = await self._acquire_in_time()
         finally:
             observer.waited(self.wanted, (self._timing.now_ms() - began_ms) / 1000, hold)
         return hold
 
-    async def _enter(self) -> LockHandle:
+    async def _acquire_in_time(self) -> LockHandle:
         warning = self._timing.call_later(LONG_WAIT_MS, self._log_wait)
         deadline = self._timing.call_later(to_ms(self.wanted.timeout), self._interruption.interrupt) if self.wanted.timeout else None
         try:
-            hold = await self._line_up()
+            hold = await self._join_and_wait()
         except GeneratorExit:
             raise  # The event loop was closed without finishing this task, so nothing can be awaited.
         except BaseException as error:
             self._leave()
             if self._interruption.end(error):
-                raise self.why_not() from None
+                raise self.failure_error() from None
             raise
         finally:
             warning.cancel()
@@ -89,24 +89,24 @@ class Waiter(ABC):
         return hold
 
     @abstractmethod
-    async def _line_up(self) -> LockHandle:
+    async def _join_and_wait(self) -> LockHandle:
         """Joins the wait queue, and returns once the lock is acquired."""
 
     @abstractmethod
     def _leave(self) -> None:
         """Removes the entry that `_join_and_wait` has written, regardless of the outcome of its last request."""
 
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         """Aborts the wait, because the position in the queue is lost or about to expire."""
-        self._is_cut_off = True
+        self._is_session_lost = True
         self._interruption.interrupt()
 
-    def saw(self, first: Contender | None, ahead_count: int) -> None:
+    def record_queue(self, first: Contender | None, ahead_count: int) -> None:
         """Records the oldest holder and the number of contenders ahead, for the error message."""
         self._first, self._ahead_count = first, ahead_count
 
-    def why_not(self) -> QuorateError:
-        if self._is_cut_off:
+    def failure_error(self) -> QuorateError:
+        if self._is_session_lost:
             return LockLost(
                 f"{self.wanted}: this process was disconnected for {self.wanted.ttl:g} s and lost its position in the wait queue"
             )
@@ -115,7 +115,7 @@ class Waiter(ABC):
     def _log_wait(self) -> None:
         if self.wanted.kind == "election" or self.wanted.is_idle:
             return  # Long waits are normal for these contenders.
-        program_logger().warning("still waiting for a lock", reason=str(self.why_not()))
+        program_logger().warning("still waiting for a lock", reason=str(self.failure_error()))
 
     def description(self) -> str:
         """Returns the JSON description that other processes see. `contender_of` decodes it."""
@@ -164,8 +164,8 @@ def busy_error(wanted: LockRequest, first: Contender | None, ahead_count: int) -
     return Busy(f"{wanted} is held{holder}{others}")
 
 
-def reject_cluster_only_features(wanted: LockRequest, place: str) -> None:
+def reject_cluster_only_features(wanted: LockRequest, backend: str) -> None:
     if wanted.is_shared:
-        raise BadRequest(f"{wanted}: the {place} backend does not support read-write locks; use a Quorate cluster")
+        raise BadRequest(f"{wanted}: the {backend} backend does not support read-write locks; use a Quorate cluster")
     if wanted.delay:
-        raise BadRequest(f"{wanted}: the {place} backend does not support the delay argument (lock delay); use a Quorate cluster")
+        raise BadRequest(f"{wanted}: the {backend} backend does not support the delay argument (lock delay); use a Quorate cluster")

@@ -98,7 +98,7 @@ BalancerEvent = Ejected | Readmitted | Panicking | PanicEnded
 class BalancerObserver(Protocol):
     """Receives the events of load balancers. metrics.py implements it."""
 
-    def told(self, name: str, event: BalancerEvent) -> None: ...
+    def record_event(self, name: str, event: BalancerEvent) -> None: ...
 
 
 observer: BalancerObserver | None = None
@@ -319,7 +319,7 @@ class Balancer:
         else:
             self._instances[instance.address] = instance
             self._use(instance)
-            self._judge_panic()
+            self._update_panic()
 
     def _remove(self, address: str) -> None:
         if address not in self._instances:
@@ -330,7 +330,7 @@ class Balancer:
             del self._instances[address]
             self._unhealthy.discard(address)
             self._stop_using(address)
-            self._judge_panic()
+            self._update_panic()
 
     def _replace(self, instances: dict[str, Instance]) -> None:
         used = instances
@@ -344,7 +344,7 @@ class Balancer:
             self._stop_using(address)
         for instance in used.values():
             self._use(instance)
-        self._judge_panic()
+        self._update_panic()
 
     def _use(self, instance: Instance) -> None:
         member = self._members.get(instance.address)
@@ -357,7 +357,7 @@ class Balancer:
         self._available.discard(member)
         member.instance = instance
         self._all.add(member)
-        self._file(member)
+        self._update_available(member)
 
     def _stop_using(self, address: str) -> None:
         member = self._members[address]
@@ -373,20 +373,20 @@ class Balancer:
         (self._unhealthy.discard if is_healthy else self._unhealthy.add)(address)
         if (member := self._members.get(address)) is not None and member.is_healthy != is_healthy:
             member.is_healthy = is_healthy
-            self._file(member)
-            self._judge_panic()
+            self._update_available(member)
+            self._update_panic()
 
-    def _file(self, member: Member) -> None:
+    def _update_available(self, member: Member) -> None:
         """Updates the tier of available members after a change of this member."""
         self._available.discard(member)
         if member.is_available:
             self._available.add(member)
 
-    def _judge_panic(self) -> None:
+    def _update_panic(self) -> None:
         available, total = len(self._available.pool), len(self._members)
         if (available < self._panic_below * total) != self._is_panicking:
             self._is_panicking = not self._is_panicking
-            self._tell((Panicking if self._is_panicking else PanicEnded)(available, total))
+            self._publish((Panicking if self._is_panicking else PanicEnded)(available, total))
 
     def _begin(self, key: str | None, avoid: Collection[str]) -> Member:
         if self._policy.by_key and key is None:
@@ -398,7 +398,7 @@ class Balancer:
         tier = self._all if self._is_panicking else self._available
         if not tier.pool.by_address:
             raise Unavailable(f"no instance to call: {self.name or 'the balancer'} has 0 of {len(self._members)} instances available")
-        pool = self._near(tier) if tier.zones and not self._policy.by_key else tier.pool
+        pool = self._zone_pool(tier) if tier.zones and not self._policy.by_key else tier.pool
         excluded: dict[Member, None] = {}
         for wider in (pool, tier.pool) if avoid else ():
             avoided = {wider.by_address[address]: None for address in avoid if address in wider.by_address}
@@ -406,13 +406,13 @@ class Balancer:
                 pool, excluded = wider, avoided
                 break
         member = self._policy.choose(pool, key or "", excluded)
-        while self._slow_start_ns and self._is_spared(member) and len(excluded) + 1 < len(pool):
+        while self._slow_start_ns and self._is_skipped_in_slow_start(member) and len(excluded) + 1 < len(pool):
             excluded[member] = None
             member = self._policy.choose(pool, key or "", excluded)
         self._change_load(member, 1)
         return member
 
-    def _near(self, tier: Tier) -> Pool:
+    def _zone_pool(self, tier: Tier) -> Pool:
         """Returns the pool of the caller's zone, or that of another zone for the traffic that exceeds the local zone's capacity.
 
         As in Envoy, traffic spills over if the zone has less than an equal share of the instances. This assumes that all zones have the
@@ -426,7 +426,7 @@ class Balancer:
             return own
         return self._rng.choices(list(tier.zones.values()), [max(0, len(each) - fair) for each in tier.zones.values()])[0]
 
-    def _is_spared(self, member: Member) -> bool:
+    def _is_skipped_in_slow_start(self, member: Member) -> bool:
         """Returns whether to skip a member that is in slow start. The probability falls as the member warms up."""
         share = 1 - (member.warm_at_ns - self._now()) / self._slow_start_ns
         return share < 1 and self._rng.random() >= max(share, SLOW_START_SHARE_MIN)
@@ -445,9 +445,9 @@ class Balancer:
                 member.ejected_until_ns = 0
                 member.warm_at_ns = now + self._slow_start_ns
                 self._ejected.discard(member)
-                self._file(member)
-                self._tell(Readmitted(member.instance))
-        self._judge_panic()
+                self._update_available(member)
+                self._publish(Readmitted(member.instance))
+        self._update_panic()
 
     def _end_when_possible(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
         with STATE_LOCK:
@@ -467,10 +467,10 @@ class Balancer:
             member.failure_count = member.ejection_count = 0
         elif succeeded is False:
             member.failure_count += 1
-            if self._is_to_be_ejected(member):
+            if self._should_eject(member):
                 self._eject(member)
 
-    def _is_to_be_ejected(self, member: Member) -> bool:
+    def _should_eject(self, member: Member) -> bool:
         """Returns whether to eject the member. A readmitted member is ejected again at its first failure, unless a call has succeeded."""
         if not 0 < self._eject_after <= member.failure_count or member.ejected_until_ns:
             return False
@@ -482,19 +482,19 @@ class Balancer:
         member.ejected_until_ns = self._now() + round(seconds * 1e9)
         self._ejected.add(member)
         heappush(self._readmissions, (member.ejected_until_ns, member.instance.address))
-        self._file(member)
-        self._tell(Ejected(member.instance, seconds, member.failure_count))
-        self._judge_panic()
+        self._update_available(member)
+        self._publish(Ejected(member.instance, seconds, member.failure_count))
+        self._update_panic()
 
-    def _tell(self, event: BalancerEvent) -> None:
-        self._events.tell(event)
+    def _publish(self, event: BalancerEvent) -> None:
+        self._events.publish(event)
         self._unreported.append(event)
 
     def _report(self) -> None:
         for event in drained(self._unreported):
             LOG.log(logging.WARNING if isinstance(event, Ejected | Panicking) else logging.INFO, "balancer %s: %s", self.name, event)
             if observer is not None:
-                observer.told(self.name, event)
+                observer.record_event(self.name, event)
 
     def _on_forked(self) -> None:
         """Resets the load, because the parent's calls never end in the child."""

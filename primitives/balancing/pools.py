@@ -105,15 +105,15 @@ class LoadPool(Pool):
 
     def add(self, member: Member) -> None:
         super().add(member)
-        self._file(member)
+        self._index(member)
 
     def remove(self, member: Member) -> None:
         super().remove(member)
-        self._unfile(member, member.load)
+        self._unindex(member, member.load)
 
     def on_load_changed(self, member: Member, change: int) -> None:
-        self._unfile(member, (member.in_flight - change) / member.instance.weight)
-        self._file(member)
+        self._unindex(member, (member.in_flight - change) / member.instance.weight)
+        self._index(member)
 
     def draw_idlest(self, rng: Random, excluded: Collection[Member]) -> Member:
         for member in excluded:
@@ -123,12 +123,12 @@ class LoadPool(Pool):
             self.add(member)
         return drawn
 
-    def _file(self, member: Member) -> None:
+    def _index(self, member: Member) -> None:
         if (load := member.load) not in self._by_load:
             self._by_load[load] = WeightedPool()
         self._by_load[load].add(member)
 
-    def _unfile(self, member: Member, load: float) -> None:
+    def _unindex(self, member: Member, load: float) -> None:
         self._by_load[load].remove(member)
         if not self._by_load[load]:
             del self._by_load[load]

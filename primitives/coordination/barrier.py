@@ -16,6 +16,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TypeVar
 
+from quorate._renamed import RenamedMembers
 from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import create_revision, version
@@ -41,7 +42,7 @@ BEGIN, END = 1, 2
 T = TypeVar("T")
 
 
-class Barrier:
+class Barrier(RenamedMembers):
     """A distributed double barrier, which makes a fixed number of tasks enter and leave an `async with` block together.
 
     Entering the block returns the party's number, starting from 0. The barrier can be reused immediately. A running block is never
@@ -74,12 +75,12 @@ class Barrier:
         self.parties = parties
         self.ttl = ttl
         self.timeout = timeout
-        self.place = key_backend(on)
+        self.backend = key_backend(on)
         self.prefix = prefix_of("barrier", name)
         self._blocks: Blocks[Party] = Blocks()
 
     def __repr__(self) -> str:
-        return f"<Barrier {self.name} parties={self.parties} on {self.place!r}>"
+        return f"<Barrier {self.name} parties={self.parties} on {self.backend!r}>"
 
     async def __aenter__(self) -> int:
         party = Party(self)
@@ -113,8 +114,8 @@ class Party:
 
     def __init__(self, barrier: Barrier) -> None:
         self._barrier = barrier
-        self._place = barrier.place
-        self._store = barrier.place.store
+        self._backend = barrier.backend
+        self._store = barrier.backend.store
         self._id = f"{self._store.rng.getrandbits(64):016x}".encode()
         self._key = barrier.prefix + self._id
         self._links = prefix_of("barrier", f"{barrier.name}\1links")
@@ -157,7 +158,7 @@ class Party:
             is_there, removal = self._removal(self.round)
             self._session.write_later(is_there, [*own, *removal], own)
 
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         self._interruption.interrupt()
 
     async def _in_time(self, wait: Coroutine[object, object, T]) -> T:
@@ -178,7 +179,7 @@ class Party:
         barrier = self._barrier
         result = await self._arrive()
         if not _is_member(result):
-            result = await run_in_turn(self._place, "barrier", f"{barrier.name}\1next", barrier.ttl, lambda line: self._join_next_round())
+            result = await run_in_turn(self._backend, "barrier", f"{barrier.name}\1next", barrier.ttl, lambda turn: self._join_next_round())
         assert self._session is not None, self
         round = Round(barrier, final_range(result))
         self.round = round.id
@@ -196,7 +197,7 @@ class Party:
         """Joins the current round unless it is full. The party is counted once, even if the transaction has to be retried."""
         barrier = self._barrier
         while True:
-            session = await self._place.sessions.get(barrier.ttl)
+            session = await self._backend.sessions.get(barrier.ttl)
             if self._session is not None:
                 self._session.dependents.pop(self, None)
             self._session = session
@@ -306,8 +307,8 @@ class Party:
         start = self._barrier.prefix
         return [create_revision(start).equals(round)], [commands.delete_range(prefix=start), commands.delete_range(prefix=self._links)]
 
-    def _broken(self, why: str) -> BarrierBroken:
-        return BarrierBroken(f"barrier {self._barrier.name}: {why}")
+    def _broken(self, reason: str) -> BarrierBroken:
+        return BarrierBroken(f"barrier {self._barrier.name}: {reason}")
 
     def _late(self) -> Busy:
         parties = self._barrier.parties

@@ -58,10 +58,10 @@ class Latch:
         self._key = prefix_of("latch", name)
         self._opened = self._key + b"opened"
         """The key that the opening call writes, with the count as its value. A waiter that watches it is not woken by earlier calls."""
-        self._place = key_backend(on)
+        self._backend = key_backend(on)
 
     def __repr__(self) -> str:
-        return f"<Latch {self.name} count={self.count} on {self._place!r}>"
+        return f"<Latch {self.name} count={self.count} on {self._backend!r}>"
 
     async def count_down(self) -> None:
         """Decrements the count exactly once, even if the request has to be retried.
@@ -71,7 +71,7 @@ class Latch:
         """
         counting = commands.put(self._key, b"")
         opening = commands.put(self._opened, str(self.count))
-        await self._place.store.transaction([version(self._key).below(self.count - 1)], [counting], [counting, opening])
+        await self._backend.store.transaction([version(self._key).below(self.count - 1)], [counting], [counting, opening])
 
     async def remaining(self) -> int:
         """Returns the number of `count_down` calls that are still needed, which is 0 once the latch is open."""
@@ -86,7 +86,7 @@ class Latch:
         Raises:
             Busy: The latch is still closed when the timeout expires.
         """
-        store = self._place.store
+        store = self._backend.store
         found = await self._read()
         missing = self._missing_from(found.items)
 
@@ -115,7 +115,7 @@ class Latch:
 
     async def reset(self) -> None:
         """Closes the latch and restarts the count. This also deletes its keys. Tasks that are waiting continue to wait."""
-        await self._place.store.transaction([], [commands.delete(self._key), commands.delete(self._opened)])
+        await self._backend.store.transaction([], [commands.delete(self._key), commands.delete(self._opened)])
 
     async def _opens(self, revision: int) -> bool:
         """Waits for the call that opens the latch. Returns False when it is time to poll the count instead."""
@@ -124,12 +124,12 @@ class Latch:
             return event.current is not None and int(event.current.value) >= self.count
 
         with suppress(Busy):
-            async with time_limit(self._place.store.timing, RECHECK_S, Busy):
-                return await wait_for_change(self._place.store, *single(self._opened), revision, is_enough)
+            async with time_limit(self._backend.store.timing, RECHECK_S, Busy):
+                return await wait_for_change(self._backend.store, *single(self._opened), revision, is_enough)
         return False
 
     async def _read(self) -> RangeResult:
-        return await self._place.store.range(*single(self._key))
+        return await self._backend.store.range(*single(self._key))
 
     def _missing_from(self, items: Sequence[KeyValue]) -> int:
         return max(0, self.count - (items[0].version if items else 0))
@@ -154,11 +154,11 @@ class Counter:
     def __init__(self, name: str, *, on: Client | Backend) -> None:
         self.name = name
         self._prefix = prefix_of("counter", name)
-        self._place = key_backend(on)
+        self._backend = key_backend(on)
         self._powers = {self._key(sign, bit): sign << bit for sign in (1, -1) for bit in range(AMOUNT_BITS_MAX)}
 
     def __repr__(self) -> str:
-        return f"<Counter {self.name} on {self._place!r}>"
+        return f"<Counter {self.name} on {self._backend!r}>"
 
     async def add(self, amount: int = 1) -> int:
         """Adds to the counter exactly once, even if the request has to be retried.
@@ -173,12 +173,12 @@ class Counter:
             BadRequest: The magnitude of `amount` exceeds 63 bits.
             Uncertain: The cluster did not respond in time, so the amount may or may not have been added.
         """
-        result = await self._place.store.transaction([], [*self._puts(amount), commands.range(prefix=self._prefix)])
+        result = await self._backend.store.transaction([], [*self._puts(amount), commands.range(prefix=self._prefix)])
         return self._sum(final_range(result))
 
     async def get(self) -> int:
         """Returns the current value, which includes all additions that completed before the call."""
-        return self._sum(await self._place.store.range(prefix=self._prefix))
+        return self._sum(await self._backend.store.range(prefix=self._prefix))
 
     async def compare_and_swap(self, *, expected: int, value: int) -> bool:
         """Atomically sets the counter to `value` if it equals `expected`.
@@ -191,12 +191,12 @@ class Counter:
             True if the counter had the expected value and was set.
         """
         while True:
-            found = await self._place.store.range(prefix=self._prefix)
+            found = await self._backend.store.range(prefix=self._prefix)
             if self._sum(found) != expected:
                 return False
             versions = {item.key: item.version for item in found.items}
             unchanged = [version(key).equals(versions.get(key, 0)) for key in self._powers]
-            result = await self._place.store.transaction(unchanged, self._puts(value - expected))
+            result = await self._backend.store.transaction(unchanged, self._puts(value - expected))
             if result.succeeded:
                 return True
 

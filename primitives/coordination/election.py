@@ -93,13 +93,13 @@ class Election:
 
     def __init__(self, name: str, *, on: Client | Backend, ttl: float = TTL_S) -> None:
         self._wanted = LockRequest("election", name, ttl, timeout=None)
-        self._place = backend_of(on)
+        self._backend = backend_of(on)
         self._events: Events[LeadershipStarted | LeadershipEnded] = Events()
         self._leading: dict[int, LeadershipStarted] = {}
 
     def __repr__(self) -> str:
-        promise = f", {self._place.promise}" if self._place.promise else ""
-        return f"<Election {self._wanted.name} on {self._place!r}{promise}>"
+        caveat = f", {self._backend.caveat}" if self._backend.caveat else ""
+        return f"<Election {self._wanted.name} on {self._backend!r}{caveat}>"
 
     def leading(self, function: LeaderFunction) -> "Candidacy":
         """Returns a context manager that makes this process a candidate while its `async with` block runs.
@@ -121,7 +121,7 @@ class Election:
             The leader, or None while there is no leader.
         """
         seen: tuple[int, str] | None = (0, "")
-        async for leader in self._place.observe_first(self._wanted.kind, self._wanted.name):
+        async for leader in self._backend.observe_first(self._wanted.kind, self._wanted.name):
             now = (leader.token, leader.note) if leader is not None else None
             if now != seen:
                 seen = now
@@ -148,7 +148,7 @@ class Election:
         """
         while True:
             try:
-                return LeaderTerm(self._wanted, await self._place.enter(self._wanted))
+                return LeaderTerm(self._wanted, await self._backend.acquire(self._wanted))
             except (BadRequest, Forbidden):
                 raise
             except LockLost:
@@ -161,7 +161,7 @@ class Election:
         """Runs the function and leads until the term is lost. Raises what the function raises."""
         token = term.hold.token
         self._leading[token] = LeadershipStarted(term.name, token)
-        self._events.tell(self._leading[token])
+        self._events.publish(self._leading[token])
         block = GrantBlock(term)
         error: BaseException | None = None
         try:
@@ -169,15 +169,15 @@ class Election:
             await term.lost.wait()
         except (Exception, asyncio.CancelledError) as raised:
             error = raised
-        ended_by_loss = block.end(error) or (isinstance(error, LeadershipLost) and not term.hold.is_certain)
+        ended_by_loss = block.end(error) or (isinstance(error, LeadershipLost) and not term.hold.is_valid)
         try:
             await term.release()
         finally:
             del self._leading[token]
-            why = str(term.loss()) if term.lost.is_set() else ""
-            self._events.tell(LeadershipEnded(term.name, token, why))
-            if why:
-                program_logger().warning("leadership lost", reason=why)
+            reason = str(term.loss()) if term.lost.is_set() else ""
+            self._events.publish(LeadershipEnded(term.name, token, reason))
+            if reason:
+                program_logger().warning("leadership lost", reason=reason)
             if error is not None and not ended_by_loss:
                 raise error  # The error propagates even if the exit of the block has cancelled the release.
 
@@ -225,10 +225,10 @@ class Candidacy:
     def resume(self) -> None:
         """Rejoins the election at the back of the queue. It has no effect unless this process has resigned."""
         if self._task is None or self._task.done() or self._task.cancelling():
-            self._task = asyncio.create_task(self._stand(after=self._task))
+            self._task = asyncio.create_task(self._campaign(after=self._task))
             self._task.add_done_callback(self._on_ended)
 
-    async def _stand(self, after: "asyncio.Task[None] | None") -> None:
+    async def _campaign(self, after: "asyncio.Task[None] | None") -> None:
         if after is not None:
             await asyncio.wait([after])  # Two calls of the function must never overlap.
         while True:

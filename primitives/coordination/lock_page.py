@@ -33,10 +33,10 @@ OVERVIEW_KEYS_MAX = 1_000
 class Listing(NamedTuple):
     """One page of queues."""
 
-    lines: list[WaitQueue]
+    wait_queues: list[WaitQueue]
     following: bytes | None = None
     """The key at which the next page starts."""
-    is_cut: bool = False
+    is_truncated: bool = False
     """True if the only queue on the page was too long to be read completely."""
 
 
@@ -93,7 +93,7 @@ async def _read(reader: KeyReader, ranges: list[tuple[bytes, bytes]], start: byt
     if not is_full:
         return Listing(wait_queues_of(items))
     if len(names) == 1:
-        return Listing(wait_queues_of(items), commands.prefix(names.pop())[1], is_cut=True)
+        return Listing(wait_queues_of(items), commands.prefix(names.pop())[1], is_truncated=True)
     # The last queue that was read may be incomplete.
     following = sorted(names)[: NAMES_MAX + 1][-1]
     return Listing(wait_queues_of([item for item in items if item.key < following]), following)
@@ -115,12 +115,12 @@ def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
     """Counts the locks of the default group. The most contended one is named only to a caller that may read all of them."""
     start, end = commands.prefix(f"{PREFIX}lock/".encode())
     found = decoding.decode_range(machine.query(commands.encode(commands.range(start, end, limit=OVERVIEW_KEYS_MAX))))
-    lines = wait_queues_of(found.items)
+    wait_queues = wait_queues_of(found.items)
     or_more = " or more" if found.more else ""
-    how = f"{len(lines):,}{or_more} held" if lines else "none held"
-    if waiting_count := sum(len(line.waiting) for line in lines):
+    how = f"{len(wait_queues):,}{or_more} held" if wait_queues else "none held"
+    if waiting_count := sum(len(wait_queue.waiting) for wait_queue in wait_queues):
         how += f", {waiting_count:,}{or_more} waiting"
         if not found.more and caller is not None and caller.may(Permission(Verb.READ, DEFAULT_GROUP, start, end)):
-            longest = max(lines, key=lambda line: len(line.waiting))
+            longest = max(wait_queues, key=lambda wait_queue: len(wait_queue.waiting))
             how += visible(f"; the most contended is {longest.name:.200}, held by {longest.holders[0].who:.200}")
     return Fact("Locks", how, path=layout.LOCKS)

@@ -39,7 +39,7 @@ class WaitQueue:
 class WaitEdge:
     """One edge of a deadlock cycle: a waiter, the queue that it waits in, and the contender that blocks it."""
 
-    line: WaitQueue
+    wait_queue: WaitQueue
     who: Contender
     blocker: Contender
 
@@ -79,31 +79,31 @@ def split_queue(kind: str, name: str, queue: Sequence[tuple[bytes, Contender]]) 
     return WaitQueue(kind, name, queue, len(queue))
 
 
-async def force_release(store: KeyStore, line: WaitQueue) -> None:
+async def force_release(store: KeyStore, wait_queue: WaitQueue) -> None:
     """Deletes the keys of a lock's holders. The holders are notified, and the next waiters acquire the lock."""
-    for key, holder in line.queue[: line.holder_count]:
+    for key, holder in wait_queue.queue[: wait_queue.holder_count]:
         await store.transaction([create_revision(key).equals(holder.token)], [commands.delete(key)])
 
 
-def deadlock_cycles(lines: Sequence[WaitQueue]) -> list[list[WaitEdge]]:
+def deadlock_cycles(wait_queues: Sequence[WaitQueue]) -> list[list[WaitEdge]]:
     """Returns each deadlock once, as a cycle of tasks in which each task waits for the next.
 
     A task that is not waiting will eventually release its locks. Tasks that wait only for such tasks can then proceed, and so on. The
     remaining tasks wait forever.
     """
-    stuck = {each.task for line in lines for each in line.waiting if each.task}
+    stuck = {each.task for wait_queue in wait_queues for each in wait_queue.waiting if each.task}
     count = -1
     while count != len(stuck):
         count = len(stuck)
-        for line in lines:
-            for each, older in _blocked_waiters(line, stuck):
+        for wait_queue in wait_queues:
+            for each, older in _blocked_waiters(wait_queue, stuck):
                 if not _is_blocked(each, older):
                     stuck.discard(each.task)
     following: dict[str, WaitEdge] = {}
-    for line in lines:
-        for each, older in _blocked_waiters(line, stuck):
+    for wait_queue in wait_queues:
+        for each, older in _blocked_waiters(wait_queue, stuck):
             blocker = next(other for other in older if not (each.is_shared and other.is_shared))
-            following[each.task] = WaitEdge(line, each, blocker)
+            following[each.task] = WaitEdge(wait_queue, each, blocker)
     found = []
     seen: set[str] = set()
     for task in following:
@@ -121,14 +121,14 @@ def _is_blocked(waiter: Contender, older: Sequence[Contender]) -> bool:
     return any(not other.is_shared for other in older) if waiter.is_shared else len(older) >= max(1, waiter.permits)
 
 
-def _blocked_waiters(line: WaitQueue, tasks: set[str]) -> Iterator[tuple[Contender, list[Contender]]]:
+def _blocked_waiters(wait_queue: WaitQueue, tasks: set[str]) -> Iterator[tuple[Contender, list[Contender]]]:
     """Yields each waiter in the queue that belongs to one of `tasks`, with the older contenders that also belong to them.
 
     The caller may remove tasks from the set during the iteration.
     """
     older: list[Contender] = []
-    for position, (_, each) in enumerate(line.queue):
-        if position >= line.holder_count and each.task in tasks:
+    for position, (_, each) in enumerate(wait_queue.queue):
+        if position >= wait_queue.holder_count and each.task in tasks:
             yield each, older
         if each.task in tasks:
             older.append(each)

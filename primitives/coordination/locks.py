@@ -40,7 +40,7 @@ class Grant:
         self.is_released = False
 
     def __repr__(self) -> str:
-        return f"<Grant {self.wanted} token={self.hold.token}{' lost' if not self.hold.is_certain else ''}>"
+        return f"<Grant {self.wanted} token={self.hold.token}{' lost' if not self.hold.is_valid else ''}>"
 
     @property
     def token(self) -> int:
@@ -52,7 +52,7 @@ class Grant:
         Raises:
             LockLost: Another holder may have acquired the lock.
         """
-        if not self.hold.is_certain:
+        if not self.hold.is_valid:
             raise self.loss()
         return self.hold.token
 
@@ -63,7 +63,7 @@ class Grant:
 
     def loss(self) -> LockLost:
         """Returns the exception that describes the loss of this grant, without raising it."""
-        return self.error(f"{self.wanted} {self.hold.why or self._expired}; token {self.hold.token} is no longer valid")
+        return self.error(f"{self.wanted} {self.hold.loss_reason or self._expired}; token {self.hold.token} is no longer valid")
 
     async def release(self) -> None:
         """Releases the lock. A second call has no effect.
@@ -81,7 +81,7 @@ class Grant:
     @property
     def _may_be_lost(self) -> bool:
         """Whether another holder may have acquired the lock before this grant was released."""
-        return self.hold.lost.is_set() if self.is_released else not self.hold.is_certain
+        return self.hold.lost.is_set() if self.is_released else not self.hold.is_valid
 
     @property
     def _expired(self) -> str:
@@ -123,14 +123,14 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
         if owner is not None and not _may_reenter(owner.wanted, wanted):
             raise BadRequest(f"owner must be a grant that covers {wanted}, got {owner!r}")
         self._wanted = wanted
-        self._place = backend_of(on)
+        self._backend = backend_of(on)
         self._owner = owner
         self._on_loss = on_loss
         self._blocks: Blocks[tuple[Grant, GrantBlock | None]] = Blocks()
 
     def __repr__(self) -> str:
-        promise = f", {self._place.promise}" if self._place.promise else ""
-        return f"<{type(self).__name__} {self._wanted.name} on {self._place!r}{promise}>"
+        caveat = f", {self._backend.caveat}" if self._backend.caveat else ""
+        return f"<{type(self).__name__} {self._wanted.name} on {self._backend!r}{caveat}>"
 
     async def acquire(self) -> Grant:
         """Acquires the lock without an `async with` block.
@@ -149,7 +149,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
                 raise LockLost(f"{self._wanted} was released by its owner; acquire it again without `owner`")
             _ = self._owner.token  # Raises LockLost if the grant is no longer valid.
             return self._owner
-        return self.grant(self._wanted, await self._place.enter(self._wanted))
+        return self.grant(self._wanted, await self._backend.acquire(self._wanted))
 
     async def __aenter__(self) -> Grant:
         grant = await self.acquire()

@@ -25,30 +25,30 @@ STALL_PER_WAITER_MS = 20
 T = TypeVar("T")
 
 
-async def run_in_turn(place: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle], Awaitable[T]]) -> T:
+async def run_in_turn(backend: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle], Awaitable[T]]) -> T:
     """Waits until all earlier waiters have left the queue, runs `work`, and leaves the queue.
 
     `work` can save a log entry by adding the handle's `removal` to its last transaction and then calling the handle's `end`.
     """
     while True:
         try:
-            line = await place.enter(LockRequest(kind, name, ttl, None, is_idle=True))
+            turn = await backend.acquire(LockRequest(kind, name, ttl, None, is_idle=True))
         except LockLost:
             continue  # The lease expired during the wait, so this waiter starts again at the back.
-        assert isinstance(line, KeyHandle), line
+        assert isinstance(turn, KeyHandle), turn
         try:
-            result = await work(line)
+            result = await work(turn)
         except GeneratorExit:
             raise  # The event loop has been closed, so no task can be started.
         except BaseException:
-            place.store.background.start(line.release())
+            backend.store.background.start(turn.release())
             raise
-        place.store.background.start(line.release())
+        backend.store.background.start(turn.release())
         return result
 
 
 async def run_in_turn_unless_stalled(
-    place: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle | None], Awaitable[T]]
+    backend: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle | None], Awaitable[T]]
 ) -> T:
     """Like `run_in_turn`, for `work` that never waits. Runs `work(None)` out of turn if the first waiter stalls, as after a crash."""
     interruption = BlockCancellation(may_yield=False)
@@ -57,20 +57,20 @@ async def run_in_turn_unless_stalled(
         interval_ms, first_token = STALL_MS, -1
         with suppress(QuorateError):
             while True:
-                await sleep(place.store.timing, interval_ms)
-                state = await describe(place.store, prefix_of(kind, name))
+                await sleep(backend.store.timing, interval_ms)
+                state = await describe(backend.store, prefix_of(kind, name))
                 if state.first_token == first_token:
                     break
                 interval_ms, first_token = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count), state.first_token
         interruption.interrupt()
 
-    async def work_at_head(line: KeyHandle) -> T:
+    async def work_at_head(turn: KeyHandle) -> T:
         checking.cancel()
-        return await work(line)
+        return await work(turn)
 
-    checking = place.store.background.start(interrupt_on_stall())
+    checking = backend.store.background.start(interrupt_on_stall())
     try:
-        return await run_in_turn(place, kind, name, ttl, work_at_head)
+        return await run_in_turn(backend, kind, name, ttl, work_at_head)
     except BaseException as error:
         if not interruption.end(error):
             raise

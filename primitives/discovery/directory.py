@@ -227,7 +227,7 @@ class KeyDirectory(Directory):
             self._changes.clear()
             for item in sorted(items.values(), key=attrgetter("mod_revision")):
                 self._add(item)
-            self._tell()
+            self._publish()
 
     def _apply(self, event: WatchEvent) -> None:
         if event.revision <= self._read_revision:
@@ -243,7 +243,7 @@ class KeyDirectory(Directory):
         if event.current is not None:
             self._add(event.current)
         self._changes.append([record.instance.address for record in (before, self._records.get(event.key)) if record is not None])
-        self._tell()
+        self._publish()
 
     def _add(self, item: KeyValue) -> None:
         self._items[item.key] = item
@@ -251,7 +251,7 @@ class KeyDirectory(Directory):
         if record is not None:
             self._records[item.key] = self._by_address.setdefault(record.instance.address, {})[item.key] = record
 
-    def _tell(self) -> None:
+    def _publish(self) -> None:
         self._version += 1
         self._services = None
         changed, self._changed = self._changed, asyncio.Event()
@@ -262,8 +262,8 @@ def directory_of(on: Client | Backend | Gossip, service: str = "") -> Directory:
     """Returns the directory of one service, or of all services. Callers with the same client and service share one directory."""
     if isinstance(on, Gossip):
         return GossipDirectory(on)
-    place = key_backend(on)
-    kept = place.kept.get((KeyDirectory, service))
+    backend = key_backend(on)
+    kept = backend.kept.get((KeyDirectory, service))
     if not isinstance(kept, KeyDirectory):
-        kept = place.kept[KeyDirectory, service] = KeyDirectory(place.store, service)
+        kept = backend.kept[KeyDirectory, service] = KeyDirectory(backend.store, service)
     return kept

@@ -90,18 +90,18 @@ class ServiceTransport(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if request.url.host != self._name:
             return await self._transport.handle_async_request(request)
-        unable: list[httpx.Response] = []
+        discarded: list[httpx.Response] = []
 
-        async def close_unable() -> None:
+        async def close_discarded() -> None:
             """Closes the discarded responses, each of which holds a connection."""
-            while unable:
-                await unable.pop().aclose()
+            while discarded:
+                await discarded.pop().aclose()
 
         async def send(instance: Instance, held: ExitStack) -> httpx.Response:
-            await close_unable()
+            await close_discarded()
             response = await self._transport.handle_async_request(request_to(instance, request))
             if response.status_code in RETRYABLE_STATUSES:
-                unable.append(response)
+                discarded.append(response)
                 raise RetryableResponse(response)
             if not response.is_closed:
                 assert isinstance(response.stream, httpx.AsyncByteStream), response
@@ -115,7 +115,7 @@ class ServiceTransport(httpx.AsyncBaseTransport):
         except RetryableResponse as error:
             return error.response
         except BaseException:  # The call ended during the backoff before its next attempt.
-            await close_unable()
+            await close_discarded()
             raise
 
     async def aclose(self) -> None:

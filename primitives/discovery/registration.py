@@ -11,6 +11,7 @@ from contextlib import suppress
 from inspect import isawaitable
 from types import TracebackType
 
+from quorate._renamed import RenamedMembers
 from quorate.clock import sleep, to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms
@@ -36,7 +37,7 @@ CHECK_TIMEOUT_S = 3.0
 """A health check that takes longer than this has failed."""
 
 
-class Registration:
+class Registration(RenamedMembers):
     """Registers an instance of a service while its `async with` block runs, so that clients can discover it.
 
     If the registration expires during an outage, it is restored automatically.
@@ -88,8 +89,8 @@ class Registration:
         self._check = None if check is None else check_of(check)
         self._check_every_ms = to_ms(check_every)
         self._ttl = ttl
-        self._place = key_backend(on)
-        self._store = self._place.store
+        self._backend = key_backend(on)
+        self._store = self._backend.store
         self._key = b""
         """The key of the registration, or empty outside the block. It is regenerated on each entry, so that forked workers do
         not share it.
@@ -102,7 +103,7 @@ class Registration:
         self._tasks: list[asyncio.Task[None]] = []
 
     def __repr__(self) -> str:
-        return f"<Registration {self.name} at {self.instance}{'' if self.is_healthy else ', unhealthy'} on {self._place!r}>"
+        return f"<Registration {self.name} at {self.instance}{'' if self.is_healthy else ', unhealthy'} on {self._backend!r}>"
 
     async def __aenter__(self) -> "Registration":
         """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if the block is already running."""
@@ -126,7 +127,7 @@ class Registration:
             self._tasks.pop().cancel()
         await self._remove()
 
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         """Schedules a new registration, because the lease and its key are lost.
 
         :meta private:
@@ -137,14 +138,14 @@ class Registration:
         """Writes the record, and retries until the outcome is certain."""
         record = Record(self.name, self.instance, self.is_healthy, this_process()).encode()
         while True:
-            session = await self._place.sessions.get(self._ttl)
+            session = await self._backend.sessions.get(self._ttl)
             if self._session is not None:
                 self._session.dependents.pop(self, None)
             self._session = session
             session.dependents[self] = None
             try:
-                answer, self._writing = session.join(self._key, (commands.put(self._key, record, lease=session.lease.id),))
-                await answer
+                pending, self._writing = session.add_to_batch(self._key, (commands.put(self._key, record, lease=session.lease.id),))
+                await pending
                 return
             except LeaseNotFound:
                 session.forget()

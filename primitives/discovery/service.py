@@ -117,7 +117,7 @@ class ServiceClient:
         self._guards = {idempotent: guard(idempotent=idempotent) for idempotent in (True, False)}
 
     def __repr__(self) -> str:
-        return f"<Service {self.name}: {self.balancer!r}>"
+        return f"<ServiceClient {self.name}: {self.balancer!r}>"
 
     async def instances(self) -> list[Instance]:
         """Returns the instances that are registered and healthy.

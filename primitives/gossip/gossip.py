@@ -210,7 +210,7 @@ class Gossip:
         node = self._started
         try:
             node.leave()
-            self._carry_out()
+            self._apply_effects()
             with suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_S_MAX):
                     await self._has_left.wait()
@@ -238,7 +238,7 @@ class Gossip:
             self._reload_due_ms = now_ms + RELOAD_MS
             self._keyring.reload()
         self._started.tick(now_ms)
-        self._carry_out()
+        self._apply_effects()
 
     def _receive(self, sender: str, data: bytes, is_stream: bool) -> None:
         if self._node is None:
@@ -255,7 +255,7 @@ class Gossip:
             program_logger().debug("malformed gossip packet", sender=sender, reason=str(error))
             return
         self._node.receive(sender, packet, is_stream=is_stream)
-        self._carry_out()
+        self._apply_effects()
 
     def _on_refused(self, sender: str, reason: str) -> None:
         self.refused_count += 1
@@ -263,12 +263,12 @@ class Gossip:
             self._warning_due_ms = now_ms + WARNING_MS
             program_logger().warning("gossip packet refused", sender=sender, reason=reason, count=self.refused_count)
 
-    def _carry_out(self) -> None:
+    def _apply_effects(self) -> None:
         effects = self._started.take()
         for event in effects.events:
             log = program_logger().warning if isinstance(event, NameTaken) else program_logger().info
             log(LOG_MESSAGES[type(event)], name=event.peer.name, address=event.peer.address)
-            self._events.tell(event)
+            self._events.publish(event)
         for send in effects.sends:
             data = encode(send.packet)
             self._network.send(send.to, self._keyring.encrypt(data) if self._keyring else data, is_stream=send.is_stream)

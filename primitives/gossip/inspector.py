@@ -23,19 +23,19 @@ class GossipInspector:
 
     def __init__(self, join: Sequence[str], *, key_file: Path | None = None) -> None:
         self._keyring = None if key_file is None else Keyring(key_file)
-        self.asked = ""
+        self.responder = ""
         """The address of the member that responded last."""
         self._addresses = list(join)
         self._stream: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def look(self) -> Sequence[Claim]:
+    async def query(self) -> Sequence[Claim]:
         """Returns the known state of each member, including those that are down. Raises Unavailable if no member responds."""
         if self._keyring is not None:
             self._keyring.reload()
         for address in self._addresses:
             try:
                 async with asyncio.timeout(TIMEOUT_S):
-                    claims = await self._ask(address)
+                    claims = await self._query_member(address)
             except (OSError, EOFError, TimeoutError):
                 self.close()
                 continue
@@ -52,12 +52,12 @@ class GossipInspector:
             self._stream[1].close()
         self._stream = None
 
-    async def _ask(self, address: str) -> Sequence[Claim]:
-        if self._stream is None or self.asked != address:
+    async def _query_member(self, address: str) -> Sequence[Claim]:
+        if self._stream is None or self.responder != address:
             self.close()
             host, port = split_address(address)
             self._stream = await asyncio.open_connection(host, port)
-            self.asked = address
+            self.responder = address
         reader, writer = self._stream
         question = encode(Packet((Look(),)))
         writer.write(frame(self._keyring.encrypt(question) if self._keyring else question))

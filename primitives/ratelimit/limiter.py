@@ -217,7 +217,7 @@ class RateLimiter(WaitingLimiter):
         """The keys that were last used before `_recent` was started. They are dropped together at `_drop_at`."""
         self._drop_at = 0
         self._warned_of_drop_at = -1
-        self._lines: dict[str, OrderedDict[Turn, None]] = {}
+        self._wait_queues: dict[str, OrderedDict[Turn, None]] = {}
         self._refused: dict[str, int] = {}
         self._events: Events[LimitingStarted | LimitingEnded] = Events()
         self._unlogged: list[tuple[int, object]] = []
@@ -227,16 +227,16 @@ class RateLimiter(WaitingLimiter):
     def __repr__(self) -> str:
         burst = f" burst={self._algorithm.burst}" if self.algorithm in WITH_BURST else ""
         worst = f"at most {self._algorithm.worst} in any {self.rate.period}"
-        return f"<Limiter {self.name} {self.rate}{burst} {self.algorithm}: {worst}, in this process>"
+        return f"<RateLimiter {self.name} {self.rate}{burst} {self.algorithm}: {worst}, in this process>"
 
     def __getstate__(self) -> dict[str, object]:
         """Returns the state for `pickle` and `copy.deepcopy`. A copy has the usage of the original, but neither its lock nor
         its waiters.
         """
-        return {name: value for name, value in vars(self).items() if name not in ("_lock", "_lines")}
+        return {name: value for name, value in vars(self).items() if name not in ("_lock", "_wait_queues")}
 
     def __setstate__(self, state: dict[str, object]) -> None:
-        vars(self).update(state, _lock=RLock(), _lines={})
+        vars(self).update(state, _lock=RLock(), _wait_queues={})
         call_in_forked_child(self)
 
     def allow(self, key: str = "", cost: int = 1) -> bool:
@@ -259,7 +259,7 @@ class RateLimiter(WaitingLimiter):
                 try:
                     self._lock.acquire()  # This is faster than `with`. It is inside `try`, so that a signal cannot leave the lock held.
                     now, state = self._now(), self._recent.get(key)
-                    if state is not None and now < self._drop_at and not (self._lines and key in self._lines):
+                    if state is not None and now < self._drop_at and not (self._wait_queues and key in self._wait_queues):
                         if count != 1:
                             now *= count
                         if state <= now:
@@ -283,7 +283,7 @@ class RateLimiter(WaitingLimiter):
             self._lock.acquire()
             now, state = self._now(), self._recent.get(key)
             # The common outcome of _decide for any algorithm and cost. A rejection changes no usage, so _decide can repeat it.
-            is_routine = state is not None and now < self._drop_at and key not in self._lines and key not in self._refused
+            is_routine = state is not None and now < self._drop_at and key not in self._wait_queues and key not in self._refused
             if is_routine and (state := self._algorithm.take(state, now, cost)) is not None:
                 self._recent[key] = state
                 return True
@@ -346,11 +346,11 @@ class RateLimiter(WaitingLimiter):
             return
         if cost > self._algorithm.burst or timeout == 0:
             raise self._refusal(key, cost)
-        await self._wait_in_line(key, cost, timeout)
+        await self._wait_in_queue(key, cost, timeout)
 
     async def __aenter__(self) -> Self:
         if not self.allow():
-            await self._wait_in_line("", 1, None)
+            await self._wait_in_queue("", 1, None)
         return self
 
     def events(self) -> AsyncIterator[LimitingStarted | LimitingEnded]:
@@ -376,7 +376,7 @@ class RateLimiter(WaitingLimiter):
     def _on_forked(self) -> None:
         """Resets the lock and the waiters, because the child has none of the parent's threads and event loops."""
         self._lock = RLock()
-        self._lines = {}
+        self._wait_queues = {}
 
     def _log(self) -> None:
         with self._lock:
@@ -388,17 +388,17 @@ class RateLimiter(WaitingLimiter):
         with self._lock:
             return rate_limited_error(self.name, self.rate, key, cost, self._retry_after(key, cost, self._now()))
 
-    async def _wait_in_line(self, key: str, cost: int, timeout: float | None) -> None:
+    async def _wait_in_queue(self, key: str, cost: int, timeout: float | None) -> None:
         """Waits in the queue of a key. Only the first waiter consults the algorithm, and each waiter that leaves wakes the first."""
         turn: Turn = asyncio.get_running_loop().create_future()
         began, give_up_at, timer = self._now(), None, None
         with self._lock:
-            line = self._lines.setdefault(key, OrderedDict())
-            if len(line) >= WAITERS_MAX:
+            wait_queue = self._wait_queues.setdefault(key, OrderedDict())
+            if len(wait_queue) >= WAITERS_MAX:
                 raise Overloaded(f"{self.name}: {WAITERS_MAX:,} tasks are already waiting{f' for {key}' if key else ''}")
-            if not line:
+            if not wait_queue:
                 wake(turn)
-            line[turn] = None
+            wait_queue[turn] = None
         try:
             if timeout is not None:
                 give_up_at = began + ceil(timeout * self._second)
@@ -407,7 +407,7 @@ class RateLimiter(WaitingLimiter):
             while True:
                 with self._lock:
                     now = self._now()
-                    if next(iter(line)) is not turn:
+                    if next(iter(wait_queue)) is not turn:
                         raise self._refusal(key, cost)
                     self._drop_unused(now)
                     if self._admit(key, cost, now):
@@ -418,8 +418,8 @@ class RateLimiter(WaitingLimiter):
                 await sleep(self._timing, ceil(wait * 1000 / self._second))
         finally:
             with self._lock:
-                line.pop(turn, None)
-                self._advance_line(key)
+                wait_queue.pop(turn, None)
+                self._advance_queue(key)
             if timer is not None:
                 timer.cancel()
             if observer is not None:
@@ -437,17 +437,17 @@ class RateLimiter(WaitingLimiter):
         """Admits or rejects a request that does not wait, and reports the outcome."""
         if now >= self._drop_at:
             self._drop_unused(now)
-        if key in self._lines:
-            self._advance_line(key)
-        if key not in self._lines and self._admit(key, cost, now):
+        if key in self._wait_queues:
+            self._advance_queue(key)
+        if key not in self._wait_queues and self._admit(key, cost, now):
             if key in self._refused:
-                self._tell(LimitingEnded(key, self._refused.pop(key)))
+                self._publish(LimitingEnded(key, self._refused.pop(key)))
             return True
         if key in self._refused:
             self._refused[key] += 1
         elif self._state(key) is not None or len(self._refused) < UNKNOWN_REFUSED_MAX:
             self._refused[key] = 1
-            self._tell(LimitingStarted(key, self._retry_after(key, cost, now)))
+            self._publish(LimitingStarted(key, self._retry_after(key, cost, now)))
         if observer is not None:
             observer.refused(self.name)
         return False
@@ -489,11 +489,11 @@ class RateLimiter(WaitingLimiter):
         self._drop_at = now + memory  # This comes first, so that a child forked in between cannot drop two generations.
         self._older, self._recent = older, {}
         for key in [key for key in list(self._refused) if key not in older]:
-            self._tell(LimitingEnded(key, self._refused.pop(key)))
+            self._publish(LimitingEnded(key, self._refused.pop(key)))
 
-    def _tell(self, event: LimitingStarted | LimitingEnded) -> None:
+    def _publish(self, event: LimitingStarted | LimitingEnded) -> None:
         self._unlogged.append((logging.INFO, event))
-        self._events.tell(event)
+        self._events.publish(event)
 
     def _wait(self, key: str, cost: int, now: int) -> int:
         """Returns the ticks until a rejected request may be admitted. The result is at least 1, because free capacity may belong to a
@@ -505,16 +505,16 @@ class RateLimiter(WaitingLimiter):
     def _retry_after(self, key: str, cost: int, now: int) -> float | None:
         return None if cost > self._algorithm.burst else self._wait(key, cost, now) / self._second
 
-    def _advance_line(self, key: str) -> None:
+    def _advance_queue(self, key: str) -> None:
         """Wakes the first waiter for the key. Waiters whose event loop was closed are removed, since they would block the queue forever."""
-        line = self._lines.get(key)
-        while line:
-            first = next(iter(line))
+        wait_queue = self._wait_queues.get(key)
+        while wait_queue:
+            first = next(iter(wait_queue))
             loop = first.get_loop()
             if not loop.is_closed() and (first.done() or call_in_loop(loop, partial(wake, first))):
                 return
-            line.pop(first, None)
-        self._lines.pop(key, None)
+            wait_queue.pop(first, None)
+        self._wait_queues.pop(key, None)
 
 
 def wake(turn: Turn) -> None:

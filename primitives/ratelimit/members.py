@@ -51,10 +51,10 @@ class LocalShare(RateLimiter):
 class ShareMembership:
     """Keeps a share in step with the number of processes."""
 
-    def __init__(self, place: KeyBackend, name: str, share: LocalShare, contact: OutageMonitor) -> None:
-        self._place = place
+    def __init__(self, backend: KeyBackend, name: str, share: LocalShare, monitor: OutageMonitor) -> None:
+        self._backend = backend
         self._share = share
-        self._contact = contact
+        self._monitor = monitor
         self._prefix = prefix_of("limit", name) + b"member/"
         self._following: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
@@ -70,12 +70,12 @@ class ShareMembership:
         """Returns once the number of processes is known. Raises the cluster's error if this process is refused."""
         if not is_running(self._following):
             self._answered, self._refusal = asyncio.Event(), None
-            self._following = self._place.store.background.start(self._follow())
+            self._following = self._backend.store.background.start(self._follow())
         await self._answered.wait()
         if self._refusal is not None:
             raise copy(self._refusal)
 
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         """Does nothing: `_count` notices that the lease is lost."""
 
     def _on_forked(self) -> None:
@@ -83,12 +83,12 @@ class ShareMembership:
         self._following = None
 
     async def _follow(self) -> None:
-        store = self._place.store
+        store = self._backend.store
         # The ID is generated here, so that forked workers count separately.
         key = self._prefix + f"{store.rng.getrandbits(64):016x}".encode()
         while True:
             try:
-                session = await self._place.sessions.get(TTL_S)
+                session = await self._backend.sessions.get(TTL_S)
                 session.dependents[self] = None
                 try:
                     await self._count(session, key)
@@ -107,10 +107,10 @@ class ShareMembership:
 
     async def _count(self, session: LeaseSession, key: bytes) -> None:
         """Joins, and keeps the share up to date until this process has to join again."""
-        store = self._place.store
+        store = self._backend.store
         start, end = commands.prefix(self._prefix)
-        joining = [commands.put(key, self._place.id, lease=session.lease.id), commands.range(start, end, count_only=True)]
-        found = final_range(await self._contact.answer(store.transaction([], joining)))
+        joining = [commands.put(key, self._backend.id, lease=session.lease.id), commands.range(start, end, count_only=True)]
+        found = final_range(await self._monitor.track(store.transaction([], joining)))
         is_member = True
 
         def note(event: WatchEvent) -> bool:

@@ -45,7 +45,7 @@ class OutageMonitor:
     """Records the cluster's responses to one limiter, and aborts the attempts that get no response."""
 
     def __init__(self, timing: Timing, timeout: float, clients: Sequence[Client]) -> None:
-        self.answer_count = 0
+        self.response_count = 0
         self._timing = timing
         self._timeout = timeout
         self._step_ms = ceil(to_ms(timeout) / CHECK_COUNT)
@@ -56,12 +56,12 @@ class OutageMonitor:
         self._verdict: QuorateError | None = None
         """The error of the last attempt that got no response, unless the cluster has responded since."""
 
-    async def answer(self, request: Awaitable[T]) -> T:
+    async def track(self, request: Awaitable[T]) -> T:
         """Awaits a request to the cluster, and records that a response arrived."""
-        answer = await request
-        self.answer_count += 1
+        response = await request
+        self.response_count += 1
         self._verdict = None
-        return answer
+        return response
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T:
         """Runs the requests for one decision.
@@ -116,13 +116,13 @@ class OutageMonitor:
 class AttemptWatchdog(Watchdog):
     """Cancels one attempt after a whole timeout of silence, or at `due_ms` if the cluster responds only to other attempts."""
 
-    def __init__(self, contact: OutageMonitor, due_ms: int) -> None:
-        Watchdog.__init__(self, contact._timing, contact._step_ms, lambda: contact.answer_count)
-        self._contact = contact
+    def __init__(self, monitor: OutageMonitor, due_ms: int) -> None:
+        Watchdog.__init__(self, monitor._timing, monitor._step_ms, lambda: monitor.response_count)
+        self._monitor = monitor
         self._due_ms = due_ms
-        self.overloads = contact._overloads()
+        self.overloads = monitor._overloads()
         """The clients' last Overloaded errors when the silence began."""
 
-    def _on_answered(self) -> bool:
-        self.overloads = self._contact._overloads()
+    def _on_response(self) -> bool:
+        self.overloads = self._monitor._overloads()
         return self._timing.now_ms() >= self._due_ms

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Literal, get_args
 
+from quorate._renamed import RenamedMembers
 from quorate.clock import sleep
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
@@ -78,7 +79,7 @@ class Chunk:
     until_ms: int
 
 
-class DistributedRateLimiter(WaitingLimiter):
+class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
     """A rate limiter that is shared by all processes that use the same name on a cluster. It applies the rate to each key separately.
 
     `take` and `require` return as soon as the decision is known. `wait`, `async with limiter` and a decorated `async def` wait until the
@@ -126,8 +127,8 @@ class DistributedRateLimiter(WaitingLimiter):
         self.name = name
         self.rate = parse_rate(rate)
         self.mode = mode
-        self._place = key_backend(on)
-        self._timing = self._place.store.timing
+        self._backend = key_backend(on)
+        self._timing = self._backend.store.timing
         self._fallback = fallback
         if mode not in get_args(Mode):
             raise BadRequest(f"mode must be one of {', '.join(get_args(Mode))}, got {mode!r}")
@@ -139,7 +140,7 @@ class DistributedRateLimiter(WaitingLimiter):
             )
         if groups and mode != "owner":
             raise BadRequest(f"groups requires owner mode, got {mode} mode")
-        store = self._place.store
+        store = self._backend.store
         client = store.client if isinstance(store, ClientStore) else None
         if mode == "owner" and client is None:
             raise BadRequest("owner mode requires a cluster; use another mode with an InMemoryBackend")
@@ -148,11 +149,11 @@ class DistributedRateLimiter(WaitingLimiter):
         self._hashing = Rendezvous(list(self._owners))
         self._burst = burst or self.rate.count
         self._share = LocalShare(name, self.rate, self._burst, self._timing)
-        self._contact = OutageMonitor(self._timing, timeout, [client] if client else [])
-        self._group_contacts = {group: OutageMonitor(self._timing, timeout, [self._owners[group]]) for group in groups}
+        self._monitor = OutageMonitor(self._timing, timeout, [client] if client else [])
+        self._group_monitors = {group: OutageMonitor(self._timing, timeout, [self._owners[group]]) for group in groups}
         """One monitor for each group, because the responses of one leader say nothing about another."""
-        self._members = ShareMembership(self._place, name, self._share, self._contact)
-        self._uses = UsageLog(store, prefix_of("limit", name) + b"use/", self.rate.period_s * 1000, self._contact)
+        self._members = ShareMembership(self._backend, name, self._share, self._monitor)
+        self._uses = UsageLog(store, prefix_of("limit", name) + b"use/", self.rate.period_s * 1000, self._monitor)
         self._chunk_size = max(1, self.rate.count // CHUNKS)
         self._chunks: OrderedDict[str, Chunk] = OrderedDict()
         """The unused quota by key, oldest first."""
@@ -167,10 +168,11 @@ class DistributedRateLimiter(WaitingLimiter):
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
-        return f"<SharedLimiter {self.name} {self.rate} {self.mode}: at most {self.most} in any {self.rate.period}, on {self._place!r}>"
+        bound = f"at most {self.max_per_period} in any {self.rate.period}"
+        return f"<DistributedRateLimiter {self.name} {self.rate} {self.mode}: {bound}, on {self._backend!r}>"
 
     @property
-    def most(self) -> int:
+    def max_per_period(self) -> int:
         """The maximum number of units that all processes together can admit for one key in any interval of one period.
 
         The bound holds while the cluster is reachable and the set of processes does not change.
@@ -204,25 +206,25 @@ class DistributedRateLimiter(WaitingLimiter):
         if cost < 0:
             raise negative_cost_error(cost)
         if self._chunks and (left := self._use_chunk(key, cost)) is not None:
-            return self._let_through(left)
+            return self._admitted(left)
         if self.mode == "local" and self._members.are_known and not self._outages:
             return self._share.take(short_key(key), cost=cost)
         group = ""
         if self.mode == "owner":
             key = key.encode("utf-8", "backslashreplace").decode()  # A lone surrogate cannot be encoded.
             group = self._hashing.node(key) if len(self._owners) > 1 else next(iter(self._owners))
-        contact = self._group_contacts.get(group, self._contact)
-        if contact in self._outages and self._timing.now_ms() < self._outages[contact]:
+        monitor = self._group_monitors.get(group, self._monitor)
+        if monitor in self._outages and self._timing.now_ms() < self._outages[monitor]:
             return self._share.take(short_key(key), cost=cost)
         try:
-            decision = await self._ask(contact, group, key, cost)
+            decision = await self._request_decision(monitor, group, key, cost)
         except (BadRequest, Forbidden, TooLarge):
             raise
         except QuorateError as error:
             if not self._fallback:
                 raise
             if not isinstance(error, REFUSALS):
-                self._on_outage(contact, error)
+                self._on_outage(monitor, error)
                 return self._share.take(short_key(key), cost=cost)
             decision = self._refuse_for_capacity(error)
         if not decision.allowed and self.mode != "local" and limiter.observer is not None:
@@ -283,21 +285,21 @@ class DistributedRateLimiter(WaitingLimiter):
         self._chunks.clear()
 
     @property
-    def _is_alone(self) -> bool:
+    def _is_disconnected(self) -> bool:
         return bool(self._outages)
 
-    def _on_outage(self, contact: OutageMonitor, error: QuorateError) -> None:
-        if not self._is_alone:
+    def _on_outage(self, monitor: OutageMonitor, error: QuorateError) -> None:
+        if not self._is_disconnected:
             program_logger().warning(
                 "rate limiter disconnected from the cluster", name=self.name, reason=str(error), parts=self._share.parts
             )
-            self._events.tell(LimiterDisconnected(str(error), self._share.parts))
-        self._outages[contact] = self._timing.now_ms() + RETRY_MS
+            self._events.publish(LimiterDisconnected(str(error), self._share.parts))
+        self._outages[monitor] = self._timing.now_ms() + RETRY_MS
 
-    def _on_answer(self, contact: OutageMonitor) -> None:
-        if self._outages.pop(contact, None) is not None and not self._is_alone:
+    def _on_response(self, monitor: OutageMonitor) -> None:
+        if self._outages.pop(monitor, None) is not None and not self._is_disconnected:
             program_logger().info("rate limiter reconnected to the cluster", name=self.name)
-            self._events.tell(LimiterReconnected())
+            self._events.publish(LimiterReconnected())
 
     def _refuse_for_capacity(self, error: QuorateError) -> RateLimitDecision:
         if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
@@ -307,35 +309,35 @@ class DistributedRateLimiter(WaitingLimiter):
             )
         return RateLimitDecision(False, 0, RETRY_MS / 1000, self.rate.period_s)
 
-    async def _ask(self, contact: OutageMonitor, group: str, key: str, cost: int) -> RateLimitDecision:
-        answer_count = contact.answer_count
+    async def _request_decision(self, monitor: OutageMonitor, group: str, key: str, cost: int) -> RateLimitDecision:
+        response_count = monitor.response_count
         # Otherwise the number of processes is not needed.
         if not self._members.are_known and (self._fallback or self.mode in ("local", "quota")):
-            await self._contact.attempt(self._members.join)
+            await self._monitor.attempt(self._members.join)
         if self.mode == "local":
-            self._on_answer(contact)
+            self._on_response(monitor)
             return self._share.take(short_key(key), cost=cost)
         if self.mode == "owner":
             client = self._owners[group]
-            decision = await contact.attempt(
-                lambda: contact.answer(owner.request_decision(client, self.name, self.rate, self._burst, key, cost))
+            decision = await monitor.attempt(
+                lambda: monitor.track(owner.request_decision(client, self.name, self.rate, self._burst, key, cost))
             )
         else:
-            decision = await contact.attempt(lambda: self._ask_log(key, cost))
-        if contact.answer_count > answer_count:  # A rejection from the local cache does not show that the cluster is back.
-            self._on_answer(contact)
+            decision = await monitor.attempt(lambda: self._decide_in_log(key, cost))
+        if monitor.response_count > response_count:  # A rejection from the local cache does not show that the cluster is back.
+            self._on_response(monitor)
         return decision
 
-    async def _ask_log(self, key: str, cost: int) -> RateLimitDecision:
+    async def _decide_in_log(self, key: str, cost: int) -> RateLimitDecision:
         if cost > self.rate.count:
             return RateLimitDecision(False, 0, None, self.rate.period_s)
         if not cost:
-            return self._let_through(self._left_of(key))
+            return self._admitted(self._left_of(key))
         if self.mode == "strict":
             if cost > STRICT_COST_MAX:
                 raise BadRequest(f"cost must be at most {STRICT_COST_MAX} in strict mode, got {cost}; use quota mode")
             left = await self._uses.add(key, cost, self.rate.count)
-            return self._refused() if left is None else self._let_through(left)
+            return self._refused() if left is None else self._admitted(left)
         async with self._taking.of(key):
             return await self._take_chunks(key, cost)
 
@@ -350,7 +352,7 @@ class DistributedRateLimiter(WaitingLimiter):
             if not free:
                 taken -= chunks * self._chunk_size - self.rate.count  # The last chunk is only the remainder of the rate.
             self._keep_chunk(key, taken)
-        return self._let_through(left)
+        return self._admitted(left)
 
     def _keep_chunk(self, key: str, taken: int) -> None:
         chunks, now_ms = self._chunks, self._timing.now_ms()
@@ -376,7 +378,7 @@ class DistributedRateLimiter(WaitingLimiter):
             del self._chunks[short_key(key)]
         return chunk.left
 
-    def _let_through(self, left: int) -> RateLimitDecision:
+    def _admitted(self, left: int) -> RateLimitDecision:
         return RateLimitDecision(True, left, 0.0, self.rate.period_s)
 
     def _refused(self) -> RateLimitDecision:

@@ -52,12 +52,12 @@ class Batch:
 class UsageLog:
     """One process's access to the uses of one limit."""
 
-    def __init__(self, store: KeyStore, prefix: bytes, period_ms: int, contact: OutageMonitor) -> None:
+    def __init__(self, store: KeyStore, prefix: bytes, period_ms: int, monitor: OutageMonitor) -> None:
         self._store = store
         self._timing = store.timing
         self._prefix = prefix
         self._period_ms = period_ms
-        self._contact = contact
+        self._monitor = monitor
         self.batch_ms = max(1, period_ms // BATCHES)
         self._batches: deque[Batch] = deque()
         """The live batches, oldest first. New keys go into the last one."""
@@ -81,23 +81,23 @@ class UsageLog:
             if self._timing.now_ms() < self._full[prefix]:
                 return None
             if await self._count(prefix) + number > most:
-                self._look_later(prefix)
+                self._recheck_later(prefix)
                 return None
             self._full.pop(prefix, None)
         await self._require_room()
         for _ in range(WRITES_MAX):
             left = await self._write(prefix, number, most)
             if left is not None and left < 0:
-                self._look_later(prefix)
+                self._recheck_later(prefix)
                 return None
             if left is not None:
                 return left
         raise Overloaded(f"{WRITES_MAX} writes to the cluster completed too late for their leases")
 
     async def _count(self, prefix: bytes) -> int:
-        return (await self._contact.answer(self._store.range(prefix=prefix, limit=1, keys_only=True))).total
+        return (await self._monitor.track(self._store.range(prefix=prefix, limit=1, keys_only=True))).total
 
-    def _look_later(self, prefix: bytes) -> None:
+    def _recheck_later(self, prefix: bytes) -> None:
         self._full[prefix] = self._timing.now_ms() + self.batch_ms // RECHECKS_PER_BATCH
         if len(self._full) > FULL_MAX:
             self._full.popitem(last=False)
@@ -122,7 +122,7 @@ class UsageLog:
         batch.key_count += number
         batch.pending_count += 1
         try:
-            result = await self._contact.answer(self._store.transaction([], operations))
+            result = await self._monitor.track(self._store.transaction([], operations))
         except LeaseNotFound:
             batch.open_until_ms = 0
             return None
@@ -135,13 +135,13 @@ class UsageLog:
         assert isinstance(before, RangeResult), before
         left = most - before.total - number
         if left < 0:
-            self._store.background.start(self._take_back(own))
+            self._store.background.start(self._delete_uses(own))
         elif batch.lease.left_ms < self._period_ms:  # If this process died now, the use would expire too early.
-            await self._take_back(own)
+            await self._delete_uses(own)
             return None
         return left
 
-    async def _take_back(self, keys: list[bytes]) -> None:
+    async def _delete_uses(self, keys: list[bytes]) -> None:
         with suppress(QuorateError):  # If the deletion fails, the keys expire with their lease.
             await self._store.transaction([], [commands.delete(key) for key in keys])
 
@@ -157,7 +157,7 @@ class UsageLog:
         if not self._has_open_batch(number):
             async with self._granting.of():
                 if not self._has_open_batch(number):
-                    lease = await self._contact.answer(self._store.lease(ttl=(self._period_ms + 2 * self.batch_ms + SPARE_MS) / 1000))
+                    lease = await self._monitor.track(self._store.lease(ttl=(self._period_ms + 2 * self.batch_ms + SPARE_MS) / 1000))
                     now_ms = self._timing.now_ms()
                     self._batches.append(Batch(lease, open_until_ms=now_ms + self.batch_ms, last_ms=now_ms))
                     if not is_running(self._expiring):

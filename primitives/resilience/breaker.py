@@ -168,7 +168,7 @@ class CircuitBreaker(BlockPolicy):
     def __repr__(self) -> str:
         calls, failed, slow = self._window.count()
         what = f" ({self._reason})" if self._state == "open" else f", {failed} of {calls} calls failed"
-        return f"<Breaker {self.name} {self._state}{what}{f', {slow} slow' if slow else ''}>"
+        return f"<CircuitBreaker {self.name} {self._state}{what}{f', {slow} slow' if slow else ''}>"
 
     @property
     def state(self) -> State:
@@ -276,13 +276,13 @@ class CircuitBreaker(BlockPolicy):
 
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
         def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
-            begun = self._begin_call()
+            start = self._begin_call()
             try:
                 result = function(*args, **kwargs)
             except BaseException as error:
-                self._end_call(begun, error)
+                self._end_call(start, error)
                 raise
-            self._end_call(begun, None)
+            self._end_call(start, None)
             return result
 
         return guarded
@@ -325,8 +325,8 @@ class CircuitBreaker(BlockPolicy):
         wait = (self._until_ns - now) / 1e9
         return BreakerOpen(f"{self.name} {self._reason}; the next trial call is in {round(wait, 1):g} s", retry_after=wait)
 
-    def _end_call(self, begun: CallStart, error: BaseException | None) -> None:
-        window, began_ns = begun
+    def _end_call(self, start: CallStart, error: BaseException | None) -> None:
+        window, began_ns = start
         if error is None and window is self._counting and not self._slow_ns:
             window.add()
             return
@@ -359,25 +359,25 @@ class CircuitBreaker(BlockPolicy):
         if is_late:
             return
         if self._state == "half-open":
-            self._judge_trials(error)
+            self._evaluate_trials(error)
         elif self._state == "closed" and (failed or slow):
-            self._judge(error)
+            self._evaluate(error)
 
-    def _judge(self, error: BaseException | None) -> None:
+    def _evaluate(self, error: BaseException | None) -> None:
         calls, failed, slow = self._window.count()
-        if calls >= self._minimum and self._is_too_much(calls, failed, slow):
+        if calls >= self._minimum and self._exceeds_threshold(calls, failed, slow):
             self._open(self._explain(error), self._now())
 
-    def _judge_trials(self, error: BaseException | None) -> None:
+    def _evaluate_trials(self, error: BaseException | None) -> None:
         """Opens or closes the breaker as soon as the unfinished trials can no longer change the outcome."""
         ended, failed, slow = self._window.count()
         missing = self._trials - ended
-        if self._is_too_much(self._trials, failed, slow):
+        if self._exceeds_threshold(self._trials, failed, slow):
             self._open(self._explain(error), self._now())
-        elif not self._is_too_much(self._trials, failed + missing, slow + missing):
+        elif not self._exceeds_threshold(self._trials, failed + missing, slow + missing):
             self._change("closed", "the trial calls succeeded")
 
-    def _is_too_much(self, calls: int, failed: int, slow: int) -> bool:
+    def _exceeds_threshold(self, calls: int, failed: int, slow: int) -> bool:
         return failed / calls >= self._failure_rate or slow / calls >= self._slow_rate
 
     def _explain(self, error: BaseException | None) -> str:
@@ -406,7 +406,7 @@ class CircuitBreaker(BlockPolicy):
         if state == before:
             return
         event = CircuitBreakerStateChanged(self.name, before, state, reason)
-        self._events.tell(event)
+        self._events.publish(event)
         self._unreported.append(event)
 
     def _report(self) -> None:
@@ -420,7 +420,7 @@ class CircuitBreaker(BlockPolicy):
 class CircuitBreakerCall:
     """The context manager for one call that `CircuitBreaker.call` returns. It records the outcome of the call on exit."""
 
-    __slots__ = ("_begun", "_breaker", "_failure")
+    __slots__ = ("_breaker", "_failure", "_start")
 
     def __init__(self, breaker: CircuitBreaker) -> None:
         self._breaker = breaker
@@ -435,13 +435,13 @@ class CircuitBreakerCall:
         self._failure = error
 
     def __enter__(self) -> "CircuitBreakerCall":
-        self._begun = self._breaker._begin_call()
+        self._start = self._breaker._begin_call()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if error is None or isinstance(error, GeneratorExit):
             error = self._failure or error
-        self._breaker._end_call(self._begun, error)
+        self._breaker._end_call(self._start, error)
 
     async def __aenter__(self) -> "CircuitBreakerCall":
         return self.__enter__()

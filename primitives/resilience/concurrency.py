@@ -10,6 +10,7 @@ from math import log10
 from types import TracebackType
 from typing import Literal
 
+from quorate._renamed import renamed_arguments
 from quorate.clock import Timing, boot_ns
 from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
@@ -28,14 +29,14 @@ class LimitAlgorithm(ABC):
     """An algorithm that computes the next limit from the current limit and one latency sample."""
 
     @abstractmethod
-    def next(self, limit: float, took: float) -> float:
-        """Returns the limit after a request that completed in `took` seconds while at least half of the limit was in use."""
+    def next(self, limit: float, latency_s: float) -> float:
+        """Returns the limit after a request that completed in `latency_s` seconds while at least half of the limit was in use."""
 
 
 class Aimd(LimitAlgorithm):
     """Additive increase, multiplicative decrease, as in TCP Reno. Only dropped requests lower the limit."""
 
-    def next(self, limit: float, took: float) -> float:
+    def next(self, limit: float, latency_s: float) -> float:
         return limit + 1 / limit  # The limit grows by one for each round of requests.
 
 
@@ -46,17 +47,17 @@ class Vegas(LimitAlgorithm):
     """The number of rounds of requests after which the minimum latency is measured again, because the route may have changed."""
 
     def __init__(self) -> None:
-        self._quickest = 0.0
+        self._min_latency_s = 0.0
         self._count = 0
 
-    def next(self, limit: float, took: float) -> float:
+    def next(self, limit: float, latency_s: float) -> float:
         self._count += 1
         if self._count > self.PROBE_ROUNDS * limit:
-            self._count, self._quickest = 0, 0.0
-        if not self._quickest or took < self._quickest:
-            self._quickest = took
+            self._count, self._min_latency_s = 0, 0.0
+        if not self._min_latency_s or latency_s < self._min_latency_s:
+            self._min_latency_s = latency_s
             return limit
-        queued = limit * (1 - self._quickest / took)
+        queued = limit * (1 - self._min_latency_s / latency_s)
         step = max(1.0, log10(limit))
         if queued <= step:
             return limit + 6 * step / limit
@@ -68,7 +69,7 @@ class Vegas(LimitAlgorithm):
 class Gradient2(LimitAlgorithm):
     """Netflix's Gradient2 algorithm, which compares each latency with the long-term average and allows a small queue."""
 
-    REMEMBERED = 600
+    SAMPLE_COUNT = 600
     TOLERANCE = 1.5
     """The factor by which a latency may exceed the average before the limit falls."""
     QUEUE = 4
@@ -78,12 +79,12 @@ class Gradient2(LimitAlgorithm):
         self._average = 0.0
         self._count = 0
 
-    def next(self, limit: float, took: float) -> float:
-        self._count = min(self._count + 1, self.REMEMBERED)
-        self._average += (took - self._average) / self._count
-        if self._average > 2 * took:
+    def next(self, limit: float, latency_s: float) -> float:
+        self._count = min(self._count + 1, self.SAMPLE_COUNT)
+        self._average += (latency_s - self._average) / self._count
+        if self._average > 2 * latency_s:
             self._average *= 0.95  # Latency has recovered after a long slow period, so the average decays faster.
-        gradient = max(0.5, min(1.0, self.TOLERANCE * self._average / took))
+        gradient = max(0.5, min(1.0, self.TOLERANCE * self._average / latency_s))
         return limit + self.SMOOTHING * (limit * gradient + self.QUEUE - limit)
 
 
@@ -115,7 +116,7 @@ class RequestBlock(BlockPolicy):
         limiter = self._limiter
         if not limiter._has_streams:
             limiter._has_streams |= is_entered_by_generator()
-        elif len(limiter._under_way) >= limiter.limit:
+        elif len(limiter._in_flight) >= limiter.limit:
             collect_abandoned_streams()
         return self._counted.__enter__()
 
@@ -161,34 +162,35 @@ class ConcurrencyLimiter(BlockPolicy):
         ```
     """
 
+    @renamed_arguments
     def __init__(
         self,
         name: str,
         *,
         algorithm: Literal["aimd", "vegas", "gradient2"] = "gradient2",
         initial: int = 20,
-        least: int = 1,
-        most: int = 1_000,
+        minimum: int = 1,
+        maximum: int = 1_000,
         clock: Timing | None = None,
     ) -> None:
         if algorithm not in ALGORITHMS:
             raise BadRequest(f"algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r}")
-        if not 1 <= least <= initial <= most:
+        if not 1 <= minimum <= initial <= maximum:
             raise BadRequest(
-                f"the limits must satisfy 1 <= minimum <= initial <= maximum, got minimum={least}, initial={initial}, maximum={most}"
+                f"the limits must satisfy 1 <= minimum <= initial <= maximum, got minimum={minimum}, initial={initial}, maximum={maximum}"
             )
         self.name = name
         self._adaptation = ALGORITHMS[algorithm]()
         self._limit = float(initial)
-        self._least, self._most = least, most
+        self._minimum, self._maximum = minimum, maximum
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
-        self._under_way: set[LimitedRequest] = set()
+        self._in_flight: set[LimitedRequest] = set()
         self._has_streams = False
         """True once a generator has entered."""
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
-        return f"<ConcurrencyLimiter {self.name} {len(self._under_way)} of {self.limit} in flight, in this process>"
+        return f"<ConcurrencyLimiter {self.name} {len(self._in_flight)} of {self.limit} in flight, in this process>"
 
     @property
     def limit(self) -> int:
@@ -213,30 +215,30 @@ class ConcurrencyLimiter(BlockPolicy):
     def _counted(self) -> Iterator[LimitedRequest]:
         request, began = LimitedRequest(), self._now()
         with STATE_LOCK:
-            if (count := len(self._under_way)) >= self.limit:
+            if (count := len(self._in_flight)) >= self.limit:
                 raise BulkheadFull(f"{self.name} has reached its current concurrency limit, with {count} in flight")
-            self._under_way.add(request)
-        is_answered = False
+            self._in_flight.add(request)
+        has_completed = False
         try:
             yield request
-            is_answered = True
+            has_completed = True
         except BaseException as error:
             if isinstance(error, TimeoutError | Refused) or is_timeout(error):
                 request.drop()
             raise
         finally:
-            took = max(1, self._now() - began) / self._second
+            latency_s = max(1, self._now() - began) / self._second
             with STATE_LOCK:
-                count = len(self._under_way)
-                self._under_way.discard(request)
+                count = len(self._in_flight)
+                self._in_flight.discard(request)
                 if request.is_dropped:
                     self._set(self._limit * BACKOFF_RATIO)
-                elif is_answered and count * 2 >= self._limit:
-                    self._set(self._adaptation.next(self._limit, took))
+                elif has_completed and count * 2 >= self._limit:
+                    self._set(self._adaptation.next(self._limit, latency_s))
 
     def _on_forked(self) -> None:
         """Forgets the requests in flight, because the parent's requests never end in the child."""
-        self._under_way = set()
+        self._in_flight = set()
 
     def _set(self, limit: float) -> None:
-        self._limit = max(self._least, min(self._most, limit))
+        self._limit = max(self._minimum, min(self._maximum, limit))

@@ -153,8 +153,8 @@ class Guard(BlockPolicy):
         self.name = name
         timing = clock or LoopTiming()
         if isinstance(attempts, int):
-            on, pause_max = Exception if retry_on is None else retry_on, min(BACKOFF_S_MAX, timeout or BACKOFF_S_MAX)
-            attempts = Retry(on=on, attempts=attempts, pause_max=pause_max, clock=clock, rng=rng)
+            on, backoff_max = Exception if retry_on is None else retry_on, min(BACKOFF_S_MAX, timeout or BACKOFF_S_MAX)
+            attempts = Retry(on=on, attempts=attempts, backoff_max=backoff_max, clock=clock, rng=rng)
         elif retry_on is not None:
             raise BadRequest(
                 f"retry_on requires attempts to be a number, got attempts={attempts!r}; with a Retry, pass on= to the Retry instead"

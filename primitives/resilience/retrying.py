@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 from typing import ParamSpec, TypeVar, cast, overload
 
+from quorate._renamed import renamed_arguments
 from quorate.backoff import Backoff
 from quorate.clock import LoopTiming, ManualClock, Timing, sleep, sleep_blocking
 from quorate.errors import BadRequest, Refused
@@ -39,7 +40,7 @@ class RetryBudget:
 
     def __init__(self, *, share: float = 0.2, free: int = 10) -> None:
         self._share = share
-        self._most = max(1, free)
+        self._capacity = max(1, free)
         self._left = float(free)
 
     def __repr__(self) -> str:
@@ -47,9 +48,9 @@ class RetryBudget:
 
     def count_call(self) -> None:
         """Adds the share of one call to the budget."""
-        if self._left < self._most:
+        if self._left < self._capacity:
             with STATE_LOCK:
-                self._left = min(self._most, self._left + self._share)
+                self._left = min(self._capacity, self._left + self._share)
 
     def spend(self) -> bool:
         """Takes one retry from the budget. Returns False if the budget is exhausted."""
@@ -99,24 +100,25 @@ class Retry(Policy):
         BadRequest: An argument is invalid.
     """
 
+    @renamed_arguments
     def __init__(
         self,
         *,
         on: RetryOn = Exception,
         attempts: int = 3,
-        pause: float = 0.05,
-        pause_max: float = BACKOFF_S_MAX,
+        backoff: float = 0.05,
+        backoff_max: float = BACKOFF_S_MAX,
         idempotent: bool = False,
         budget: RetryBudget | None = None,
         is_definite: Callable[[Exception], bool] = is_definite,
         clock: Timing | None = None,
         rng: Random | None = None,
     ) -> None:
-        if attempts < 1 or pause < 0:
-            raise BadRequest(f"attempts must be at least 1 and backoff at least 0, got {attempts} and {pause}")
+        if attempts < 1 or backoff < 0:
+            raise BadRequest(f"attempts must be at least 1 and backoff at least 0, got {attempts} and {backoff}")
         self._is_selected = predicate_of(on)
         self._attempts = attempts
-        self._backoff = Backoff(pause, pause_max, jitter=1)
+        self._backoff = Backoff(backoff, backoff_max, jitter=1)
         self._is_idempotent = idempotent
         self._budget = budget or RetryBudget()
         self._is_definite = is_definite
@@ -130,58 +132,58 @@ class Retry(Policy):
         raise BadRequest("a `with` block cannot be retried; move the code into a function and decorate that")
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        async def repeated(*args: P.args, **kwargs: P.kwargs) -> R:
+        async def retried(*args: P.args, **kwargs: P.kwargs) -> R:
             self._budget.count_call()
             attempt = 1
             while True:
                 try:
                     return await function(*args, **kwargs)
                 except Exception as error:
-                    pause_ms = self._pause_ms(error, attempt)
-                    if pause_ms is None:
+                    backoff_ms = self._backoff_ms(error, attempt)
+                    if backoff_ms is None:
                         raise
-                await sleep(self._timing, pause_ms)
+                await sleep(self._timing, backoff_ms)
                 attempt += 1
 
-        return repeated
+        return retried
 
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
-        def repeated(*args: P.args, **kwargs: P.kwargs) -> R:
+        def retried(*args: P.args, **kwargs: P.kwargs) -> R:
             self._budget.count_call()
             attempt = 1
             while True:
                 try:
                     return function(*args, **kwargs)
                 except Exception as error:
-                    pause_ms = self._pause_ms(error, attempt)
-                    if pause_ms is None:
+                    backoff_ms = self._backoff_ms(error, attempt)
+                    if backoff_ms is None:
                         raise
                 if isinstance(self._timing, ManualClock):
-                    self._timing.advance(pause_ms / 1000)
+                    self._timing.advance(backoff_ms / 1000)
                 else:
-                    sleep_blocking(pause_ms / 1000)
+                    sleep_blocking(backoff_ms / 1000)
                 attempt += 1
 
-        return repeated
+        return retried
 
-    def _pause_ms(self, error: Exception, attempt: int) -> int | None:
+    def _backoff_ms(self, error: Exception, attempt: int) -> int | None:
         """Returns the backoff before the next attempt, or None to stop. A retryable error then gets a note with the reason."""
         if not self._is_selected(error):
             return None
-        pause_s = self._backoff.jittered(self._backoff.delay(attempt - 1), self._rng)
+        backoff_s = self._backoff.jittered(self._backoff.delay(attempt - 1), self._rng)
         if isinstance(error, Refused):
-            pause_s = max(pause_s, error.retry_after or 0)
-        why = ""
+            backoff_s = max(backoff_s, error.retry_after or 0)
+        reason = ""
         if attempt < self._attempts:
             if not self._is_idempotent and not self._is_definite(error):
-                why = ": not retried because the call may have taken effect"
-            elif pause_s > self._backoff.longest:
-                why = ": not retried because retry_after exceeds the maximum backoff"
+                reason = ": not retried because the call may have taken effect"
+            elif backoff_s > self._backoff.longest:
+                reason = ": not retried because retry_after exceeds the maximum backoff"
             elif self._budget.spend():
-                return round(pause_s * 1000)
+                return round(backoff_s * 1000)
             else:
-                why = ": not retried because the retry budget is exhausted"
-        error.add_note(f"attempt {attempt} of {self._attempts}{why}")
+                reason = ": not retried because the retry budget is exhausted"
+        error.add_note(f"attempt {attempt} of {self._attempts}{reason}")
         return None
 
 
@@ -194,7 +196,7 @@ def retry(
     *,
     on: RetryOn = Exception,
     attempts: int = 3,
-    pause: float = 0.05,
+    backoff: float = 0.05,
     idempotent: bool = False,
     budget: RetryBudget | None = None,
     clock: Timing | None = None,
@@ -202,13 +204,14 @@ def retry(
 ) -> Retry: ...
 
 
+@renamed_arguments
 def retry(
     function: Callable[P, R] | None = None,
     /,
     *,
     on: RetryOn = Exception,
     attempts: int = 3,
-    pause: float = 0.05,
+    backoff: float = 0.05,
     idempotent: bool = False,
     budget: RetryBudget | None = None,
     clock: Timing | None = None,
@@ -244,5 +247,5 @@ def retry(
         async def fetch(url: str) -> bytes: ...
         ```
     """
-    made = Retry(on=on, attempts=attempts, pause=pause, idempotent=idempotent, budget=budget, clock=clock, rng=rng)
+    made = Retry(on=on, attempts=attempts, backoff=backoff, idempotent=idempotent, budget=budget, clock=clock, rng=rng)
     return made if function is None else made(function)

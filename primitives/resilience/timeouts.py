@@ -67,7 +67,7 @@ class TimeoutPolicy(BlockPolicy):
         self._timing = timing
 
     def __repr__(self) -> str:
-        return f"<TimeLimit {self._timeout_ms / 1000:g} s>"
+        return f"<Timeout {self._timeout_ms / 1000:g} s>"
 
     def _block(self) -> "TimedBlock":
         return TimedBlock(self._timing, self._timeout_ms, self._message)

@@ -47,7 +47,7 @@ class Measured:
         self.failed_count = self.call_count = 0
         self.refused: list[float] = []
 
-    def saw(self, host: str) -> None:
+    def record_queue(self, host: str) -> None:
         if host == DYING:
             self.last = perf_counter()
 
@@ -60,7 +60,7 @@ async def ask_dns(server: DnsServer, name: str, delay_s: float, measured: Measur
     resolver.cache = Cache()
     while True:
         for record in await resolver.resolve(f"{name}.internal", "A"):
-            measured.saw(record.to_text())
+            measured.record_queue(record.to_text())
         await asyncio.sleep(ASK_EVERY_S)
 
 
@@ -69,7 +69,7 @@ async def ask_service(client: Client, name: str, measured: Measured) -> None:
 
     async def reach(instance: Instance) -> None:
         host, port = instance.address.split(":")
-        measured.saw(host)
+        measured.record_queue(host)
         try:
             _, writer = await asyncio.open_connection(host, int(port))
         except OSError:

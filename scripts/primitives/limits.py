@@ -76,7 +76,7 @@ def measure(mode: str, *, kills: bool, kill_count: int = LEADERS_KILLED, seed: i
             cluster.heal()
         entries = applied(cluster) - before
         most = max(bisect_left(times_ns, begin + SECOND) - first for first, begin in enumerate(times_ns))
-        return Measured(limiters[0].most, most, steady_count / seconds, entries / len(times_ns), len(cut_off))
+        return Measured(limiters[0].max_per_period, most, steady_count / seconds, entries / len(times_ns), len(cut_off))
 
 
 def main() -> None:

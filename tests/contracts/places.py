@@ -49,7 +49,7 @@ def lock(name: str, *, timeout: float | None = None, ttl: float = LONG_S) -> Loc
 async def line_up(place: Backend, wanted: LockRequest) -> "asyncio.Task[LockHandle]":
     """One that waits, and is seen to."""
     before = {contender.token for contender in await place.contenders(wanted.kind, wanted.name)}
-    waiting = asyncio.create_task(place.enter(wanted))
+    waiting = asyncio.create_task(place.acquire(wanted))
 
     async def is_there() -> bool:
         return waiting.done() or any(contender.token not in before for contender in await place.contenders(wanted.kind, wanted.name))
@@ -79,7 +79,7 @@ def tasks() -> set["asyncio.Task[object]"]:
 class PlaceContract:
     async def test_one_at_a_time_is_in_by_the_order_in_which_they_came_and_tokens_grow(self, world: World, name: str) -> None:
         places = [await world.place() for _ in range(3)]
-        holds = [await places[0].enter(lock(name))]
+        holds = [await places[0].acquire(lock(name))]
         waiting = [await line_up(places[number % 3], lock(name)) for number in range(6)]
         for number, each in enumerate(waiting):
             assert not any(later.done() for later in waiting[number:])
@@ -91,7 +91,7 @@ class PlaceContract:
 
     async def test_others_see_who_holds_it_and_who_waits(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        hold = await place.enter(lock(name))
+        hold = await place.acquire(lock(name))
         waiting = await line_up(other, lock(name))
         await hold.proclaim("at home")
         seen = await other.contenders("lock", name)
@@ -105,7 +105,7 @@ class PlaceContract:
 
     async def test_a_waiting_task_without_a_reference_survives_a_garbage_collection(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        hold = await place.enter(lock(name))
+        hold = await place.acquire(lock(name))
         waiting = weakref.ref(await line_up(other, lock(name)))
         await other.contenders("lock", name)  # the waiter's own requests are answered by now
         gc.collect()
@@ -117,10 +117,10 @@ class PlaceContract:
 
     async def test_whoever_gives_up_leaves_nothing_behind(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        hold = await place.enter(lock(name))
+        hold = await place.acquire(lock(name))
         for timeout in doubling(0.1, "it lines up, and is told who holds the lock"):
             with pytest.raises(Busy, match=r"pid|there was no answer") as refused:
-                await other.enter(lock(name, timeout=timeout))
+                await other.acquire(lock(name, timeout=timeout))
             if "pid" in refused.value.message:
                 break
 
@@ -129,13 +129,13 @@ class PlaceContract:
 
         await until(has_gone)
         await hold.release()
-        await (await other.enter(lock(name, timeout=0))).release()
+        await (await other.acquire(lock(name, timeout=0))).release()
 
     async def test_with_no_time_to_wait_it_gets_in_or_never_lines_up(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        hold = await place.enter(lock(name, timeout=0))
+        hold = await place.acquire(lock(name, timeout=0))
         with pytest.raises(Busy, match="pid"):
-            await other.enter(lock(name, timeout=0))
+            await other.acquire(lock(name, timeout=0))
 
         assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
         await hold.release()
@@ -143,12 +143,12 @@ class PlaceContract:
     @pytest.mark.parametrize("is_held", [False, True])
     async def test_cancellation_anywhere_leaves_neither_a_contender_nor_a_task(self, world: World, name: str, is_held: bool) -> None:
         place = await world.place()
-        await (await place.enter(lock(name))).release()
+        await (await place.acquire(lock(name))).release()
         before = tasks()
-        hold = await place.enter(lock(name)) if is_held else None
+        hold = await place.acquire(lock(name)) if is_held else None
 
         async def acquires_within(turn_count: int) -> bool:
-            entering = asyncio.create_task(place.enter(lock(name)))
+            entering = asyncio.create_task(place.acquire(lock(name)))
             for _ in range(turn_count):
                 await asyncio.sleep(0)
             entering.cancel()
@@ -180,34 +180,34 @@ class PlaceContract:
     async def test_a_cancelled_release_is_one(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         for turns in range(1, 20):
-            hold = await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)
+            hold = await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)
             releasing = asyncio.create_task(hold.release())
             for _ in range(turns):
                 await asyncio.sleep(0)
             releasing.cancel()
             await asyncio.wait([releasing])
-        await (await asyncio.wait_for(other.enter(lock(name)), PATIENCE_S)).release()
+        await (await asyncio.wait_for(other.acquire(lock(name)), PATIENCE_S)).release()
 
     async def test_a_repeated_release_frees_nobody_else(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        first = await place.enter(lock(name))
+        first = await place.acquire(lock(name))
         await first.release()
-        second = await place.enter(lock(name))
+        second = await place.acquire(lock(name))
         await first.release()
         with pytest.raises(Busy):
-            await other.enter(lock(name, timeout=0))
+            await other.acquire(lock(name, timeout=0))
         await second.release()
 
     async def test_a_lock_outlives_its_ttl_while_its_holder_lives(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         for ttl in doubling(SHORT_S, "the lock is renewed"):
             with suppress(LockLost):
-                hold = await place.enter(lock(name, ttl=ttl))
+                hold = await place.acquire(lock(name, ttl=ttl))
                 with suppress(Busy):
-                    following = await other.enter(lock(name, timeout=1.5 * ttl))
-                    assert not hold.is_certain
+                    following = await other.acquire(lock(name, timeout=1.5 * ttl))
+                    assert not hold.is_valid
                     await following.release()
-                is_kept = hold.is_certain
+                is_kept = hold.is_valid
                 await hold.release()
                 if is_kept:
                     break
@@ -217,33 +217,33 @@ class PlaceContract:
         for ttl in doubling(SHORT_S, "a lease lives while its holder is connected"):
             with suppress(LockLost):
                 key = f"{name}-{ttl}"  # An attempt that is given up may leave its lock held.
-                hold = await place.enter(lock(key, ttl=ttl))
+                hold = await place.acquire(lock(key, ttl=ttl))
                 with world.cut_off(place):
-                    following = await asyncio.wait_for(other.enter(lock(key)), PATIENCE_S)
+                    following = await asyncio.wait_for(other.acquire(lock(key)), PATIENCE_S)
 
-                    assert not hold.is_certain
+                    assert not hold.is_valid
                     assert following.token > hold.token
                     await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
 
                 await hold.release()
                 with pytest.raises(Busy):
-                    await place.enter(lock(key, timeout=0, ttl=ttl))
+                    await place.acquire(lock(key, timeout=0, ttl=ttl))
                 await following.release()
-                again = await asyncio.wait_for(place.enter(lock(key, ttl=ttl)), PATIENCE_S)
+                again = await asyncio.wait_for(place.acquire(lock(key, ttl=ttl)), PATIENCE_S)
                 assert again.token > following.token
-                is_certain = again.is_certain
+                is_valid = again.is_valid
                 await again.release()
-                if is_certain:
+                if is_valid:
                     break
 
     async def test_a_waiter_that_is_cut_off_is_told_and_not_waited_for(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        hold = await place.enter(lock(name))
+        hold = await place.acquire(lock(name))
         waiting = await line_up(other, lock(name, ttl=SHORT_S))
         with world.cut_off(other), pytest.raises(LockLost):
             await asyncio.wait_for(waiting, PATIENCE_S)
         await hold.release()
-        await (await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)).release()
+        await (await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)).release()
 
     async def test_a_block_is_cancelled_when_its_lock_is_lost(self, world: World, name: str) -> None:
         place = await world.place()
@@ -276,9 +276,9 @@ class PlaceContract:
     async def test_a_semaphore_lets_so_many_in(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         wanted = LockRequest("semaphore", name, LONG_S, None, permits=3)
-        holds = [await asyncio.wait_for(each.enter(wanted), PATIENCE_S) for each in (place, other, place)]
+        holds = [await asyncio.wait_for(each.acquire(wanted), PATIENCE_S) for each in (place, other, place)]
         waiting = [await line_up(other, wanted), await line_up(place, wanted)]
-        await (await place.enter(lock(name, timeout=0))).release()  # of another kind, of the same name
+        await (await place.acquire(lock(name, timeout=0))).release()  # of another kind, of the same name
         assert not any(each.done() for each in waiting)
         await holds.pop(1).release()
         holds.append(await asyncio.wait_for(waiting[0], PATIENCE_S))
@@ -286,7 +286,7 @@ class PlaceContract:
         await holds.pop(0).release()
         holds.append(await asyncio.wait_for(waiting[1], PATIENCE_S))
         with pytest.raises(Busy):
-            await place.enter(LockRequest("semaphore", name, LONG_S, 0, permits=3))
+            await place.acquire(LockRequest("semaphore", name, LONG_S, 0, permits=3))
         for hold in holds:
             await hold.release()
 
@@ -304,5 +304,5 @@ class PlaceContract:
                 with world.cut_off(place):
                     second = await asyncio.wait_for(terms.get(), PATIENCE_S)
 
-                    assert not first.hold.is_certain
+                    assert not first.hold.is_valid
                     assert second.hold.token > first.hold.token

@@ -69,9 +69,9 @@ class Crowd:
         self.place = await self.world.place()
         places = [await self.world.place() for _ in range(self.count // WAITERS_PER_PROCESS if is_spread else 1)]
         for place in places:  # connects and opens a session
-            await (await place.enter(lock(self.name + "/first use", 0, 0))).release()
+            await (await place.acquire(lock(self.name + "/first use", 0, 0))).release()
         first = self.want(self.name, self.count, 0)
-        self.holds = [await self.place.enter(first) for _ in range(first.permits)]
+        self.holds = [await self.place.acquire(first) for _ in range(first.permits)]
         self.began = await self.world.cost()
         self.waiters = [asyncio.create_task(self._take_turn(places[number % len(places)], number + 1)) for number in range(self.count)]
 
@@ -82,7 +82,7 @@ class Crowd:
         assert [] == [waiter for waiter in self.waiters if waiter.done()]
 
     async def _take_turn(self, place: Backend, number: int) -> None:
-        await (await place.enter(self.want(self.name, self.count, number))).release()
+        await (await place.acquire(self.want(self.name, self.count, number))).release()
 
     async def finish(self) -> None:
         for hold in self.holds:
@@ -143,7 +143,7 @@ class ScalingContract:
             began = await world.cost()
             for _ in range(SAMPLE_COUNT):
                 with pytest.raises(Busy, match="pid"):
-                    await crowd.place.enter(LockRequest("lock", crowd.name, LONG_S, 0))
+                    await crowd.place.acquire(LockRequest("lock", crowd.name, LONG_S, 0))
             cost = await world.cost() - began
             await crowd.finish()
             return Cost(cost.requests, cost.bytes).per(SAMPLE_COUNT)

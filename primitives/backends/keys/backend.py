@@ -38,10 +38,10 @@ class KeyBackend(Backend):
     def __repr__(self) -> str:
         return repr(self.store)
 
-    async def enter(self, wanted: LockRequest) -> LockHandle:
+    async def acquire(self, wanted: LockRequest) -> LockHandle:
         if wanted.delay:
-            return await DelayedWaiter(MarkedEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).enter()
-        return await NotifiedWaiter(QueueEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).enter()
+            return await DelayedWaiter(MarkedEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
+        return await NotifiedWaiter(QueueEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         return [contender for _, contender in queue_of(await read_queue(self.store, prefix_of(kind, name)))]
@@ -79,16 +79,16 @@ def backend_of(on: Client | Backend) -> Backend:
     if isinstance(on, Backend):
         return on
     internals = internals_of(on)
-    place = internals.kept.get(KeyBackend)
-    if not isinstance(place, KeyBackend):
-        place = internals.kept[KeyBackend] = KeyBackend(ClientStore(on))
-        internals.at_close.append(place.sessions.close)
-    return place
+    backend = internals.kept.get(KeyBackend)
+    if not isinstance(backend, KeyBackend):
+        backend = internals.kept[KeyBackend] = KeyBackend(ClientStore(on))
+        internals.at_close.append(backend.sessions.close)
+    return backend
 
 
 def key_backend(on: Client | Backend) -> KeyBackend:
     """Like `backend_of`, but for the primitives that need a key-value service. Raises BadRequest for any other backend."""
-    place = backend_of(on)
-    if not isinstance(place, KeyBackend):
-        raise BadRequest(f"this primitive requires a Quorate cluster or an InMemoryBackend, got {place!r}")
-    return place
+    backend = backend_of(on)
+    if not isinstance(backend, KeyBackend):
+        raise BadRequest(f"this primitive requires a Quorate cluster or an InMemoryBackend, got {backend!r}")
+    return backend

@@ -49,8 +49,8 @@ class QueueEntry:
             put = commands.put(self.key, waiter.description(), lease=session.lease.id)
             try:
                 # The read comes first because the queue is nearly always empty before the write, which makes it cheapest for each node.
-                answer, self.writing = session.join(self.prefix, (put,), (sample,))
-                result = await answer
+                pending, self.writing = session.add_to_batch(self.prefix, (put,), (sample,))
+                result = await pending
             except LeaseNotFound:
                 self.detach()
                 session.forget()
@@ -98,7 +98,7 @@ class QueueEntry:
         return not deletion.deleted
 
     def _send_removal(self) -> Awaitable[TxnResult]:
-        return self.session.join(self.key, (commands.delete(self.key),))[0]
+        return self.session.add_to_batch(self.key, (commands.delete(self.key),))[0]
 
     def removed(self) -> LockLost:
         return LockLost(f"{self.wanted}: this process was removed from the wait queue by another client")

@@ -22,7 +22,7 @@ class KeyWaiter(Waiter):
         self._older: list[KeyValue] = []
         """The older contenders as last seen, if all of them have been read."""
 
-    async def _line_up(self) -> LockHandle:
+    async def _join_and_wait(self) -> LockHandle:
         return self._hold(await self._acquire())
 
     async def _acquire(self) -> int:
@@ -61,11 +61,11 @@ class KeyHandle(LockHandle):
         return 0 if self.lost.is_set() else self.entry.session.lease.left_ms
 
     @property
-    def is_certain(self) -> bool:
+    def is_valid(self) -> bool:
         """Safeguard: a holder that cannot renew its lease stops by its own clock, before the cluster admits the next one."""
         return self.left_ms > 0
 
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         self.lose(f"was not renewed for {self.entry.wanted.ttl:g} s")
 
     def end(self) -> None:

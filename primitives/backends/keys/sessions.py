@@ -57,7 +57,7 @@ class LeaseSession:
         self.turns = TurnSubscription(store, lease.id)
         self._store = store
         self._loop = asyncio.get_running_loop()  # The loop is cached, because get_running_loop makes a system call.
-        self._joined = WriteBatch()
+        self._batch = WriteBatch()
         self._watching = store.background.start(self._watch())
 
     @property
@@ -81,7 +81,7 @@ class LeaseSession:
         with suppress(RuntimeError):  # A task of a closed event loop may still be waiting for the event.
             self.lease.lost.set()
 
-    def join(
+    def add_to_batch(
         self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()
     ) -> tuple["asyncio.Future[TxnResult]", WriteBatch]:
         """Adds a transaction to the current batch, and returns the future of its result and the batch.
@@ -89,25 +89,25 @@ class LeaseSession:
         A batch never contains two transactions with the same `name`, so revisions order the writes under each name. All reads of a batch
         come before its writes. Cancelling one future does not affect the other transactions.
         """
-        joined = self._joined
-        if not joined.names or name in joined.names or len(joined.names) >= BATCH_COUNT_MAX:
-            joined = self._joined = WriteBatch()
-            self._store.background.start(self._write_joined(joined))
+        batch = self._batch
+        if not batch.names or name in batch.names or len(batch.names) >= BATCH_COUNT_MAX:
+            batch = self._batch = WriteBatch()
+            self._store.background.start(self._write_batch(batch))
         future: asyncio.Future[TxnResult] = self._loop.create_future()
-        joined.names.add(name)
-        joined.reads += reads
-        joined.writes += writes
-        read_count, write_count = len(joined.reads), len(joined.writes)
-        joined.waiting.append(BatchEntry(future, slice(read_count - len(reads), read_count), slice(write_count - len(writes), write_count)))
-        return future, joined
+        batch.names.add(name)
+        batch.reads += reads
+        batch.writes += writes
+        read_count, write_count = len(batch.reads), len(batch.writes)
+        batch.waiting.append(BatchEntry(future, slice(read_count - len(reads), read_count), slice(write_count - len(writes), write_count)))
+        return future, batch
 
-    async def _write_joined(self, joined: WriteBatch) -> None:
-        if joined is self._joined:
-            self._joined = WriteBatch()
+    async def _write_batch(self, batch: WriteBatch) -> None:
+        if batch is self._batch:
+            self._batch = WriteBatch()
         try:
-            await self._write_all(joined.reads, joined.writes, joined.waiting)
+            await self._write_all(batch.reads, batch.writes, batch.waiting)
         finally:
-            joined.has_ended.set()
+            batch.has_ended.set()
 
     async def _write_all(self, reads: list[Operation], writes: list[Operation], waiting: list[BatchEntry]) -> None:
         try:
@@ -160,7 +160,7 @@ class LeaseSession:
     async def _watch(self) -> None:
         await self.lease.lost.wait()
         for dependent in list(self.dependents):
-            dependent.cut_off()
+            dependent.on_session_lost()
 
 
 class LeaseSessionPool(SessionPool[LeaseSession]):

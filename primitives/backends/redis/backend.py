@@ -68,10 +68,10 @@ class SharedPoolState:
             if self._is_cluster
             else Pipeline(self._source.make_connection, timing, background)
         )
-        news = Notifications(requests.new_connection, timing, background, self.warn_of_channels, has_list=not self._is_cluster)
+        news = Notifications(requests.new_connection, timing, background, self.warn_about_channels, has_list=not self._is_cluster)
         return LoopConnections(requests, news, background, WeakSet())
 
-    def warn_of_channels(self, reason: str) -> None:
+    def warn_about_channels(self, reason: str) -> None:
         if not self._has_warned:
             self._has_warned = True
             program_logger().warning(
@@ -106,7 +106,7 @@ class RedisBackend(Backend):
         ```
     """
 
-    promise = "where a failover can admit two holders and repeat tokens"
+    caveat = "where a failover can admit two holders and repeat tokens"
     """The guarantees that Redis loses in a failover."""
 
     def __init__(self, redis: "Redis | RedisCluster") -> None:
@@ -177,14 +177,14 @@ class RedisBackend(Backend):
             await link.background.close()
             await link.requests.close()
 
-    async def enter(self, wanted: LockRequest) -> LockHandle:
+    async def acquire(self, wanted: LockRequest) -> LockHandle:
         """Waits until the lock is acquired. See `Backend.acquire`.
 
         Raises:
             BadRequest: The request is for a shared lock or has a lock delay.
         """
         reject_cluster_only_features(wanted, "Redis")
-        return await RedisWaiter(self, wanted).enter()
+        return await RedisWaiter(self, wanted).acquire()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""
@@ -213,8 +213,8 @@ class RedisBackend(Backend):
             raise translate_error(repr(self), error) from error
         return reply
 
-    def _answer_count(self) -> int:
-        return self._link().requests.answer_count
+    def _response_count(self) -> int:
+        return self._link().requests.response_count
 
     def _keys_of(self, kind: str, name: str) -> list[str]:
         return keys_of(kind, name, is_tagged=self._is_cluster)
@@ -241,57 +241,57 @@ class EntryStatus(NamedTuple):
 class RedisEntry:
     """One contender's entry in a Redis wait queue. It exists for as long as it is renewed."""
 
-    def __init__(self, place: RedisBackend, wanted: LockRequest) -> None:
-        self.place = place
-        self.id = f"{place.id}/{SystemRandom().getrandbits(64):016x}"
+    def __init__(self, backend: RedisBackend, wanted: LockRequest) -> None:
+        self.backend = backend
+        self.id = f"{backend.id}/{SystemRandom().getrandbits(64):016x}"
         self.ttl_ms = to_ms(wanted.ttl)
-        self.cut_off: Callable[[], None] = lambda: None
+        self.on_session_lost: Callable[[], None] = lambda: None
         """The callback that is called when the entry may have expired."""
         self.failure = ""
         """The error of the latest request, or an empty string if that request succeeded."""
         self._wanted = wanted
-        self._keys = place._keys_of(wanted.kind, wanted.name)
+        self._keys = backend._keys_of(wanted.kind, wanted.name)
         self._priority = Priority.NEWCOMER
         self._joining: Request | None = None
         """The request to join the queue, until its reply arrives."""
-        self._certain_ms = 0
+        self._valid_until_ms = 0
         self._expiry: Cancellable | None = None
 
     @property
     def left_ms(self) -> int:
         """How long the entry is certain to exist, by this process's clock."""
-        return max(0, self._certain_ms - self.place.timing.now_ms())
+        return max(0, self._valid_until_ms - self.backend.timing.now_ms())
 
     @property
     def may_exist(self) -> bool:
         return self._expiry is not None or (self._joining is not None and self._joining.sent_ms is not None)
 
-    async def stand(self, mode: str, description: str) -> EntryStatus:
+    async def join_or_renew(self, mode: str, description: str) -> EntryStatus:
         """Runs the JOIN_OR_RENEW script."""
         arguments = self.id, self._wanted.permits, self.ttl_ms, mode, description
         request = Request.of_script(JOIN_OR_RENEW, self._keys, *arguments, priority=self._priority)
         if mode != "stay":
             self._joining = request
         try:
-            found = await self.place._call(request)
+            found = await self.backend._call(request)
         except QuorateError as error:
             self.failure = str(error)
             raise
-        answer = EntryStatus(text(found[0]), *found[1:])
+        status = EntryStatus(text(found[0]), *found[1:])
         self._joining, self.failure = None, ""
-        if answer.state in ("in", "waits"):
+        if status.state in ("in", "waits"):
             assert request.sent_ms is not None, request
-            self._priority = Priority.HOLDER if answer.state == "in" else Priority.WAITER
-            self._certain_ms = max(self._certain_ms, request.sent_ms + self.ttl_ms)
+            self._priority = Priority.HOLDER if status.state == "in" else Priority.WAITER
+            self._valid_until_ms = max(self._valid_until_ms, request.sent_ms + self.ttl_ms)
             if self._expiry is None:
-                self._expiry = self.place.timing.call_later(self.left_ms, self._watch_expiry)
-        return answer
+                self._expiry = self.backend.timing.call_later(self.left_ms, self._watch_expiry)
+        return status
 
     def _watch_expiry(self) -> None:
         if self.left_ms > 0:
-            self._expiry = self.place.timing.call_later(self.left_ms, self._watch_expiry)
+            self._expiry = self.backend.timing.call_later(self.left_ms, self._watch_expiry)
         else:
-            self.cut_off()
+            self.on_session_lost()
 
     def stop(self) -> None:
         if self._expiry is not None:
@@ -301,13 +301,13 @@ class RedisEntry:
         """Runs the LEAVE script. Returns True if another client had removed the entry before it expired."""
         arguments = self.id, self._wanted.permits, self.ttl_ms, "sure" if self._joining is None else "unsure"
         request = Request.of_script(LEAVE, self._keys, *arguments, priority=min(self._priority, Priority.WAITER))
-        was_there, cannot_publish = await self.place._call(request)
+        was_there, cannot_publish = await self.backend._call(request)
         if cannot_publish:
-            self.place._shared.warn_of_channels("PUBLISH was refused")
+            self.backend._shared.warn_about_channels("PUBLISH was refused")
         # A retried request also finds no entry if the first attempt has removed it.
         return not was_there and request.run_count == 1 and self.left_ms > 0
 
-    async def leave_in_the_end(self) -> None:
+    async def leave_with_retries(self) -> None:
         """Retries `leave` until it succeeds or the entry has expired."""
         with suppress(TimeoutError, Forbidden):
             async with asyncio.timeout(self._wanted.ttl):
@@ -318,61 +318,61 @@ class RedisEntry:
                     except Forbidden:
                         raise
                     except QuorateError:
-                        await sleep(self.place.timing, RETRY_MS)
+                        await sleep(self.backend.timing, RETRY_MS)
 
 
 class RedisWaiter(Waiter):
-    def __init__(self, place: RedisBackend, wanted: LockRequest) -> None:
-        super().__init__(wanted, place.timing, place.id)
-        self.place = place
-        self.entry = RedisEntry(place, wanted)
-        self.entry.cut_off = self.cut_off
+    def __init__(self, backend: RedisBackend, wanted: LockRequest) -> None:
+        super().__init__(wanted, backend.timing, backend.id)
+        self.backend = backend
+        self.entry = RedisEntry(backend, wanted)
+        self.entry.on_session_lost = self.on_session_lost
         self._leaving: asyncio.Task[None] | None = None
 
-    async def enter(self) -> LockHandle:
+    async def acquire(self) -> LockHandle:
         try:
-            return await super().enter()
+            return await super().acquire()
         finally:
             if self._leaving is not None:
                 # The program may exit after this, which would cancel its background tasks. Other waiters would then wait for the TTL.
                 await asyncio.wait([self._leaving], timeout=LEAVE_S)
 
-    def why_not(self) -> QuorateError:
-        error = super().why_not()
+    def failure_error(self) -> QuorateError:
+        error = super().failure_error()
         return type(error)(f"{error}; {self.entry.failure}") if self.entry.failure else error
 
-    async def _line_up(self) -> LockHandle:
-        answer = await (self._try() if self.wanted.timeout == 0 else self._join())
-        return RedisHandle(self, answer.number)
+    async def _join_and_wait(self) -> LockHandle:
+        status = await (self._try() if self.wanted.timeout == 0 else self._join())
+        return RedisHandle(self, status.number)
 
     async def _try(self) -> EntryStatus:
         try:
-            async with inactivity_timeout(self._timing, self.place._answer_count):
-                answer = await self._stand("try")
+            async with inactivity_timeout(self._timing, self.backend._response_count):
+                status = await self._join_or_renew("try")
         except TimeoutError:
-            raise Unavailable(f"{self.wanted}: {self.place!r} did not respond within {INACTIVITY_S:g} s") from None
-        if answer.state != "in":
-            raise self.why_not()
-        return answer
+            raise Unavailable(f"{self.wanted}: {self.backend!r} did not respond within {INACTIVITY_S:g} s") from None
+        if status.state != "in":
+            raise self.failure_error()
+        return status
 
     async def _join(self) -> EntryStatus:
-        news = self.place._notifications
+        news = self.backend._notifications
         woken = news.register(self.entry.id, self.wanted)
         try:
-            answer = await self._stand("join")
-            while answer.state != "in":
+            status = await self._join_or_renew("join")
+            while status.state != "in":
                 news.listen()
-                pause_ms = min(self.entry.ttl_ms // RENEWALS_PER_TTL, answer.next_ms + 1)
+                delay_ms = min(self.entry.ttl_ms // RENEWALS_PER_TTL, status.next_ms + 1)
                 if news.is_refused:
-                    pause_ms = min(pause_ms, POLL_MS * (answer.number // self.wanted.permits))
-                answer = await self._renew_after(pause_ms, woken)
-                self.entered_ms = unix_ms() if answer.state == "in" else 0
-            return answer
+                    delay_ms = min(delay_ms, POLL_MS * (status.number // self.wanted.permits))
+                status = await self._renew_after(delay_ms, woken)
+                self.entered_ms = unix_ms() if status.state == "in" else 0
+            return status
         finally:
             news.forget(self.entry.id)
 
-    async def _renew_after(self, pause_ms: int, woken: asyncio.Event) -> EntryStatus:
-        timer = self.place.timing.call_later(pause_ms, woken.set)
+    async def _renew_after(self, delay_ms: int, woken: asyncio.Event) -> EntryStatus:
+        timer = self.backend.timing.call_later(delay_ms, woken.set)
         try:
             await woken.wait()
         finally:
@@ -380,15 +380,15 @@ class RedisWaiter(Waiter):
         while True:
             woken.clear()
             try:
-                return await self._stand("stay")
+                return await self._join_or_renew("stay")
             except (Forbidden, LockLost):
                 raise
             except QuorateError:  # The retries end when the entry expires.
-                await sleep(self.place.timing, RETRY_MS)
+                await sleep(self.backend.timing, RETRY_MS)
 
-    async def _stand(self, mode: str) -> EntryStatus:
-        answer = await self.entry.stand(mode, self.description())
-        match answer.state:
+    async def _join_or_renew(self, mode: str) -> EntryStatus:
+        status = await self.entry.join_or_renew(mode, self.description())
+        match status.state:
             case "full":
                 raise Overloaded(f"{self.wanted}: the wait queue has reached its limit of {CONTENDERS_MAX} contenders")
             case "gone":
@@ -396,13 +396,13 @@ class RedisWaiter(Waiter):
                     f"{self.wanted}: this process lost its position in the wait queue because its entry in Redis expired or was removed"
                 )
             case "waits" | "busy":
-                self.saw(contender_of(answer.first, 0), answer.number)
-        return answer
+                self.record_queue(contender_of(status.first, 0), status.number)
+        return status
 
     def _leave(self) -> None:
         self.entry.stop()
         if self.entry.may_exist:
-            self._leaving = self.place.background.start(self.entry.leave_in_the_end())
+            self._leaving = self.backend.background.start(self.entry.leave_with_retries())
 
 
 class RedisHandle(LockHandle):
@@ -412,30 +412,30 @@ class RedisHandle(LockHandle):
         super().__init__(token)
         self._waiter = waiter
         self._entry = waiter.entry
-        self._entry.cut_off = self._cut_off
+        self._entry.on_session_lost = self._on_expired
         self._is_released = False
-        self._renewing = waiter.place.background.start(self._renew())
+        self._renewing = waiter.backend.background.start(self._renew())
 
     @property
-    def is_certain(self) -> bool:
+    def is_valid(self) -> bool:
         return not self.lost.is_set() and self._entry.left_ms > 0
 
-    def _cut_off(self) -> None:
+    def _on_expired(self) -> None:
         self._renewing.cancel()
         reason = f" ({self._entry.failure})" if self._entry.failure else ""
         self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s{reason}")
 
     async def _renew(self) -> None:
-        timing, pause_ms = self._waiter.place.timing, self._entry.ttl_ms // RENEWALS_PER_TTL
+        timing, delay_ms = self._waiter.backend.timing, self._entry.ttl_ms // RENEWALS_PER_TTL
         while True:
-            await sleep(timing, pause_ms)
+            await sleep(timing, delay_ms)
             try:
-                answer = await self._entry.stand("stay", self._waiter.description())
+                status = await self._entry.join_or_renew("stay", self._waiter.description())
             except QuorateError:
-                pause_ms = RETRY_MS
+                delay_ms = RETRY_MS
                 continue
-            pause_ms = self._entry.ttl_ms // RENEWALS_PER_TTL
-            if answer.state != "in":
+            delay_ms = self._entry.ttl_ms // RENEWALS_PER_TTL
+            if status.state != "in":
                 self._entry.stop()
                 self.lose(REMOVED)
                 return
@@ -448,21 +448,21 @@ class RedisHandle(LockHandle):
         self._entry.stop()
         if self.lost.is_set():
             return  # The entry is gone or about to expire.
-        place = self._waiter.place
+        backend = self._waiter.backend
         try:
-            async with inactivity_timeout(place.timing, place._answer_count):
+            async with inactivity_timeout(backend.timing, backend._response_count):
                 if await self._entry.leave():
                     self.lose(REMOVED)
         except GeneratorExit:
             raise  # The event loop has been closed.
         except BaseException as error:
-            place.background.start(self._entry.leave_in_the_end())
+            backend.background.start(self._entry.leave_with_retries())
             if not isinstance(error, QuorateError | TimeoutError):
                 raise
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note
         try:
-            await self._entry.stand("stay", self._waiter.description())
+            await self._entry.join_or_renew("stay", self._waiter.description())
         except Unavailable as error:
             raise Unavailable(f"{error}; the note will be sent with the next renewal") from error

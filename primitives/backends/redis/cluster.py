@@ -48,7 +48,7 @@ class ClusterRouter:
         self._refreshing: asyncio.Task[None] | None = None
         self._refresh_error: Exception | None = None
         self._subscription_count = 0
-        self.answer_count = 0
+        self.response_count = 0
 
     def new_connection(self) -> "AbstractConnection":
         """Returns a connection for a subscription, each time to the next node. The cluster forwards publications to all nodes."""
@@ -79,7 +79,7 @@ class ClusterRouter:
                 if known == self._ranges:
                     await sleep(self._timing, RETRY_MS)
             else:
-                self.answer_count += 1
+                self.response_count += 1
                 return reply
 
     async def close(self) -> None:

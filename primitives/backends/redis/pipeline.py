@@ -74,7 +74,7 @@ class Pipeline:
 
     def __init__(self, new_connection: "Callable[[], AbstractConnection]", timing: Timing, background: BackgroundTasks) -> None:
         self.new_connection = new_connection
-        self.answer_count = 0
+        self.response_count = 0
         self._timing = timing
         self._background = background
         self._backlog: list[dict[Request, asyncio.Future[Any]]] = [{} for _ in Priority]
@@ -163,7 +163,7 @@ class Pipeline:
             if request.is_asking:
                 await read_reply(connection)
             reply = await read_reply(connection)
-            self.answer_count += 1
+            self.response_count += 1
             if isinstance(reply, exceptions.NoScriptError | exceptions.AskError | exceptions.TryAgainError | exceptions.ClusterDownError):
                 request.run_count -= 1
             is_replica |= isinstance(reply, exceptions.ReadOnlyError)
@@ -231,25 +231,25 @@ def is_cancelled() -> bool:
 
 def translate_error(server: str, error: Exception) -> QuorateError:
     """Translates an error of redis-py into one that distinguishes a rejection from an outage and suggests a remedy."""
-    said = str(error).partition(" script: ")[0]
+    message = str(error).partition(" script: ")[0]
     if isinstance(error, exceptions.AuthenticationError):
-        return Forbidden(f"{server} rejected the user name or password: {said}")
+        return Forbidden(f"{server} rejected the user name or password: {message}")
     # Before Redis 7, every error inside a script has the code ERR.
-    if isinstance(error, exceptions.NoPermissionError) or "user executing the script" in said or "ACL failure" in said:
-        return Forbidden(f"{server} denied a permission that locks need: {said}; see the ACL rules in docs/guides/lock-backends.md")
-    if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in said:
-        return Refused(f"{server} is a read-only replica (READONLY), and locks need the primary: {said}")
-    if isinstance(error, exceptions.OutOfMemoryError) or "OOM" in said:
-        return Refused(f"{server} is out of memory (OOM): {said}")
-    if "unknown command" in said.lower():
-        return Forbidden(f"{server} lacks a command that locks need, such as EVALSHA and SCRIPT LOAD for Lua scripting: {said:.100}")
+    if isinstance(error, exceptions.NoPermissionError) or "user executing the script" in message or "ACL failure" in message:
+        return Forbidden(f"{server} denied a permission that locks need: {message}; see the ACL rules in docs/guides/lock-backends.md")
+    if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in message:
+        return Refused(f"{server} is a read-only replica (READONLY), and locks need the primary: {message}")
+    if isinstance(error, exceptions.OutOfMemoryError) or "OOM" in message:
+        return Refused(f"{server} is out of memory (OOM): {message}")
+    if "unknown command" in message.lower():
+        return Forbidden(f"{server} lacks a command that locks need, such as EVALSHA and SCRIPT LOAD for Lua scripting: {message:.100}")
     if isinstance(error, exceptions.ClusterCrossSlotError | exceptions.AskError):
-        return Refused(f"{server} is a node of a Redis Cluster; pass a redis.asyncio.RedisCluster to RedisBackend: {said}")
+        return Refused(f"{server} is a node of a Redis Cluster; pass a redis.asyncio.RedisCluster to RedisBackend: {message}")
     if isinstance(error, exceptions.ClusterDownError | exceptions.TryAgainError | exceptions.BusyLoadingError):
-        return Unavailable(f"{server} is not ready: {said}")
-    if isinstance(error, exceptions.ResponseError | exceptions.DataError) or "max number of clients" in said:
-        return Refused(f"{server} rejected the request: {said}")
-    return Unavailable(f"{server} is not responding: {said or type(error).__name__}")
+        return Unavailable(f"{server} is not ready: {message}")
+    if isinstance(error, exceptions.ResponseError | exceptions.DataError) or "max number of clients" in message:
+        return Refused(f"{server} rejected the request: {message}")
+    return Unavailable(f"{server} is not responding: {message or type(error).__name__}")
 
 
 def text(value: str | bytes) -> str:

@@ -99,7 +99,7 @@ class ZooKeeperBackend(Backend):
         """Ends the sessions of the running event loop. Locks that are still held are lost, and others can acquire them immediately."""
         await self._pool.close()
 
-    async def enter(self, wanted: LockRequest) -> LockHandle:
+    async def acquire(self, wanted: LockRequest) -> LockHandle:
         """Waits until the lock is acquired. See `Backend.acquire`.
 
         Raises:
@@ -107,12 +107,12 @@ class ZooKeeperBackend(Backend):
         """
         reject_cluster_only_features(wanted, "ZooKeeper")
         to_ms(wanted.ttl)  # Raises BadRequest if the TTL is out of range.
-        return await ZooKeeperWaiter(self, wanted).enter()
+        return await ZooKeeperWaiter(self, wanted).acquire()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""
         folder = folder_of(kind, name)
-        with self._explaining(), (await self._pool.any()).reading() as session:
+        with self._translating_errors(), (await self._pool.any()).reading() as session:
             found = await asyncio.gather(*(read_contender(session, f"{folder}/{node}") for node in await list_nodes(session, folder)))
         return sorted((contender for contender in found if contender is not None), key=lambda contender: contender.token)
 
@@ -120,14 +120,14 @@ class ZooKeeperBackend(Backend):
         """Yields the oldest contender, or None if there is none, once a second. See `Backend.observe_first`."""
         path = folder_of(kind, name)
         while True:
-            with self._explaining(), (await self._pool.any()).reading() as session:
+            with self._translating_errors(), (await self._pool.any()).reading() as session:
                 folder = await session.read(path)
                 first = None if folder is None else await QueueView(session, path, folder).first()
             yield first
             await asyncio.sleep(OBSERVE_S)
 
     @contextmanager
-    def _explaining(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         """Translates the errors of kazoo."""
         try:
             yield
@@ -149,9 +149,9 @@ class Creation(NamedTuple):
 
 
 class ZooKeeperWaiter(Waiter):
-    def __init__(self, place: ZooKeeperBackend, wanted: LockRequest) -> None:
-        super().__init__(wanted, place._timing, place.id)
-        self.place = place
+    def __init__(self, backend: ZooKeeperBackend, wanted: LockRequest) -> None:
+        super().__init__(wanted, backend._timing, backend.id)
+        self.backend = backend
         self.folder = folder_of(wanted.kind, wanted.name)
         self.path = ""
         """The path of the node, once it is known."""
@@ -165,25 +165,25 @@ class ZooKeeperWaiter(Waiter):
     def description(self) -> str:
         return f'{super().description()[:-1]}, "id": "{self._id}"}}'
 
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         if self.path:  # A waiter that has no node yet continues with a new session.
-            super().cut_off()
+            super().on_session_lost()
 
-    async def _line_up(self) -> LockHandle:
+    async def _join_and_wait(self) -> LockHandle:
         if self.wanted.timeout != 0:
             return await self._acquire()
         try:
-            async with inactivity_timeout(self._timing, lambda: 0 if self._session is None else self._session.answer_count):
+            async with inactivity_timeout(self._timing, lambda: 0 if self._session is None else self._session.response_count):
                 return await self._acquire()
         except TimeoutError as error:
             if type(error) is not TimeoutError:
                 raise  # Busy is a subclass of TimeoutError, and must propagate.
-            raise Unavailable(f"{self.wanted}: {self.place!r} did not respond within {INACTIVITY_S:g} s") from None
+            raise Unavailable(f"{self.wanted}: {self.backend!r} did not respond within {INACTIVITY_S:g} s") from None
 
     async def _acquire(self) -> LockHandle:
-        with self.place._explaining():
+        with self.backend._translating_errors():
             for _ in range(SESSION_COUNT_MAX):
-                session = self._session = await self.place._pool.get(self.wanted.ttl)
+                session = self._session = await self.backend._pool.get(self.wanted.ttl)
                 session.dependents[self] = None
                 with suppress(exceptions.SessionExpiredError):
                     await self._wait_for_turn(session, await self._join(session))
@@ -193,8 +193,8 @@ class ZooKeeperWaiter(Waiter):
                 session.retire()
                 if self.path or session.is_closed:
                     break
-        self._is_cut_off = True
-        raise self.why_not()
+        self._is_session_lost = True
+        raise self.failure_error()
 
     async def _join(self, session: ZooKeeperSession) -> Position:
         """Creates exactly one node, however often the request has to be retried."""
@@ -226,7 +226,7 @@ class ZooKeeperWaiter(Waiter):
     async def _open_folder(self, session: ZooKeeperSession) -> Node:
         while (folder := await session.read(self.folder)) is None:
             with suppress(exceptions.NodeExistsError):
-                _, stat = await session.ask(lambda client: client.create_async(self.folder, makepath=True, include_data=True))
+                _, stat = await session.request(lambda client: client.create_async(self.folder, makepath=True, include_data=True))
                 return Node(b"", stat)
         return folder
 
@@ -234,8 +234,8 @@ class ZooKeeperWaiter(Waiter):
         """Raises Busy if the lock is held, without writing anything."""
         first = await view.first()
         if first is not None and view.count >= self.wanted.permits:
-            self.saw(first, view.count)
-            raise self.why_not()
+            self.record_queue(first, view.count)
+            raise self.failure_error()
 
     def _create(self, session: ZooKeeperSession, view: QueueView, folder: Node, *, is_regular: bool) -> Creation:
         prefix = view.prefix if is_regular else self._id
@@ -266,7 +266,7 @@ class ZooKeeperWaiter(Waiter):
         return None if creation.prefix == self._id else Node(creation.folder.data, stat)
 
     async def _find(self, session: ZooKeeperSession, creation: Creation) -> None:
-        await session.ask(lambda client: client.sync_async(self.folder))  # The new server may lag behind.
+        await session.request(lambda client: client.sync_async(self.folder))  # The new server may lag behind.
         for name in sorted(await list_nodes(session, self.folder), key=number_of):
             path = f"{self.folder}/{name}"
             if name.startswith(creation.prefix) and number_of(name) >= creation.lowest_number and path not in session.own_paths:
@@ -283,14 +283,14 @@ class ZooKeeperWaiter(Waiter):
         try:
             has_waited, first_path = False, None
             while not await position.has_turn():
-                self.saw(self._first, position.ahead_count)
+                self.record_queue(self._first, position.ahead_count)
                 if first_path != position.first_path:
                     first_path = position.first_path
-                    self.saw(
+                    self.record_queue(
                         await (read_contender(session, first_path) if first_path else position.first(may_list=False)), position.ahead_count
                     )
                 if self.wanted.timeout == 0:
-                    raise self.why_not()
+                    raise self.failure_error()
                 await position.changed.wait()
                 has_waited = True
             self.entered_ms = unix_ms() if has_waited else 0
@@ -329,17 +329,17 @@ class ZooKeeperHandle(LockHandle):
         session.dependents.pop(waiter)
         session.dependents[self] = None
         self._is_released = False
-        self._looking = session.background.start(self._look())
+        self._watching = session.background.start(self._watch_node())
 
     @property
-    def is_certain(self) -> bool:
+    def is_valid(self) -> bool:
         return not self.lost.is_set() and self._session.left_ms > 0
 
-    def cut_off(self) -> None:
-        self._looking.cancel()
+    def on_session_lost(self) -> None:
+        self._watching.cancel()
         self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s")
 
-    async def _look(self) -> None:
+    async def _watch_node(self) -> None:
         """Watches the node, which only the end of the session or an operator can delete."""
         await sleep(self._session.timing, SETTLED_MS)
         path, changed = self._waiter.path, asyncio.Event()
@@ -364,13 +364,13 @@ class ZooKeeperHandle(LockHandle):
         session = self._session
         session.dependents.pop(self, None)
         session.own_paths.discard(self._waiter.path)
-        self._looking.cancel()
+        self._watching.cancel()
         if self.lost.is_set():
             return  # The node is gone, or will be deleted with the session.
         removing = session.background.start(self._waiter.remove(session))
         if session.is_connected:
             with suppress(TimeoutError):
-                async with inactivity_timeout(session.timing, lambda: session.answer_count):
+                async with inactivity_timeout(session.timing, lambda: session.response_count):
                     await asyncio.wait([removing])
         if self._waiter.was_missing:
             self.lose(FORCE_RELEASED)
@@ -378,9 +378,9 @@ class ZooKeeperHandle(LockHandle):
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note
         # After these errors the lock is lost, which is reported separately.
-        with self._waiter.place._explaining(), suppress(exceptions.NoNodeError, exceptions.SessionExpiredError):
+        with self._waiter.backend._translating_errors(), suppress(exceptions.NoNodeError, exceptions.SessionExpiredError):
             await self._describe()
 
     async def _describe(self) -> None:
         path, description = self._waiter.path, self._waiter.description().encode()
-        await self._session.ask(lambda client: client.set_async(path, description))
+        await self._session.request(lambda client: client.set_async(path, description))

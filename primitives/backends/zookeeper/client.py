@@ -78,11 +78,11 @@ class ThreadedClient:
     def watcher(self, event: "WatchedEvent") -> None:
         """Forwards a watch event to the listener. Pass this method as the `watch` argument of kazoo's calls."""
         if event.path is not None:
-            self._tell(self._listener.on_changed, event.path, event.type == EventType.DELETED)
+            self._call_on_loop(self._listener.on_changed, event.path, event.type == EventType.DELETED)
 
     def _run(self, hosts: str, ttl: float, options: dict[str, Any]) -> None:
         try:
-            on_granted = partial(self._tell, self._listener.on_granted)
+            on_granted = partial(self._call_on_loop, self._listener.on_granted)
             handler = TappedHandler(options.get("handler") or SequentialThreadingHandler(), self._now_ms, on_granted)
             client = KazooClient(hosts, timeout=ttl, **{"connection_retry": RECONNECT, **options, "handler": handler})
             client.add_listener(partial(self._on_state, client))
@@ -96,9 +96,9 @@ class ThreadedClient:
                 client.close()
                 deadline.cancel()
         except Exception as error:
-            self._tell(self._listener.end, error)
+            self._call_on_loop(self._listener.end, error)
         finally:
-            self._tell(self.stopped.set)
+            self._call_on_loop(self.stopped.set)
 
     def _serve(self, client: "KazooClient") -> None:
         while not self._loop.is_closed():
@@ -109,20 +109,22 @@ class ThreadedClient:
                 try:
                     operation(client).rawlink(partial(self._on_result, on_reply))
                 except Exception as error:
-                    self._tell(on_reply, error)
+                    self._call_on_loop(on_reply, error)
 
     def _on_result(self, on_reply: Callable[[Any], None], result: "IAsyncResult[Any]") -> None:
-        self._tell(on_reply, result.value if result.exception is None else result.exception)
+        self._call_on_loop(on_reply, result.value if result.exception is None else result.exception)
 
     def _on_state(self, client: "KazooClient", state: str) -> None:
         if state == KazooState.CONNECTED:
-            self._tell(self._listener.on_connected)
+            self._call_on_loop(self._listener.on_connected)
         elif state == KazooState.SUSPENDED:
-            self._tell(self._listener.on_disconnected)
+            self._call_on_loop(self._listener.on_disconnected)
         else:
-            self._tell(self._listener.end, AuthFailedError() if client.client_state == KeeperState.AUTH_FAILED else SessionExpiredError())
+            self._call_on_loop(
+                self._listener.end, AuthFailedError() if client.client_state == KeeperState.AUTH_FAILED else SessionExpiredError()
+            )
 
-    def _tell(self, callback: Callable[..., None], *arguments: object) -> None:
+    def _call_on_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         with suppress(RuntimeError):  # The event loop is closed.
             self._loop.call_soon_threadsafe(callback, *arguments)
 

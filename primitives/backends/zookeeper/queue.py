@@ -158,7 +158,7 @@ class Position(QueueView):
         self._node = node
         self._number = number_of(node)
         self.is_regular &= self.end == self._number + 1
-        self._is_first_look = True
+        self._is_first_check = True
         self._watched: set[str] = set()
         self._blocking: list[int] = []
         """The predecessors that the latest probes have found."""
@@ -168,11 +168,11 @@ class Position(QueueView):
         node is gone.
         """
         self.changed.clear()
-        is_first_look, self._is_first_look = self._is_first_look, False
-        if is_first_look and self.is_regular and self.count <= self._permits:
+        is_first_check, self._is_first_check = self._is_first_check, False
+        if is_first_check and self.is_regular and self.count <= self._permits:
             return True
         if self.is_regular and not self.is_short:
-            if is_first_look and self._has_foreign_nodes:
+            if is_first_check and self._has_foreign_nodes:
                 await self._read_cache()
             if not self._has_foreign_nodes:
                 return await self._probe_for_turn()
@@ -266,7 +266,7 @@ def in_order(found: Sequence[str], own: int | None = None) -> list[str]:
 async def list_nodes(session: ZooKeeperSession, folder: str) -> list[str]:
     """Returns the names of all contenders, in arbitrary order."""
     try:
-        found: list[str] = await session.ask(lambda client: client.get_children_async(folder))
+        found: list[str] = await session.request(lambda client: client.get_children_async(folder))
     except NoNodeError:
         return []
     return [node for node in found if IS_CONTENDER.fullmatch(node)]

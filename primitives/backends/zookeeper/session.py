@@ -78,12 +78,12 @@ class ZooKeeperSession:
         self.is_connected = False
         self.is_closed = False
         """True if the backend was closed, so that waiters must not open another session."""
-        self.answer_count = 0
+        self.response_count = 0
         self._error: Exception | None = None
         """The error that ended the session."""
         self._wanted_ttl_ms = self._ttl_ms = to_ms(ttl)
         self._renewed_ms = 0
-        self._certain_ms = 0
+        self._valid_until_ms = 0
         self._expiry: Cancellable | None = None
         self._renewing: asyncio.Task[None] | None = None
         self._urgent: OrderedDict[Call, None] = OrderedDict()
@@ -98,7 +98,7 @@ class ZooKeeperSession:
     @property
     def left_ms(self) -> int:
         """The time for which the session is certain to remain valid."""
-        return 0 if self._error is not None else max(0, self._certain_ms - self.timing.now_ms())
+        return 0 if self._error is not None else max(0, self._valid_until_ms - self.timing.now_ms())
 
     @property
     def is_usable(self) -> bool:
@@ -108,7 +108,7 @@ class ZooKeeperSession:
         """Returns once the server has responded to a request, or the session has expired. Raises TimeoutError or an error of kazoo."""
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
-                await self.ask(lambda client: client.sync_async("/"))
+                await self.request(lambda client: client.sync_async("/"))
         except SessionExpiredError:
             self.retire()
         except BaseException:
@@ -130,7 +130,7 @@ class ZooKeeperSession:
             self._expiry.cancel()
         self._client.stop()
         for dependent in list(self.dependents):
-            dependent.cut_off()
+            dependent.on_session_lost()
         for calls in (self._in_flight, self._urgent, self._backlog):
             for call in calls:
                 call.reply.set_result(error)
@@ -172,7 +172,7 @@ class ZooKeeperSession:
                 self._renewed_ms = sent_ms
 
     def _extend(self, heard_ms: int) -> None:
-        self._certain_ms = max(self._certain_ms, heard_ms + self._ttl_ms)
+        self._valid_until_ms = max(self._valid_until_ms, heard_ms + self._ttl_ms)
         if self._expiry is None:
             self._watch_expiry()
 
@@ -216,7 +216,7 @@ class ZooKeeperSession:
                 return True
         return False
 
-    async def ask(self, operation: Operation, *, is_urgent: bool = False) -> Any:
+    async def request(self, operation: Operation, *, is_urgent: bool = False) -> Any:
         """Sends an idempotent request, and returns its result. Raises the errors of kazoo."""
         return await self.finish(self.submit(operation, is_urgent=is_urgent))
 
@@ -233,7 +233,7 @@ class ZooKeeperSession:
 
     async def read(self, path: str) -> Node | None:
         try:
-            return Node(*await self.ask(lambda client: client.get_async(path)))
+            return Node(*await self.request(lambda client: client.get_async(path)))
         except NoNodeError:
             return None
 
@@ -248,7 +248,7 @@ class ZooKeeperSession:
     def _on_reply(self, call: Call, reply: object) -> None:
         if call in self._in_flight:
             self._in_flight.remove(call)
-            self.answer_count += not isinstance(reply, INTERRUPTED)
+            self.response_count += not isinstance(reply, INTERRUPTED)
             call.reply.set_result(reply)
             self._send_waiting()
 
@@ -305,7 +305,7 @@ class ZooKeeperSession:
 
 
 class _Reader:
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         """Does nothing, because a reader learns of the end of the session from its requests."""
 
 

@@ -25,14 +25,14 @@ class Claim:
         """The number of earlier attempts that were requeued."""
         self.last_error = ""
         """The error of the previous attempt, if that attempt raised one."""
-        self.on_cut_off: Callable[[], None] | None = None
+        self.on_lost: Callable[[], None] | None = None
         self._store = store
         self._layout = layout
         self._session = session
         session.dependents[self] = None
 
     @property
-    def is_certain(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether the lease is still valid by this process's clock. Its timer may not have fired yet if the event loop was blocked."""
         return self._session.lease.left_ms > 0
 
@@ -45,9 +45,9 @@ class Claim:
         """The write that keeps this attempt from counting as a failure."""
         return commands.put(self._layout.returned + self.job, b"")
 
-    def cut_off(self) -> None:
-        if self.on_cut_off is not None:
-            self.on_cut_off()
+    def on_session_lost(self) -> None:
+        if self.on_lost is not None:
+            self.on_lost()
 
     def forget(self) -> None:
         self._session.dependents.pop(self, None)
@@ -63,7 +63,7 @@ class Claim:
         if result is None or result.succeeded:
             return result is not None
         # No other worker can have removed the job while the lease is valid, so an earlier attempt succeeded and its reply was lost.
-        return self.is_certain and not final_range(result).items
+        return self.is_valid and not final_range(result).items
 
     def release(self, *, is_failure: bool) -> "asyncio.Task[None]":
         """Returns the job to its original position in the queue, in the background."""

@@ -6,6 +6,7 @@ from traceback import format_exception_only
 from types import TracebackType
 from typing import Protocol
 
+from quorate._renamed import RenamedMembers
 from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import QuorateError
@@ -40,7 +41,7 @@ class JobSource(Protocol):
     _dead_letters: DeadLetters
 
 
-class Job:
+class Job(RenamedMembers):
     """A job that this process has taken from a `Queue`. Process it inside `async with job:`.
 
     If the block exits normally, the job is done. If the block raises an exception, the job is retried after a backoff or becomes a dead
@@ -63,8 +64,8 @@ class Job:
         self._store = queue._store
         self._claim = claim
         self._cancellation: BlockCancellation | None = None
-        self._is_given_back = False
-        claim.on_cut_off = self.cut_off
+        self._is_requeued = False
+        claim.on_lost = self.on_session_lost
 
     def __repr__(self) -> str:
         return f"<Job of {self._queue.name} attempt={self.attempt} {self.value!r:.60}>"
@@ -76,12 +77,12 @@ class Job:
         Raises:
             JobLost: The lease has expired.
         """
-        if not self._claim.is_certain:
+        if not self._claim.is_valid:
             raise self._loss()
         return self._token
 
     async def __aenter__(self) -> "Job":
-        if self._is_given_back:
+        if self._is_requeued:
             raise JobLost(f"queue {self._queue.name}: the job has failed or was requeued, so another worker may have taken it")
         _ = self.token  # Raises JobLost if the lease has expired.
         self._cancellation = BlockCancellation()
@@ -91,21 +92,21 @@ class Job:
         assert self._cancellation is not None, self
         if self._cancellation.end(error):
             raise self._loss() from error
-        if self._is_given_back:
+        if self._is_requeued:
             return
         if error is None:
             await self._finish()
             return
-        self._is_given_back = True  # A retry loop around the block must not run the job without a claim.
+        self._is_requeued = True  # A retry loop around the block must not run the job without a claim.
         if isinstance(error, GeneratorExit):  # A generator or the event loop was closed, so nothing may be awaited.
             if asyncio._get_running_loop() is not None:
-                self.give_back()
+                self.requeue()
         elif isinstance(error, Exception):
             await self._wait_briefly(self._store.background.start(self._fail(error)))
         else:
             await self._wait_briefly(self._claim.release(is_failure=False))
 
-    def cut_off(self) -> None:
+    def on_session_lost(self) -> None:
         """Cancels the block, which then raises `JobLost`. The session calls it when its lease could not be renewed.
 
         :meta private:
@@ -113,14 +114,14 @@ class Job:
         if self._cancellation is not None:
             self._cancellation.interrupt()
 
-    def give_back(self) -> None:
+    def requeue(self) -> None:
         """Returns the job to its original position in the queue without a backoff. The attempt does not count towards `max_attempts`."""
-        self._is_given_back = True
-        self._claim.on_cut_off = None
+        self._is_requeued = True
+        self._claim.on_lost = None
         self._claim.release(is_failure=False)
 
     async def _finish(self) -> None:
-        if not self._claim.is_certain:  # The job has blocked the event loop for longer than the TTL, so no timer could cancel it.
+        if not self._claim.is_valid:  # The job has blocked the event loop for longer than the TTL, so no timer could cancel it.
             self._claim.release(is_failure=True)
             raise self._loss()
         try:
@@ -136,7 +137,7 @@ class Job:
         self._failure_count += 1
         text = "".join(format_exception_only(error)).strip().encode(errors="backslashreplace").decode()[:ERROR_LENGTH_MAX]
         if self._is_exhausted:
-            await self._bury(text, has_run=True)
+            await self._dead_letter(text, has_run=True)
         elif queue.backoff:
             backoff = Backoff(queue.backoff, queue.backoff_max, jitter=0.5)
             due_ms = due_ms_after(self._store.timing, backoff.jittered(backoff.delay(self._failure_count - 1), self._store.rng))
@@ -148,11 +149,11 @@ class Job:
     def _is_exhausted(self) -> bool:
         return self._queue.max_attempts is not None and self._failure_count >= self._queue.max_attempts
 
-    async def _bury_unrun(self) -> None:
+    async def _dead_letter_unrun(self) -> None:
         """Dead-letters a job whose attempts were already exhausted when it was taken."""
-        await self._wait_briefly(self._store.background.start(self._bury(self._claim.last_error or CRASHED, has_run=False)))
+        await self._wait_briefly(self._store.background.start(self._dead_letter(self._claim.last_error or CRASHED, has_run=False)))
 
-    async def _bury(self, error: str, *, has_run: bool) -> None:
+    async def _dead_letter(self, error: str, *, has_run: bool) -> None:
         queue, claim, timing = self._queue, self._claim, self._store.timing
         has_room = False
         with suppress(QuorateError):

@@ -53,9 +53,9 @@ class Put:
 class Producer:
     """Batches the puts of all Queue objects of one client that have the same name, maxsize and TTL."""
 
-    def __init__(self, place: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> None:
-        self._place = place
-        self._store = place.store
+    def __init__(self, backend: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> None:
+        self._backend = backend
+        self._store = backend.store
         self._layout = layout
         self._maxsize = maxsize
         self._ttl = ttl
@@ -64,16 +64,16 @@ class Producer:
         self._covered_count = 0
         """The number of calls made before the latest request was sent. Only they may use the put count in its reply as their position."""
         self._latest: Overview | None = None
-        self._alone_count = 0
+        self._uncontended_count = 0
         self._task: asyncio.Task[None] | None = None
         self._room_wait: BlockCancellation | None = None
         """The cancellation of the wait for free space, while the task is waiting."""
 
     @classmethod
-    def of(cls, place: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> "Producer":
-        producers = place.kept.setdefault(cls, WeakValueDictionary())
+    def of(cls, backend: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> "Producer":
+        producers = backend.kept.setdefault(cls, WeakValueDictionary())
         assert isinstance(producers, WeakValueDictionary), producers
-        producer: Producer = producers.setdefault((layout.name, maxsize, ttl), cls(place, layout, maxsize, ttl))
+        producer: Producer = producers.setdefault((layout.name, maxsize, ttl), cls(backend, layout, maxsize, ttl))
         return producer
 
     async def put(self, value: bytes, id: str, due_ms: int | None, timeout: float | None) -> None:
@@ -105,7 +105,7 @@ class Producer:
 
     def _withdraw(self, put: Put) -> None:
         if put in self._waiting:
-            self._answer(put, self._full())
+            self._resolve(put, self._full())
             if not self._waiting and self._room_wait is not None:
                 self._room_wait.interrupt()
 
@@ -113,9 +113,9 @@ class Producer:
         if task is self._task:
             for put in list(self._waiting):
                 kind = Uncertain if put.is_sent else Unavailable
-                self._answer(put, kind(f"queue {self._layout.name}: the client was closed before the put was acknowledged"))
+                self._resolve(put, kind(f"queue {self._layout.name}: the client was closed before the put was acknowledged"))
 
-    def _answer(self, put: Put, error: QuorateError | None = None) -> None:
+    def _resolve(self, put: Put, error: QuorateError | None = None) -> None:
         self._waiting.pop(put, None)
         if put.result.done():
             return
@@ -137,17 +137,17 @@ class Producer:
 
     def _fail(self, error: QuorateError) -> None:
         """Fails the puts that have waited for the whole failed request. Otherwise the batches would time out one after another."""
-        self._alone_count = 0
+        self._uncontended_count = 0
         for put in [put for put in self._waiting if put.is_sent or put.number < self._covered_count]:
             if put.is_sent or error.definite:
-                self._answer(put, copy(error))
+                self._resolve(put, copy(error))
             else:
-                self._answer(put, Unavailable(f"queue {self._layout.name}: the job was not sent, because an earlier put got no reply"))
+                self._resolve(put, Unavailable(f"queue {self._layout.name}: the job was not sent, because an earlier put got no reply"))
 
     async def _wait_for_room(self) -> None:
         interruption = self._room_wait = BlockCancellation(may_yield=False)
         try:
-            await run_in_turn(self._place, "queue-put", self._layout.name, self._ttl, self._write_at_head)
+            await run_in_turn(self._backend, "queue-put", self._layout.name, self._ttl, self._write_at_head)
         except BaseException as error:
             if not interruption.end(error):
                 raise
@@ -156,22 +156,22 @@ class Producer:
         finally:
             self._room_wait = None
 
-    async def _write_at_head(self, line: KeyHandle) -> None:
+    async def _write_at_head(self, turn: KeyHandle) -> None:
         """Writes up to one batch's worth of jobs as space becomes free, and then yields to the next process."""
         left_count = BATCH_JOBS_MAX
         while left_count and self._waiting:
-            written_count = await self._write_batch(left_count, line)
+            written_count = await self._write_batch(left_count, turn)
             if written_count is not None:
                 left_count -= written_count
             elif self._waiting:
                 assert self._latest is not None, self
                 await wait_for_change(self._store, *single(self._layout.done), self._latest.revision, lambda event: True)
 
-    async def _write_batch(self, most: int, line: KeyHandle | None = None) -> int | None:
+    async def _write_batch(self, most: int, turn: KeyHandle | None = None) -> int | None:
         """Writes the first waiting jobs and returns their number. If the queue is full, fails the non-waiting puts and returns None."""
         layout, previous = self._layout, self._latest
         self._covered_count = self._call_count
-        is_guess = previous is not None and self._alone_count >= UNCONTENDED_BATCHES and previous.size < self._maxsize
+        is_guess = previous is not None and self._uncontended_count >= UNCONTENDED_BATCHES and previous.size < self._maxsize
         before = previous if previous is not None and is_guess else await layout.read_overview(self._store)
         while before.size < self._maxsize:
             period = before.put_count // IDS_KEPT
@@ -182,7 +182,7 @@ class Producer:
             id_keys = [(put, self._id_key(put.id, each)) for put in batch if put.id for each in (period, max(0, period - 1))]
             if id_keys:
                 end = min(end, (period + 1) * IDS_KEPT)
-            leaving = line if len(batch) >= min(most, len(self._waiting)) else None
+            leaving = turn if len(batch) >= min(most, len(self._waiting)) else None
             self._covered_count = self._call_count
             for put in batch:
                 put.is_sent = True
@@ -192,13 +192,13 @@ class Producer:
                 [*(commands.get(key) for _, key in id_keys), layout.overview_query],
             )
             after = self._latest = layout.overview_of(final_range(result))
-            is_alone = previous is not None and after.put_count == previous.put_count + len(batch)
-            self._alone_count = self._alone_count + 1 if result.succeeded and is_alone else 0
+            is_uncontended = previous is not None and after.put_count == previous.put_count + len(batch)
+            self._uncontended_count = self._uncontended_count + 1 if result.succeeded and is_uncontended else 0
             if result.succeeded:
                 if leaving is not None:
                     leaving.end()
                 for put in batch:
-                    self._answer(put)
+                    self._resolve(put)
                 # Only older workers are running, and they leave stale index entries behind.
                 if after.indexed_count - after.size >= REPAIRED_MAX:
                     with suppress(QuorateError):
@@ -208,11 +208,11 @@ class Producer:
                 put.is_sent = False
             for (put, _), found in zip(id_keys, result.results):
                 if isinstance(found, GetResult) and found.item is not None:
-                    self._answer(put)
+                    self._resolve(put)
             before, is_guess = after, False
         self._latest = before
-        for put in [put for put in (self._waiting if line is None else islice(self._waiting, BATCH_JOBS_MAX)) if not put.may_wait]:
-            self._answer(put, self._full())
+        for put in [put for put in (self._waiting if turn is None else islice(self._waiting, BATCH_JOBS_MAX)) if not put.may_wait]:
+            self._resolve(put, self._full())
         return None
 
     def _next_batch(self, most: int) -> list[Put]:

@@ -93,15 +93,15 @@ class Queue:
         self.max_attempts = max_attempts
         self.backoff = _checked_seconds("backoff", backoff)
         self.backoff_max = _checked_seconds("backoff_max", backoff_max)
-        self._place = key_backend(on)
-        self._store = self._place.store
+        self._backend = key_backend(on)
+        self._store = self._backend.store
         self._layout = Layout(name)
-        self._producer = Producer.of(self._place, self._layout, maxsize, ttl)
-        self._worker = Worker(self._place, self._layout, ttl)
+        self._producer = Producer.of(self._backend, self._layout, maxsize, ttl)
+        self._worker = Worker(self._backend, self._layout, ttl)
         self._dead_letters = DeadLetters(self._store, self._layout)
 
     def __repr__(self) -> str:
-        return f"<Queue {self.name} on {self._place!r}>"
+        return f"<Queue {self.name} on {self._backend!r}>"
 
     async def put(self, job: Text, *, id: str = "", delay: float = 0, timeout: float | None = None) -> None:
         """Adds a job to the queue.
@@ -150,7 +150,7 @@ class Queue:
                 job = Job(self, taken.claim, taken.items)
                 if not job._is_exhausted:
                     return job
-                await job._bury_unrun()
+                await job._dead_letter_unrun()
         raise empty()
 
     async def size(self) -> int:

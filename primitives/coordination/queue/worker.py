@@ -52,9 +52,9 @@ class Candidate(NamedTuple):
 class Worker:
     """Takes jobs for the tasks that share one Queue object."""
 
-    def __init__(self, place: KeyBackend, layout: Layout, ttl: float) -> None:
-        self._place = place
-        self._store = place.store
+    def __init__(self, backend: KeyBackend, layout: Layout, ttl: float) -> None:
+        self._backend = backend
+        self._store = backend.store
         self._layout = layout
         self._ttl = ttl
         self._turn = PerLoop(asyncio.Lock)
@@ -78,13 +78,13 @@ class Worker:
         if candidate is not None and (taken := await self._claim(candidate, None)) is not None:
             return taken
         queue_up, suffix = (run_in_turn, WAITING_SUFFIX) if waits else (run_in_turn_unless_stalled, POLLING_SUFFIX)
-        return await queue_up(self._place, "queue-get", self._layout.name + suffix, self._ttl, partial(self._take_at_head, waits=waits))
+        return await queue_up(self._backend, "queue-get", self._layout.name + suffix, self._ttl, partial(self._take_at_head, waits=waits))
 
-    async def _take_at_head(self, line: KeyHandle | None, *, waits: bool) -> ClaimedJob | None:
+    async def _take_at_head(self, turn: KeyHandle | None, *, waits: bool) -> ClaimedJob | None:
         while True:
             overview = await self._layout.read_overview(self._store)
             if (candidate := await self._choose(overview)) is not None:
-                if (taken := await self._claim(candidate, line)) is not None:
+                if (taken := await self._claim(candidate, turn)) is not None:
                     return taken
             elif waits:
                 await self._wait_for_job(overview.revision)
@@ -134,17 +134,17 @@ class Worker:
     def _is_due(self, entry: KeyValue | None) -> bool:
         return entry is not None and self._layout.due_ms_of(entry) <= now_ms(self._store.timing)
 
-    async def _claim(self, candidate: Candidate, line: KeyHandle | None) -> ClaimedJob | None:
+    async def _claim(self, candidate: Candidate, turn: KeyHandle | None) -> ClaimedJob | None:
         """Claims the candidate. Returns None if another worker was faster."""
         while True:
-            session = await self._place.sessions.get_with_room(self._ttl)
+            session = await self._backend.sessions.get_with_room(self._ttl)
             claim = Claim(self._store, self._layout, candidate.name, session)
             try:
-                result = await self._write_claim(candidate, claim, line)
+                result = await self._write_claim(candidate, claim, turn)
                 returned, entry = (each.item for each in result.results[-3:-1] if isinstance(each, GetResult))
                 items = final_range(result).items
-                if result.succeeded and line is not None:
-                    line.end()
+                if result.succeeded and turn is not None:
+                    turn.end()
             except LeaseNotFound:
                 claim.forget()
                 session.forget()
@@ -164,14 +164,14 @@ class Worker:
                 self._stale_entry = entry.key
             return None
 
-    async def _write_claim(self, candidate: Candidate, claim: Claim, line: KeyHandle | None) -> TxnResult:
+    async def _write_claim(self, candidate: Candidate, claim: Claim, turn: KeyHandle | None) -> TxnResult:
         """Sends the claiming transaction. Both branches end by reading the job's returned/ key, its free/ entry and its keys under job/."""
         layout, job = self._layout, self._layout.jobs + candidate.name
         if candidate.delayed is None:
             conditions, replaced = [exists(job), absent(claim.key)], [layout.free + candidate.name]
         else:  # The placeholder claim is deleted first, so that the new claim's create revision can serve as the fencing token.
             conditions, replaced = [exists(candidate.delayed.key)], [candidate.delayed.key, claim.key]
-        writes = [*map(commands.delete, replaced), commands.put(job + TRIES, b""), *claim.writes, *(line.entry.removal if line else [])]
+        writes = [*map(commands.delete, replaced), commands.put(job + TRIES, b""), *claim.writes, *(turn.entry.removal if turn else [])]
         reads = [commands.get(layout.returned + candidate.name), commands.get(layout.free + candidate.name)]
         whole = commands.range(job, job + TRIES + b"\0")
         # A worker that loses the race does not need the value, which may be large.

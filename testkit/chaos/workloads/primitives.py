@@ -136,9 +136,9 @@ class SemaphoresWorkload(PrimitivesWorkload):
                     await grant.lost.wait()
         finally:
             process.invoke("release", name)
-            is_certain = grant.hold.is_certain
+            is_valid = grant.hold.is_valid
             await grant.release()
-            process.ok() if is_certain else process.unknown("the permit may have ended before")
+            process.ok() if is_valid else process.unknown("the permit may have ended before")
 
     def _semaphore(self, name: str, on: Client | Backend, timeout_s: float) -> Semaphore:
         return Semaphore(name, permits=PERMITS, on=on, ttl=LASTING_TTL_S, timeout=timeout_s)

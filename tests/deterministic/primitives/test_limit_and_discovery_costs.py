@@ -71,7 +71,7 @@ async def many_processes(mode: str, connect, total: Cost, count: int) -> Cost:
     limiters = [DistributedRateLimiter("api", rate="10000/h", on=connect(), mode=mode) for _ in range(count)]
     before = replace(total)
     await asyncio.gather(*(take(*each) for each in enumerate(limiters)))
-    assert {(count, False)} == {(limiter._share.parts, limiter._is_alone) for limiter in limiters}
+    assert {(count, False)} == {(limiter._share.parts, limiter._is_disconnected) for limiter in limiters}
     return (total - before).per(count)
 
 

@@ -27,7 +27,7 @@ class Held:
         return round(TTL_S * 1000 * (GRACE_SHARE if (self._folder / "ready").exists() else 1))
 
     @property
-    def is_certain(self) -> bool:
+    def is_valid(self) -> bool:
         return self.left_ms > 1
 
 

@@ -118,7 +118,7 @@ class ZooKeeperWorld(ServerWorld):
         async def is_quiet() -> bool:
             """Waiters make a few more requests after they have joined, which must not count toward the next measurement."""
             sessions = [session for place in self.relays for session in place._pool.sessions]
-            answer_counts.append(sum(session.answer_count for session in sessions))
+            answer_counts.append(sum(session.response_count for session in sessions))
             return answer_counts[-3:] == answer_counts[-1:] * 3 and not any(session._in_flight for session in sessions)
 
         await until(is_quiet, "all requests have been answered")

@@ -36,7 +36,7 @@ class NotifiedWaiter(KeyWaiter):
         if wanted.timeout == 0:
             state = await self._describe()
             if state.exclusive_count if wanted.is_shared else state.contender_count >= wanted.permits:
-                raise self.why_not()
+                raise self.failure_error()
         try:
             return await super()._acquire()
         finally:
@@ -45,7 +45,7 @@ class NotifiedWaiter(KeyWaiter):
 
     async def _wait_for_turn(self, before: RangeResult) -> int:
         if before.more or self.entry.is_repeated:
-            self.saw(None, before.total)
+            self.record_queue(None, before.total)
         else:
             self._older = in_order(before)
             if not blocking_keys(self._older, self.wanted):
@@ -53,13 +53,13 @@ class NotifiedWaiter(KeyWaiter):
         if self.wanted.timeout == 0:
             if token := (await self._describe()).token:
                 return token
-            raise self.why_not()
+            raise self.failure_error()
         self._has_waited = True
-        answer = await self._notification(before.revision)
-        if answer == DELETED:
+        result = await self._notification(before.revision)
+        if result == DELETED:
             raise self.entry.removed()
-        if answer is not None and self.entry.session.lease.left_ms > 0:
-            return answer
+        if result is not None and self.entry.session.lease.left_ms > 0:
+            return result
         return await super()._wait_for_turn(before)
 
     def _hold(self, token: int) -> KeyHandle:
@@ -77,7 +77,7 @@ class NotifiedWaiter(KeyWaiter):
         async def find_holder() -> None:
             with suppress(QuorateError):
                 state = await describe(store, self.entry.prefix)
-                self.saw(first_of(state), min(self._ahead_count, state.contender_count - 1))
+                self.record_queue(first_of(state), min(self._ahead_count, state.contender_count - 1))
 
         timeout_ms = min(LONG_WAIT_MS, to_ms(self.wanted.timeout)) if self.wanted.timeout else LONG_WAIT_MS
         timer = None if self._older else store.timing.call_later(timeout_ms // 2, lambda: store.background.start(find_holder()))
@@ -89,13 +89,13 @@ class NotifiedWaiter(KeyWaiter):
 
     async def _describe(self) -> QueueState:
         state = await describe(self.entry.store, self.entry.prefix, self.entry.key)
-        self.saw(first_of(state), state.contender_count - (self.entry.writing is not None))
+        self.record_queue(first_of(state), state.contender_count - (self.entry.writing is not None))
         return state
 
-    def why_not(self) -> QuorateError:
+    def failure_error(self) -> QuorateError:
         if self._older:
-            self.saw(contender_of(self._older[0].value, self._older[0].create_revision), len(self._older))
-        return super().why_not()
+            self.record_queue(contender_of(self._older[0].value, self._older[0].create_revision), len(self._older))
+        return super().failure_error()
 
 
 class ContendedHandle(WatchedHandle):

@@ -63,7 +63,7 @@ class TurnSubscription:
     def _check_presence(self, key: bytes) -> None:
         """Detects a key that was written and deleted before the subscription began. The leader reports nothing about such a key."""
         if self._waiting[key] <= self._revision and key not in self._present:
-            self._answer(key, DELETED)
+            self._resolve(key, DELETED)
 
     def _end_if_idle(self) -> None:
         assert self._reading is not None, "the timer is cancelled when the task ends"
@@ -74,19 +74,19 @@ class TurnSubscription:
             self._reading.cancel()
 
     async def _read(self) -> None:
-        answer = None
+        result = None
         try:
             while True:
                 with suppress(Unavailable, NotLeader):  # Retry during an outage. The lease expires if the outage lasts too long.
                     await self._read_from_leader()
         except QuorateError as error:
-            answer = DELETED if isinstance(error, LeaseNotFound) else None
+            result = DELETED if isinstance(error, LeaseNotFound) else None
         finally:
             assert self._timer is not None, "the timer is started together with the task"
             self._timer.cancel()
             self._reading = None
             for key in self._waiting:
-                self._answer(key, answer)
+                self._resolve(key, result)
 
     async def _read_from_leader(self) -> None:
         """Subscribes, and processes notifications until the leader ends the subscription."""
@@ -99,11 +99,11 @@ class TurnSubscription:
             async for notification in notifications:
                 match notification:
                     case [bytes(key), int(token)]:
-                        self._answer(key, token)
+                        self._resolve(key, token)
                     case _:
                         return
 
-    def _answer(self, key: bytes, token: int | None) -> None:
-        answer = self._expected.get(key)
-        if answer is not None and not answer.done():
-            answer.set_result(token)
+    def _resolve(self, key: bytes, token: int | None) -> None:
+        result = self._expected.get(key)
+        if result is not None and not result.done():
+            result.set_result(token)

@@ -47,7 +47,7 @@ async def test_idle_leases_are_revoked_except_the_latest_and_those_in_use():
         await (await Lock("job", on=here, ttl=ttl).acquire()).release()
     await sweep(clock, 3)
 
-    assert ([20, 50], True) == (live_ttls(here), held.hold.is_certain)
+    assert ([20, 50], True) == (live_ttls(here), held.hold.is_valid)
     await held.release()
     await sweep(clock, 3)
     assert [50] == live_ttls(here)
@@ -75,4 +75,4 @@ async def test_a_lease_that_has_expired_under_blocking_code_is_not_used_for_the_
     now_ms = here.store.timing.now_ms
     monkeypatch.setattr(here.store.timing, "now_ms", lambda: now_ms() + 11_000)
 
-    assert (await Lock("job", on=here).acquire()).hold.is_certain
+    assert (await Lock("job", on=here).acquire()).hold.is_valid

@@ -54,7 +54,7 @@ class World(FailingProcesses):
             process.spawn(live())
 
     def come_in(self, grant: Grant, process: Process) -> None:
-        others = [other for other, at in self.inside.items() if at.alive and other.hold.is_certain]
+        others = [other for other, at in self.inside.items() if at.alive and other.hold.is_valid]
         if len(others) >= self.permits:
             self.wrong.append(f"{grant} comes in beside {others}")
         if self.permits == 1 and self.tokens and grant.token <= self.tokens[-1]:

@@ -61,7 +61,7 @@ async def test_who_loses_the_leadership_is_cancelled_and_called_again(here: InMe
 
         assert 1 == worker.cancelled_count
         assert after.token > before.hold.token
-        assert not before.hold.is_certain
+        assert not before.hold.is_valid
 
 
 async def test_what_the_function_raises_ends_the_block(here: InMemoryBackend) -> None:

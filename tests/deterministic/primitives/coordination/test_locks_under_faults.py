@@ -57,9 +57,9 @@ def leaving_the_key_behind(patch: pytest.MonkeyPatch) -> None:
 
 def ignoring_the_clock(patch: pytest.MonkeyPatch) -> None:
     class Timeless:
-        is_certain = True
+        is_valid = True
 
-        def cut_off(self) -> None:
+        def on_session_lost(self) -> None:
             pass
 
     for hold in (shortcuts.WatchedHandle, shortcuts.ContendedHandle):

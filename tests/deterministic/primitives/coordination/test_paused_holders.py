@@ -42,7 +42,7 @@ class World:
         turn = self.entered_count = self.entered_count + 1
         token = grant.token
         for _ in range(self.rng.choice((1, 5))):
-            certain = [each for each in self.inside if each.hold.is_certain]
+            certain = [each for each in self.inside if each.hold.is_valid]
             if len(certain) > 1 and not all(each.wanted.is_shared for each in certain):
                 self.wrong.add("a writer is not alone")
             # A timer, as a write that is under way: the cancellation of the block does not stop it.

@@ -167,11 +167,11 @@ async def test_a_cancelled_worker_leaves_nothing_behind(here: InMemoryBackend, t
     task = asyncio.create_task(queue.get())
     for _ in range(turns):
         await asyncio.sleep(0)
-    other.give_back()
+    other.requeue()
     for _ in range(turns):
         await asyncio.sleep(0)
     if not task.cancel():
-        task.result().give_back()
+        task.result().requeue()
     await asyncio.wait([task])
     await spin()
 

@@ -136,7 +136,7 @@ async def test_a_job_that_is_given_back_inside_its_block_is_not_done(here: InMem
     queue = Queue("mail", on=here)
     await queue.put("1")
     async with await queue.get() as job:
-        job.give_back()
+        job.requeue()
     await spin()
 
     assert [(b"1", 2)] == await take_all(queue)

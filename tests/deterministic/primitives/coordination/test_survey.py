@@ -45,7 +45,7 @@ class Tasks:
     async def waits(self) -> list[list[tuple[str, str, str]]]:
         """Who waits for what behind whom."""
         found = deadlock_cycles(list((await self.lines()).values()))
-        return [[(short(wait.who.task), wait.line.name, short(wait.blocker.task)) for wait in circle] for circle in found]
+        return [[(short(wait.who.task), wait.wait_queue.name, short(wait.blocker.task)) for wait in circle] for circle in found]
 
     async def end(self) -> None:
         for task in self._running:

@@ -40,7 +40,7 @@ class World(FailingProcesses):
         while True:
             for _ in range(self.rng.randrange(COUNT)):
                 if (await limiter.take()).allowed:
-                    (self.used_alone_ns if limiter._is_alone else self.used_ns).append(self.cluster.loop.now_ns)
+                    (self.used_alone_ns if limiter._is_disconnected else self.used_ns).append(self.cluster.loop.now_ns)
             await asyncio.sleep(self.rng.choice((0, 0.01, 0.1, 0.5)))
 
 
@@ -94,8 +94,8 @@ def test_any_number_may_ask_at_once(mode: str) -> None:
                     process.spawn(take(limiter, 1 + number % 4))
             cluster.run_for(300 * MILLISECOND)
 
-        assert 180 <= most_in_a_second(times_ns) <= limiters[0].most
-        assert not any(limiter._is_alone for limiter in limiters)
+        assert 180 <= most_in_a_second(times_ns) <= limiters[0].max_per_period
+        assert not any(limiter._is_disconnected for limiter in limiters)
 
 
 def test_keys_of_the_mode_owner_may_be_spread_over_the_leaders_of_groups() -> None:

@@ -34,7 +34,7 @@ async def test_all_together_get_no_more_than_is_said_and_not_much_less(mode: str
     await spin()
     times = await flood(limiters, clock, 5)
 
-    assert most_within(times, 1_000) <= limiters[0].most
+    assert most_within(times, 1_000) <= limiters[0].max_per_period
     assert 240 <= len(times) <= 60 * 6
 
 

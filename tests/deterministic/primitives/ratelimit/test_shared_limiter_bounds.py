@@ -39,7 +39,7 @@ async def test_more_uses_than_fit_on_one_lease_are_all_counted_and_all_expire() 
     users = [f"user/{number}" for number in range(21)]
 
     assert all([(await limiter.take(user, cost=500)).allowed for user in users])
-    assert not limiter._is_alone
+    assert not limiter._is_disconnected
     assert not any(await allowed(other, *users))
     await spin()
     clock.advance(3_600)
@@ -55,7 +55,7 @@ async def test_120_000_users_are_admitted_and_none_is_forgotten(mode: str) -> No
 
     assert all(await allowed(limiter, *(f"user/{number}" for number in range(120_000))))
     assert [False] == await allowed(limiter, "mallory")
-    assert not limiter._is_alone
+    assert not limiter._is_disconnected
 
 
 @pytest.mark.parametrize("mode", ["quota", "strict"])
@@ -65,7 +65,7 @@ async def test_a_cluster_without_room_for_a_lease_is_not_an_outage(mode: str, mo
     limiter = DistributedRateLimiter("login", rate="10/h", on=here, mode=mode)
 
     assert [False, False] == await allowed(limiter, "ada", "bob")
-    assert not limiter._is_alone
+    assert not limiter._is_disconnected
     assert 1 == caplog.text.count("no capacity")
     with pytest.raises(LimitReached):
         await DistributedRateLimiter("login", rate="10/h", on=here, mode=mode, fallback=False).take()
@@ -108,7 +108,7 @@ def test_a_backlog_that_outlasts_the_timeout_is_not_an_outage(mode: str, cluster
         return [decision.allowed for decision in decisions]
 
     assert [True] * 150 + [False] * 10 == finish(cluster, process, crowd())
-    assert not limiter._is_alone
+    assert not limiter._is_disconnected
 
 
 async def test_a_blocked_event_loop_is_not_an_outage() -> None:
@@ -154,7 +154,7 @@ def test_an_overloaded_cluster_is_not_an_outage(mode: str, cluster: SimulatedClu
             await without.take("ada")
 
     finish(cluster, process, refused())
-    assert not limiter._is_alone
+    assert not limiter._is_disconnected
 
 
 @pytest.mark.parametrize("bound", ["KEYS_MAX", "LIMITS_MAX"])
@@ -171,7 +171,7 @@ def test_a_full_leader_refuses_new_keys_until_others_expire(bound: str, cluster:
         assert [True] == await allowed(third, "ada")
 
     finish(cluster, process, use())
-    assert not third._is_alone
+    assert not third._is_disconnected
 
 
 async def test_the_mode_local_accepts_a_number_as_a_key() -> None:

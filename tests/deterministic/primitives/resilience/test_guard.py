@@ -260,7 +260,7 @@ def test_there_may_be_any_number_of_attempts(clock):
 
 @pytest.mark.parametrize("on", [OSError, (KeyError, ConnectionError), lambda error: error.args == ("again",)])
 async def test_only_the_selected_exceptions_are_retried(clock, on):
-    for decorator in (retry(on=on, pause=0), Retry(on=on, pause=0), Guard("x", attempts=3, retry_on=on, rng=Random(1))):
+    for decorator in (retry(on=on, backoff=0), Retry(on=on, backoff=0), Guard("x", attempts=3, retry_on=on, rng=Random(1))):
         peer = Peer(ConnectionError("again"), ValueError())
         with pytest.raises(ValueError) as raised:
             await decorator(peer.ask)()
@@ -396,7 +396,7 @@ def test_a_copy_of_a_guard_continues_with_its_own_state(clone):
 
 def test_a_full_concurrency_limiter_reclaims_the_slot_of_an_abandoned_stream(monkeypatch):
     monkeypatch.setattr("quorate.primitives.resilience.bulkhead._collect_at_ns", 0)
-    limiter = ConcurrencyLimiter("x", initial=1, least=1, most=1)
+    limiter = ConcurrencyLimiter("x", initial=1, minimum=1, maximum=1)
 
     @limiter
     def stream():

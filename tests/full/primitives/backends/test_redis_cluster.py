@@ -43,7 +43,7 @@ def name_on(primary_index: int, name: str) -> str:
 
 async def hand_over(world: RedisClusterWorld, name: str, **options: object) -> None:
     place, other = await world.place(**options), await world.place(**options)
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     waiting = await line_up(other, lock(name))
     await hold.release()
     await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
@@ -61,10 +61,10 @@ async def test_a_release_on_any_primary_wakes_the_waiter(world: RedisClusterWorl
 async def test_names_with_braces_are_locks_of_their_own(world: RedisClusterWorld) -> None:
     place = await world.place()
     names = ["{", "}", "{}", "}{", "{a}", "{a}b", "a}", "a", "{{a}}"]
-    holds = [await place.enter(lock(each, timeout=0)) for each in names]
+    holds = [await place.acquire(lock(each, timeout=0)) for each in names]
     for each, hold in zip(names, holds):
         with pytest.raises(Busy):
-            await place.enter(lock(each, timeout=0))
+            await place.acquire(lock(each, timeout=0))
         await hold.release()
 
 
@@ -74,7 +74,7 @@ async def test_a_crowd_needs_one_connection_for_each_primary_and_one_more(world:
     place = await world.place(max_connections=1)
 
     async def turn(number: int) -> None:
-        await (await place.enter(lock(f"{name}/{number % 30}"))).release()
+        await (await place.acquire(lock(f"{name}/{number % 30}"))).release()
 
     await asyncio.gather(*(turn(number) for number in range(600)))
 
@@ -86,19 +86,19 @@ async def test_a_user_without_channels_is_served_by_polling(world: RedisClusterW
         command(server, "ACL", "SETUSER", "plain", "on", ">secret", "~quorate:*", "resetchannels", "+@all")
     await hand_over(world, name, username="plain", password="secret")
     with pytest.raises(Forbidden, match="password"):
-        await (await world.place(username="plain", password="wrong")).enter(lock(name))
+        await (await world.place(username="plain", password="wrong")).acquire(lock(name))
 
 
 async def test_a_client_for_a_single_server_is_told_to_use_that_for_a_cluster(servers: list[Server], name: str) -> None:
     async with RedisBackend(Redis(port=servers[0].port)) as place:
         with pytest.raises(Refused, match="RedisCluster"):
-            await place.enter(lock(name))
+            await place.acquire(lock(name))
 
 
 async def test_a_cluster_that_cannot_be_reached_is_reported(name: str) -> None:
     async with RedisBackend(RedisCluster("127.0.0.1", reserved_port())) as place:
         with pytest.raises(Unavailable, match="Redis Cluster at"):
-            await place.enter(lock(name))
+            await place.acquire(lock(name))
 
 
 @pytest.mark.parametrize("moved_count", [0, 2, 4])
@@ -106,7 +106,7 @@ async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitS
     servers = entered.enter_context(redis_cluster())
     place, name = await RedisClusterWorld(entered, servers).place(), name_on(0, name)
     (source, target, _), slot = servers, slot_of(name)
-    holds = [await place.enter(lock(name))]
+    holds = [await place.acquire(lock(name))]
     waiting = await line_up(place, lock(name))
 
     def move(key_count: int) -> None:
@@ -117,7 +117,7 @@ async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitS
         await holds[-1].release()
         holds.append(await waiting)
         await holds[-1].release()
-        holds.append(await place.enter(lock(name)))
+        holds.append(await place.acquire(lock(name)))
 
     command(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", node_id(source))
     command(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", node_id(target))
@@ -138,7 +138,7 @@ async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitS
 async def test_holder_and_waiter_follow_a_failover(entered: AsyncExitStack, name: str) -> None:
     primary, *_, replica = entered.enter_context(redis_cluster(has_replica=True))
     place, name = await entered.enter_async_context(RedisBackend(RedisCluster("127.0.0.1", primary.port))), name_on(0, name)
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     waiting = await line_up(place, lock(name))
     wait_for_replication(replica, primary)
     primary.kill()

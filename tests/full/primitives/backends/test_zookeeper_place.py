@@ -28,17 +28,17 @@ def world(entered: AsyncExitStack, zookeeper_server: Server) -> ZooKeeperWorld:
 @pytest.mark.parametrize("lost", Lost)
 async def test_a_node_that_has_to_be_asked_for_twice_is_one(world: ZooKeeperWorld, name: str, lost: Lost) -> None:
     place = await world.place()
-    await (await place.enter(lock(name))).release()
+    await (await place.acquire(lock(name))).release()
     [through] = world.relays[place]
     through.lose(lost, f"{quote(name, safe='')}/")
-    hold = await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)
+    hold = await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)
 
     assert through.has_lost
     assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
     through.lose(lost, f"{quote(name, safe='')}/")
     await hold.release()
     assert not hold.lost.is_set()
-    await (await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)).release()
+    await (await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)).release()
 
 
 async def test_a_short_block_whose_node_was_deleted_does_not_end_as_a_success(
@@ -50,36 +50,36 @@ async def test_a_short_block_whose_node_was_deleted_does_not_end_as_a_success(
     with pytest.raises(LockLost, match="operator"):
         async with Lock(name, on=place, ttl=LONG_S):
             [path] = session.own_paths
-            await session.ask(lambda client: client.delete_async(path))
+            await session.request(lambda client: client.delete_async(path))
 
 
 async def test_after_a_sleep_of_the_machine_a_holder_is_not_certain_though_no_timer_has_run(world: ZooKeeperWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     timing = (await place._pool.get(LONG_S)).timing
     awake_ms = timing.now_ms
     timing.now_ms = lambda: awake_ms() + round(LONG_S * 1000)
 
-    assert (False, False) == (hold.is_certain, hold.lost.is_set())
+    assert (False, False) == (hold.is_valid, hold.lost.is_set())
 
 
 async def test_a_holder_learns_that_its_node_was_deleted(world: ZooKeeperWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     operator = KazooClient(world.server.url())
     await asyncio.to_thread(operator.start)
     await asyncio.to_thread(operator.delete, f"/quorate/lock/{quote(name, safe='')}", recursive=True)
     await asyncio.to_thread(operator.stop)
     await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
 
-    assert "operator" in hold.why
+    assert "operator" in hold.loss_reason
 
 
 async def test_an_ensemble_that_does_not_answer_is_not_waited_for_longer_than_allowed(name: str, tmp_path) -> None:
     [port] = free_ports(1, tmp_path)
     async with ZooKeeperBackend(f"127.0.0.1:{port}") as place:
         with pytest.raises(Busy, match="no answer"):
-            await place.enter(lock(name, timeout=0.1))
+            await place.acquire(lock(name, timeout=0.1))
 
 
 async def test_what_the_recipe_cannot_do_is_refused_with_a_reason(world: ZooKeeperWorld, name: str) -> None:
@@ -87,4 +87,4 @@ async def test_what_the_recipe_cannot_do_is_refused_with_a_reason(world: ZooKeep
     with pytest.raises(BadRequest, match="Quorate cluster"):
         await ReadWriteLock(name, on=place).read().acquire()
     with pytest.raises(BadRequest, match="Quorate cluster"):
-        await place.enter(LockRequest("lock", name, 10, None, delay=1))
+        await place.acquire(LockRequest("lock", name, 10, None, delay=1))

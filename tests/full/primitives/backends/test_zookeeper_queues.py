@@ -37,7 +37,7 @@ def never_short(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def operate(place: Backend, operation):
     """Makes a request as an operator would."""
-    return await (await place._pool.get(LONG_S)).ask(operation)
+    return await (await place._pool.get(LONG_S)).request(operation)
 
 
 async def pass_through(waiting: "list[asyncio.Task[LockHandle]]") -> None:
@@ -54,14 +54,14 @@ class TestScaling(ScalingContract):
         their watches, so the processes line up one after another, which gives both crowds the same share of such neighbours."""
 
         async def take_turn(place: Backend, wanted: LockRequest) -> None:
-            await (await place.enter(wanted)).release()
+            await (await place.acquire(wanted)).release()
 
         async def measure(count: int) -> Cost:
             wanted = LockRequest("semaphore", f"{name}/{count}", LONG_S, None, permits=50)
             share = WAITERS_PER_PROCESS if is_spread else count
             holder, *places = [await world.place() for _ in range(1 + count // share)]
             sessions = [await place._pool.get(LONG_S) for place in places]
-            holds = [await holder.enter(wanted) for _ in range(wanted.permits)]
+            holds = [await holder.acquire(wanted) for _ in range(wanted.permits)]
             began, turns = await world.cost(), []
             for place, session in zip(places, sessions):
                 turns += [asyncio.create_task(take_turn(place, wanted)) for _ in range(share)]
@@ -103,7 +103,7 @@ async def test_a_crowd_with_cancellations_never_exceeds_the_permits(world: ZooKe
     wanted, holds, tokens = LockRequest("semaphore", name, LONG_S, None, permits=permits), set(), []
 
     async def turn(place: Backend, length: int) -> None:
-        hold = await place.enter(wanted)
+        hold = await place.acquire(wanted)
         holds.add(hold)
         tokens.append(hold.token)
         try:
@@ -128,14 +128,14 @@ async def test_a_crowd_with_cancellations_never_exceeds_the_permits(world: ZooKe
 
 async def test_a_foreign_node_deep_in_a_long_queue_is_waited_for(world: ZooKeeperWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     before = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
     foreign = await operate(place, lambda client: client.create_async(f"{folder_of('lock', name)}/{'f' * 32}-", sequence=True))
     behind = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
     await hold.release()
     await pass_through(before)
     with pytest.raises(Busy):
-        await place.enter(lock(name, timeout=0))
+        await place.acquire(lock(name, timeout=0))
 
     assert not any(each.done() for each in behind)
     await operate(place, lambda client: client.delete_async(foreign))
@@ -144,7 +144,7 @@ async def test_a_foreign_node_deep_in_a_long_queue_is_waited_for(world: ZooKeepe
 
 async def test_the_waiters_of_a_dead_process_are_passed_over(world: ZooKeeperWorld, name: str) -> None:
     place, dying = await world.place(), await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     dead = [await line_up(dying, lock(name)) for _ in range(LONG_COUNT)]
     waiting = [await line_up(place, lock(name)) for _ in range(3)]
     await dying.close()
@@ -159,7 +159,7 @@ async def test_the_waiters_of_a_dead_process_are_passed_over(world: ZooKeeperWor
 @pytest.mark.usefixtures("never_short")
 async def test_a_waiter_whose_node_was_deleted_does_not_acquire(world: ZooKeeperWorld, name: str) -> None:
     place, folder = await world.place(), folder_of("lock", name)
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     removed, last = [await line_up(place, lock(name)) for _ in range(2)]
     node = sorted(await operate(place, lambda client: client.get_children_async(folder)))[1]
     await operate(place, lambda client: client.delete_async(f"{folder}/{node}"))
@@ -173,7 +173,7 @@ async def test_a_waiter_whose_node_was_deleted_does_not_acquire(world: ZooKeeper
 @pytest.mark.usefixtures("never_short")
 async def test_nothing_of_a_deleted_folder_affects_its_successor(world: ZooKeeperWorld, name: str) -> None:
     place, folder = await world.place(), folder_of("lock", name)
-    stale = await place.enter(lock(name))
+    stale = await place.acquire(lock(name))
     for _ in range(3):  # The cache notes that the first numbers are gone.
         (await line_up(place, lock(name))).cancel()
     waiting = await line_up(place, lock(name))
@@ -182,7 +182,7 @@ async def test_nothing_of_a_deleted_folder_affects_its_successor(world: ZooKeepe
     await pass_through([waiting])
     await operate(place, lambda client: client.delete_async(folder))
 
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     await stale.release()  # Its node had the same sequence number.
     waiting = await line_up(place, lock(name))
     assert 2 == len(await place.contenders("lock", name))
@@ -194,9 +194,9 @@ async def test_nothing_of_a_deleted_folder_affects_its_successor(world: ZooKeepe
 @pytest.mark.parametrize("lost", Lost)
 async def test_a_connection_lost_in_a_burst_leaves_one_node_for_each_waiter(world: ZooKeeperWorld, name: str, lost: Lost) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     world.relays[place][0].lose(lost, '"who"')
-    waiting = [asyncio.create_task(place.enter(lock(name))) for _ in range(100)]
+    waiting = [asyncio.create_task(place.acquire(lock(name))) for _ in range(100)]
 
     async def have_joined() -> bool:
         return len(await place.contenders("lock", name)) > 100
@@ -212,10 +212,10 @@ async def test_a_connection_lost_in_a_burst_leaves_one_node_for_each_waiter(worl
 
 async def test_a_folder_without_the_right_to_write_it_still_serves(world: ZooKeeperWorld, name: str) -> None:
     place = await world.place()
-    await (await place.enter(lock(name))).release()
+    await (await place.acquire(lock(name))).release()
     acl = make_acl("world", "anyone", read=True, create=True, delete=True)
     await operate(place, lambda client: client.set_acls_async(folder_of("lock", name), [acl]))
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     waiting = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
     await hold.release()
     await pass_through(waiting)

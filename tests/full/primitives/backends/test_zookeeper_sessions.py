@@ -31,7 +31,7 @@ def world(entered: AsyncExitStack, own_zookeeper: Server) -> ZooKeeperWorld:
 
 
 async def hand_over(place: Backend, name: str) -> None:
-    hold = await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)
+    hold = await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)
     waiting = await line_up(place, lock(name))
     await hold.proclaim("a note")
     await hold.release()
@@ -59,24 +59,24 @@ async def test_no_function_of_kazoo_runs_on_the_event_loop(own_zookeeper: Server
 @pytest.mark.parametrize("options", [{}, {"handler": SequentialThreadingHandler()}])
 async def test_a_holder_relies_only_on_the_session_timeout_that_the_server_grants(world: ZooKeeperWorld, name: str, options: dict) -> None:
     place = await world.place(**options)
-    hold = await place.enter(lock(name, ttl=LONG_S))
-    assert hold.is_certain
+    hold = await place.acquire(lock(name, ttl=LONG_S))
+    assert hold.is_valid
     timing = (await place._pool.get(LONG_S)).timing
     awake_ms = timing.now_ms
     timing.now_ms = lambda: awake_ms() + SESSION_MS_MAX
 
-    assert not hold.is_certain
+    assert not hold.is_valid
 
 
 @pytest.mark.parametrize("outage", ["down", "silent"])
 async def test_attempts_end_during_an_outage_and_succeed_after_it(own_zookeeper: Server, name: str, outage: str) -> None:
     begin, end = (own_zookeeper.kill, own_zookeeper.start) if outage == "down" else (own_zookeeper.pause, own_zookeeper.resume)
     async with ZooKeeperBackend(own_zookeeper.url()) as place:
-        hold = await place.enter(lock(name))
+        hold = await place.acquire(lock(name))
         session, thread_count = await place._pool.get(LONG_S), threading.active_count()
         begin()
         try:
-            attempts = [place.enter(lock(f"{name}/{number}", timeout=0.1 * (number % 2))) for number in range(1_000)]
+            attempts = [place.acquire(lock(f"{name}/{number}", timeout=0.1 * (number % 2))) for number in range(1_000)]
             released, *errors = await asyncio.wait_for(asyncio.gather(hold.release(), *attempts, return_exceptions=True), PATIENCE_S)
 
             assert (None, {Unavailable}, {Busy}) == (released, set(map(type, errors[::2])), set(map(type, errors[1::2])))
@@ -92,7 +92,7 @@ async def test_a_session_with_a_silent_server_leaves_no_thread(world: ZooKeeperW
     with world.cut_off(place):
         for _ in range(20):
             with pytest.raises(Busy):
-                await place.enter(lock(name, timeout=0.01))
+                await place.acquire(lock(name, timeout=0.01))
         assert len(set(threading.enumerate()) - before) <= THREADS_PER_SESSION
         await place.close()
         await until(lambda: set(threading.enumerate()) <= before, "the threads have ended")
@@ -102,7 +102,7 @@ async def test_computed_ttls_leave_one_session(world: ZooKeeperWorld, name: str,
     monkeypatch.setattr("quorate.primitives.backends.session_pool.SWEEP_MS", 200)
     place, before = await world.place(), set(threading.enumerate())
     # All are held until the end, so that on a slow machine no sweep makes room for further exact ttls.
-    holds = [await place.enter(lock(f"{name}/{number}", ttl=40 + number / 10)) for number in range(100)]
+    holds = [await place.acquire(lock(f"{name}/{number}", ttl=40 + number / 10)) for number in range(100)]
     for hold in holds:
         await hold.release()
     [through] = world.relays[place]
@@ -128,8 +128,8 @@ async def test_refusals_are_reported_as_such(world: ZooKeeperWorld, name: str) -
     await hand_over(owner, name)
 
     with pytest.raises(Forbidden, match="NoAuthError"):
-        await (await world.place()).enter(lock(name))
+        await (await world.place()).acquire(lock(name))
     with pytest.raises(Forbidden, match="AuthFailedError"):
-        await (await world.place(auth_data=[("unknown", "scheme")])).enter(lock(name))
+        await (await world.place(auth_data=[("unknown", "scheme")])).acquire(lock(name))
     with pytest.raises(TypeError, match="unexpected keyword"):
-        await (await world.place(misspelled=True)).enter(lock(name))
+        await (await world.place(misspelled=True)).acquire(lock(name))

@@ -80,8 +80,8 @@ async def test_locks_work_while_the_application_uses_up_its_pool(redis_server: S
 
 async def test_a_renewal_overtakes_a_burst_of_newcomers(world: RedisWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name))
-    burst = [asyncio.create_task(place.enter(lock(name, timeout=0))) for _ in range(6 * BATCH_COUNT_MAX)]
+    hold = await place.acquire(lock(name))
+    burst = [asyncio.create_task(place.acquire(lock(name, timeout=0))) for _ in range(6 * BATCH_COUNT_MAX)]
     await asyncio.sleep(0)
     await hold.proclaim("this is a renewal")
 
@@ -102,12 +102,12 @@ async def test_a_dead_connection_is_replaced(world: RedisWorld, name: str, monke
 
 async def test_neither_a_try_nor_a_release_waits_for_a_silent_server(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     place = await world.place(socket_timeout=LONG_S)
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     with world.cut_off(place), monkeypatch.context() as patch:
         patch.setattr("quorate.primitives.backends.inactivity.INACTIVITY_S", 0.02)
         await asyncio.wait_for(hold.release(), PATIENCE_S)
         with pytest.raises(Unavailable, match="does not answer"):
-            await asyncio.wait_for(place.enter(lock(name, timeout=0)), PATIENCE_S)
+            await asyncio.wait_for(place.acquire(lock(name, timeout=0)), PATIENCE_S)
     await take_turns(place, name, 1)
 
 
@@ -187,9 +187,9 @@ async def test_the_first_waiter_notices_a_dead_holder_with_a_shorter_ttl(world: 
     wanted = LockRequest("semaphore", name, LONG_S, None, permits=2)
     for ttl in doubling(SHORT_S, "the permit is acquired"):
         with suppress(LockLost):
-            await dying.enter(LockRequest("semaphore", name, ttl, None, permits=2))
+            await dying.acquire(LockRequest("semaphore", name, ttl, None, permits=2))
             break
-    hold = await place.enter(wanted)
+    hold = await place.acquire(wanted)
     waiting = [await line_up(place, wanted) for _ in range(2)]
     with world.cut_off(dying):
         await hold.release()
@@ -225,25 +225,25 @@ async def test_the_documented_rights_are_enough(world: RedisWorld, name: str, ca
 async def test_a_missing_right_is_reported(world: RedisWorld, name: str, rules: str, missing: str) -> None:
     place = await place_of_user(world, name, rules)
     with pytest.raises(Forbidden, match=f"denies this user a right.*({missing})"):
-        await place.enter(lock(name))
+        await place.acquire(lock(name))
 
 
 async def test_a_wrong_password_is_reported(world: RedisWorld, name: str) -> None:
     place = await world.place(username=name, password="wrong")
     with pytest.raises(Forbidden, match="user name or password"):
-        await place.enter(lock(name))
+        await place.acquire(lock(name))
 
 
 @pytest.mark.full
 async def test_a_full_server_and_a_replica_say_why_they_refuse(entered: AsyncExitStack, own_redis: Server, name: str) -> None:
     place = await RedisWorld(entered, own_redis).place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     command(own_redis, "CONFIG", "SET", "maxmemory", 1)
     with pytest.raises(Refused, match="out of memory"):
-        await place.enter(lock(name))
+        await place.acquire(lock(name))
     await hold.proclaim("a holder can still renew")
 
     command(own_redis, "CONFIG", "SET", "maxmemory", 0)
     command(own_redis, "REPLICAOF", "127.0.0.1", reserved_port())
     with pytest.raises(Refused, match="read-only replica"):
-        await place.enter(lock(name))
+        await place.acquire(lock(name))

@@ -28,17 +28,17 @@ def world(entered: AsyncExitStack, redis_server: Server) -> RedisWorld:
 @pytest.mark.parametrize("lost", Lost)
 async def test_an_entry_that_has_to_be_asked_for_twice_is_one(world: RedisWorld, name: str, lost: Lost) -> None:
     place = await world.place()
-    await (await place.enter(lock(name))).release()
+    await (await place.acquire(lock(name))).release()
     [through] = world.relays[place]
     through.lose(lost, name)
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
 
     assert through.has_lost
     assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
     through.lose(lost, name)
     await hold.release()
     assert not hold.lost.is_set()
-    await (await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)).release()
+    await (await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)).release()
 
 
 @pytest.mark.parametrize("is_restart", [False, True])
@@ -71,7 +71,7 @@ async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisW
                 await Lock(name, on=RedisBackend(redis), ttl=LONG_S, timeout=0.01).acquire()
 
     place = await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     await asyncio.to_thread(asyncio.run, give_up())
 
     assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
@@ -80,7 +80,7 @@ async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisW
 async def test_a_lost_publication_is_made_up_for(own_redis: Server, entered: AsyncExitStack, name: str) -> None:
     world = RedisWorld(entered, own_redis)  # all its subscribers are cut off
     place, other = await world.place(), await world.place()
-    hold = await place.enter(lock(name, ttl=1000))
+    hold = await place.acquire(lock(name, ttl=1000))
     waiting = await line_up(other, lock(name, ttl=1000))
     async with Redis(port=world.server.port) as operator:
 
@@ -94,28 +94,28 @@ async def test_a_lost_publication_is_made_up_for(own_redis: Server, entered: Asy
 
 async def test_after_a_sleep_of_the_machine_a_holder_is_not_certain_though_no_timer_has_run(world: RedisWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     awake_ms = place.timing.now_ms
     place.timing.now_ms = lambda: awake_ms() + round(LONG_S * 1000)
 
-    assert (False, False) == (hold.is_certain, hold.lost.is_set())
+    assert (False, False) == (hold.is_valid, hold.lost.is_set())
 
 
 async def test_a_holder_learns_that_its_entry_was_removed(world: RedisWorld, name: str) -> None:
     place = await world.place()
     for ttl in doubling(SHORT_S, "a renewal finds the entry removed before the lease expires"):
         with suppress(LockLost):
-            hold = await place.enter(lock(name, ttl=ttl))
+            hold = await place.acquire(lock(name, ttl=ttl))
             async with Redis(port=world.server.port) as operator:
                 await operator.delete(f"quorate:queue:lock/{name}")
             await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
-            if "removed" in hold.why:
+            if "removed" in hold.loss_reason:
                 break
 
 
 async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     async with Redis(port=world.server.port) as operator:
         removed = await line_up(place, lock(name, ttl=SHORT_S))
         entries = await operator.zrange(f"quorate:queue:lock/{name}", 1, 1)  # None if its lease has expired already.
@@ -131,7 +131,7 @@ async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWor
 
 async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name))
+    hold = await place.acquire(lock(name))
     async with Redis(port=world.server.port, decode_responses=True) as operator:
         times = {key.split(":")[1]: await operator.pttl(key) for key in await operator.keys(f"*{name}")}
     await hold.release()
@@ -144,7 +144,7 @@ async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: s
 async def test_a_client_that_decodes_answers_will_do(redis_server: Server, name: str) -> None:
     async with Redis(port=redis_server.port, decode_responses=True) as redis:
         place = RedisBackend(redis)
-        hold = await place.enter(lock(name))
+        hold = await place.acquire(lock(name))
         waiting = await line_up(place, lock(name))
         await hold.release()
         await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
@@ -159,6 +159,6 @@ async def test_what_redis_cannot_do_is_refused_with_a_reason(world: RedisWorld, 
     with pytest.raises(BadRequest, match="Quorate cluster"):
         await ReadWriteLock(name, on=place).read().acquire()
     with pytest.raises(BadRequest, match="Quorate cluster"):
-        await place.enter(LockRequest("lock", name, 10, None, delay=1))
+        await place.acquire(LockRequest("lock", name, 10, None, delay=1))
     with pytest.raises(BadRequest, match=r"redis\.asyncio"):
         RedisBackend(BlockingRedis())

@@ -51,8 +51,8 @@ async def test_an_observer_goes_on_with_another_member_and_is_none_itself() -> N
         async with gossip("web-2", one) as two:
             await until(lambda: len(two.members) == 2)
             observer = GossipInspector([two.address])
-            assert 2 == len(await observer.look())
-        assert {"web-1", "web-2"} == {claim.name for claim in await observer.look()}
-        assert (one.address, {"web-1"}) == (observer.asked, set(one.members))
+            assert 2 == len(await observer.query())
+        assert {"web-1", "web-2"} == {claim.name for claim in await observer.query()}
+        assert (one.address, {"web-1"}) == (observer.responder, set(one.members))
     with pytest.raises(Unavailable):
-        await observer.look()
+        await observer.query()

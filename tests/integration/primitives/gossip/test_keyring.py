@@ -91,7 +91,7 @@ async def test_only_those_with_the_key_become_members_and_nothing_is_sent_readab
         key_file(theirs, NEW)
         await until(lambda: "dark" in two.map("flags"))
         observer = GossipInspector([one.address], key_file=ours)
-        seen = await observer.look()
+        seen = await observer.query()
         observer.close()
 
     assert {"web-1", "web-2"} == {claim.name for claim in seen}

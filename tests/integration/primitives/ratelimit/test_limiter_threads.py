@@ -59,7 +59,7 @@ def test_waiters_in_several_event_loops_all_get_their_turn() -> None:
             return len(await asyncio.gather(*(limiter.wait() for _ in range(10))))
 
     assert THREAD_COUNT * 10 == in_threads(lambda: asyncio.run(wait()))
-    assert not limiter._lines
+    assert not limiter._wait_queues
 
 
 def test_a_waiter_whose_event_loop_was_closed_blocks_nobody() -> None:
@@ -104,7 +104,7 @@ def test_threads_never_exceed_a_concurrency_limit() -> None:
         blocks.extend(entered)
         return len(entered)
 
-    limiters = [ConcurrencyLimiter("api", initial=1, most=1) for _ in range(20)]
+    limiters = [ConcurrencyLimiter("api", initial=1, maximum=1) for _ in range(20)]
     blocks: list[object] = []
 
     assert len(limiters) == in_threads(enter_all)
@@ -112,7 +112,7 @@ def test_threads_never_exceed_a_concurrency_limit() -> None:
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_child_forked_while_another_thread_uses_the_limiters_can_use_them() -> None:
-    limiter, concurrency = RateLimiter("api", rate="2/h"), ConcurrencyLimiter("api", initial=1, most=1)
+    limiter, concurrency = RateLimiter("api", rate="2/h"), ConcurrencyLimiter("api", initial=1, maximum=1)
     limiter.require()
     held, forked = threading.Event(), threading.Event()
 
