@@ -1,1 +1,1 @@
-"""Backups: taken from a running cluster or the disk of a stopped node, merged, verified, and restored as a new cluster."""
+"""Takes backups from a running cluster or from a stopped node's disk, merges and verifies them, and restores them as a new cluster."""

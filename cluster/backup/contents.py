@@ -1,7 +1,7 @@
-"""What a backup holds, and what it lacks.
+"""Determines what a backup contains and what is missing from it.
 
-The state of the default group names the groups that services have founded, so a backup itself shows which of them were left out,
-whichever release wrote it.
+The state of the default group lists the groups that services have created. A backup therefore shows which of those groups it omits,
+regardless of the release that wrote it.
 """
 
 from dataclasses import dataclass, field
@@ -13,7 +13,7 @@ from quorate.cluster.security.access.accounts import Accounts
 
 
 class Users(StrEnum):
-    """Whether a backup holds the users and roles of its cluster."""
+    """Indicates whether a backup contains the users and roles of its cluster."""
 
     INCLUDED = "included"
     OMITTED = "omitted"
@@ -23,7 +23,7 @@ class Users(StrEnum):
 
 @dataclass(slots=True)
 class Contents:
-    """Collected while the groups of a backup are read."""
+    """A summary of a backup's contents, collected while its groups are read."""
 
     groups: set[str] = field(default_factory=set)
     founded: set[str] = field(default_factory=set)
@@ -38,7 +38,7 @@ class Contents:
 
     @property
     def missing_groups(self) -> list[str]:
-        """The groups of services that the cluster had and the backup lacks."""
+        """The service groups that existed in the cluster but are missing from the backup."""
         return sorted(self.founded - self.groups)
 
     @property

@@ -1,7 +1,7 @@
-"""A backup of what a stopped node has on its disk, for when a majority of the nodes is lost for ever.
+"""Takes a backup from the disk of a stopped node, for use when a majority of the nodes has been lost permanently.
 
-The rule: nothing on the disk is changed. A log does not say what was committed, so all of it is applied, as if this node had become the
-leader. With Multi-Paxos and Fast Paxos a log may have gaps: what stands after the first one is left out, for it cannot be applied.
+The disk is never modified. A log does not record which entries were committed, so all of them are applied, as if this node had become the
+leader. With Multi-Paxos and Fast Paxos, a log may have gaps. Entries after the first gap cannot be applied and are omitted.
 """
 
 import importlib.metadata
@@ -28,18 +28,18 @@ from quorate.protocols.core.values import original
 
 @dataclass(frozen=True, slots=True)
 class TakenFromDisk:
-    """What a backup took from the disk of a node."""
+    """The result of taking a backup from a node's disk."""
 
     node: str
     groups: Sequence[GroupHeader]
     """The term and index that the node had reached in each group."""
     left_out: Mapping[str, int]
-    """Entries after a gap, by group; groups without are not named."""
+    """The number of entries omitted after a gap, by group. Groups without a gap are not listed."""
     contents: Contents
 
 
 class _NoLoop:
-    """Nothing is written, so nothing is answered."""
+    """A placeholder for the event loop. The journal is only read, so it never schedules a callback."""
 
     def call_soon(self, callback: Callable[..., object], /, *args: object) -> NoReturn:
         raise AssertionError(callback)
@@ -56,9 +56,10 @@ def take_from_disk(
     with_users: bool = True,
     before_secrets: Callable[[], None] = lambda: None,
 ) -> TakenFromDisk:
-    """Write a backup of all groups. `config` says which state machines they have: without it that of the key-value service.
+    """Writes a backup of all groups. `config` specifies their state machines, which default to the key-value store.
 
-    `before_secrets` is called before the first write if the backup will hold users."""
+    `before_secrets` is called before the first write if the backup will contain users.
+    """
     machines = groups_of_services()
     files = UnchangedFiles()
     directory, identity = DataDirectory.examine(path, files)
@@ -67,8 +68,8 @@ def take_from_disk(
         journal = directory.open_journal(_NoLoop(), JournalOptions(threads=False))
         if DEFAULT_GROUP not in journal.names or directory.files.exists(directory.restored_path):
             journal.close()
-            why = "its node has not joined a cluster, or has not finished a restore"
-            raise WrongDirectory(f"{directory.path} holds no data to back up: {why}", path=directory.path)
+            why = "the node has not joined a cluster, or has not finished a restore"
+            raise WrongDirectory(f"{directory.path} contains no data to back up: {why}", path=directory.path)
         if with_users and ACCESS_GROUP in journal.names:
             before_secrets()
         release = importlib.metadata.version("quorate")
@@ -97,10 +98,11 @@ def take_from_disk(
 
 
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
-    """Apply the group's snapshot and log. Returns the term and index of the last applied entry, by which merging.py compares copies.
+    """Applies the group's snapshot and log. Returns the term and index of the last applied entry, which merging.py uses to compare copies.
 
-    With Paxos, a node that is catching up votes for old values in the newest ballot, and would appear to be ahead of a node that has all
-    of them. A ballot therefore counts as the term only from the first value that was originally proposed in it."""
+    With Paxos, a node that is catching up votes for old values in the newest ballot, and would appear to be ahead of a node that has all of
+    them. A ballot therefore counts as the term only from the first value that was originally proposed in it.
+    """
     term = index = 0
     if recovered.snapshot is not None:
         snapshots = SnapshotStore(directory.snapshots_path(group), files=directory.files)

@@ -1,4 +1,4 @@
-"""The file of a backup: it gets its name once it is whole, synced and verified, and takes no other file's name."""
+"""Creates backup files. A file gets its final name only once it is complete, synced and verified, and it never replaces another file."""
 
 import os
 import tempfile
@@ -13,7 +13,10 @@ from quorate.cluster.storage.files import RealFiles
 
 @contextmanager
 def new_file(path: Path) -> Iterator[BinaryIO]:
-    """A file beside `path`, for this user alone. Where the block ends without an error it is durable as `path`; else it is gone."""
+    """Yields a temporary file in the directory of `path` that only the current user can access.
+
+    If the block succeeds, the file is stored durably as `path`. Otherwise it is deleted.
+    """
     _refuse_existing(path)
     descriptor, partial = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".partial", dir=path.parent)  # mode 0600
     try:
@@ -30,15 +33,15 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
 
 def _name(partial: str, path: Path) -> None:
     try:
-        os.link(partial, path)  # unlike a rename it replaces nothing
+        os.link(partial, path)  # Unlike a rename, a link never replaces a file.
     except FileExistsError:
         _refuse_existing(path)
         raise
-    except OSError:  # a file system without links
+    except OSError:  # The file system does not support hard links.
         _refuse_existing(path)
         os.rename(partial, path)
 
 
 def _refuse_existing(path: Path) -> None:
     if os.path.lexists(path):
-        raise FileExistsError(EEXIST, "it exists already, and a backup replaces no file; choose another name", str(path))
+        raise FileExistsError(EEXIST, "the file already exists, and a backup never overwrites a file; choose another name", str(path))

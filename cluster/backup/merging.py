@@ -1,8 +1,8 @@
-"""Merges the backups of several survivors. Each group has its own log, so a different survivor may be furthest ahead in each group.
+"""Merges the backups of several surviving nodes. Each group has its own log, so a different node may be furthest ahead in each group.
 
-A group is taken whole from the backup with the highest term and, among those, the highest index, as an election would choose (Raft 5.4.1).
-A longer log from an earlier term loses. Its tail is usually what a deposed leader could not commit, but a later leader may have committed
-it, and no survivor's disk shows which is the case. Every choice that drops entries which the chosen log lacks is therefore reported.
+Each group is copied in full from the backup with the highest term and, among those, the highest index, as in an election (Raft 5.4.1). A
+longer log from an earlier term loses. Its tail usually consists of entries that a deposed leader could not commit, but a later leader may
+have committed them, and no surviving disk shows which is the case. The merge therefore reports every choice that drops entries.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -37,8 +37,10 @@ class Choice:
 
 
 def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> dict[str, Choice]:
-    """Write one backup that contains every group found in `files`, each of which is read twice. Returns the choice for each group.
-    Raises DamagedBackup or UnrelatedBackups before anything is written."""
+    """Writes one backup that contains every group found in `files`, each of which is read twice. Returns the choice for each group.
+
+    Raises DamagedBackup or UnrelatedBackups before anything is written.
+    """
     headers: dict[str, BackupHeader] = {}
     copies: dict[str, list[Copy]] = {}
     for name, file in files.items():
@@ -65,7 +67,7 @@ def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> di
 
 
 def _check_related(headers: Mapping[str, BackupHeader], name: str) -> None:
-    """Refuse a backup of another cluster: terms and indexes are not comparable, even if one cluster was restored from the other."""
+    """Rejects a backup of another cluster. Terms and indexes are not comparable, even if one cluster was restored from the other."""
     first = next(iter(headers))
     one, other = headers[first], headers[name]
     for what, ours, theirs in (
@@ -74,7 +76,9 @@ def _check_related(headers: Mapping[str, BackupHeader], name: str) -> None:
         ("cluster id", one.cluster_id, other.cluster_id),
     ):
         if ours != theirs:
-            raise UnrelatedBackups(f"{first} has the {what} {ours!r}, {name} has {theirs!r}: only backups of one cluster are merged")
+            raise UnrelatedBackups(
+                f"{first} has {what} {ours!r}, but {name} has {theirs!r}; only backups of the same cluster can be merged"
+            )
 
 
 def _choose(copies: Sequence[Copy]) -> Choice:
@@ -82,14 +86,14 @@ def _choose(copies: Sequence[Copy]) -> Choice:
     for other in copies:
         if other.header.machine != taken.header.machine:
             raise UnrelatedBackups(
-                f"group {taken.header.group} has the machine {taken.header.machine!r} in {taken.file}, and {other.header.machine!r} in "
-                f"{other.file}: back up each disk with the --config of its node"
+                f"group {taken.header.group} uses state machine {taken.header.machine!r} in {taken.file}, but "
+                f"{other.header.machine!r} in {other.file}; back up each disk with the --config of its node"
             )
     return Choice(taken, tuple(other for other in copies if _diverges(other, taken)))
 
 
 def _diverges(other: Copy, taken: Copy) -> bool:
-    # With Fast Paxos two nodes may have voted for different values in one slot of one ballot.
+    # With Fast Paxos, two nodes may have voted for different values in the same slot and ballot.
     return other.header.index > taken.header.index or (other.header.index == taken.header.index and other.digest != taken.digest)
 
 

@@ -1,10 +1,14 @@
-"""Restoring a backup: on each node, an empty data directory is prepared for a member of a new cluster.
+"""Restores a backup by preparing an empty data directory on each member of a new cluster.
 
 These rules keep the new cluster from being mistaken for the old one:
-- Its disks get new storage ids, so it has a different cluster id. Nodes with different cluster ids refuse each other, whatever their names.
-- Its log indexes, and with them revisions, lease ids and fencing tokens, begin above those of every earlier cluster. The members agree on
-  that index at their first start (node/restored.py). Watches of earlier revisions end with Compacted, and sessions are dropped.
-- A storage id names the backup that the node holds, and the cluster forms only from nodes that hold the same one (peers/forming.py).
+
+- Its disks get new storage ids, so it has a different cluster id. Nodes with different cluster ids reject each other, even if the cluster
+  names match.
+- Its log indexes, and therefore its revisions, lease ids and fencing tokens, start above those of every earlier cluster. The members agree
+  on the starting index when they first start (node/restored.py). Watches of earlier revisions fail with Compacted, and sessions are
+  dropped.
+- A storage id identifies the backup that the node was restored from, and the cluster bootstraps only from nodes that were restored from the
+  same backup (peers/bootstrap.py).
 """
 
 import os
@@ -23,7 +27,7 @@ from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWr
 from quorate.cluster.storage.directory import DataDirectory
 
 FILE_MODE = 0o640
-"""The same as for the other files of a data directory."""
+"""The permissions of the restored file, which match those of the other files in a data directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,10 +39,10 @@ class RestoredBackup:
 
 
 def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with_users: bool = True) -> RestoredBackup:
-    """Prepare the data directory of this node, which must be empty. The first start of all nodes completes the restore."""
+    """Prepares this node's data directory, which must be empty. The restore completes when all nodes start for the first time."""
     backup, contents = BackupReader(read, name), Contents()
     if config.engine in UNSAFE:
-        raise ConfigError(f"a backup is not restored into this engine: {UNSAFE[config.engine]} Choose another `engine`")
+        raise ConfigError(f"cannot restore a backup into this engine: {UNSAFE[config.engine]} Choose another `engine`")
     with DataDirectory.prepare(config.data) as directory:
         partial = f"{directory.restored_path}.partial"
         try:
@@ -54,16 +58,16 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with
 
 
 def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter, contents: Contents, *, with_users: bool) -> str:
-    """Write every group of the new cluster. Returns a name for the result, which is equal on nodes that begin with the same state."""
+    """Writes every group of the new cluster. Returns an identifier that is equal on all nodes that start with the same state."""
     missing = _configured_groups(config)
     for group in backup.groups():
         _check_configured(group, config)
         missing.discard(group.group)
-        # The first start renumbers the state again. This pass finds a state that cannot be read while the directory is still empty.
+        # The state is renumbered again at the first start. This pass detects an unreadable state while the directory is still empty.
         state = renumbered_state(backup, group, group.index, contents.add)
         if with_users or group.group != ACCESS_GROUP:
             restored.write_group(replace(group, term=0), state)
-    # A group that was added after the backup has issued numbers too, so it must not begin at index 0.
+    # A group that was added after the backup has also issued revisions, so it must not start at index 0.
     added = [GroupHeader(name, config.of_group(name).machine, 0, 0) for name in sorted(missing)]
     for group in added:
         restored.write_group(group, GroupMachine(make_machine(group.machine)).freeze()())
@@ -81,7 +85,7 @@ def _check_configured(group: GroupHeader, config: NodeConfig) -> None:
     if group.group.startswith(OWN_GROUP):
         return
     if group.group != DEFAULT_GROUP and group.group not in config.groups:
-        raise ConfigError(f"the backup has a group {group.group!r}, which the configuration does not name under `groups`")
+        raise ConfigError(f"the backup contains group {group.group!r}, which is not listed under `groups` in the configuration")
     known = config.of_group(group.group).machine
     if known != group.machine:
-        raise ConfigError(f"group {group.group!r} has the machine {group.machine!r} in the backup, and {known!r} in the configuration")
+        raise ConfigError(f"group {group.group!r} uses state machine {group.machine!r} in the backup, but {known!r} in the configuration")

@@ -1,7 +1,7 @@
-"""A backup of a running cluster: one node gives the state of each group, one after the other.
+"""Takes a backup of a running cluster by reading the state of each group in turn from one node.
 
-The rule: each group is as it was at one moment after the backup began. A node that is lost meanwhile ends the backup; it does not go on at
-another, whose pieces need not be cut alike.
+Each group is captured at a single point in time after the backup began. If the node fails in the meantime, the backup fails too. It cannot
+resume from another node, which may split the state into different chunks.
 """
 
 import asyncio
@@ -18,16 +18,16 @@ from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHea
 from quorate.errors import Forbidden, NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
 
 LOOK_S = 1.0
-"""For a follower to say that it is there; then the next is asked."""
+"""How long to wait for a follower to respond before trying the next one."""
 REPORT_S = 3.0
-"""A member that is down delays the end of the command by so much."""
+"""The timeout for reporting a completed backup to a member. A member that is down delays the command by this long."""
 BEGIN_S = 15.0
-"""For a group's state to be frozen: longer than a node waits for its leader."""
+"""The timeout for freezing a group's state. It is longer than the time for which a node waits for its leader."""
 ELECTION_PAUSE_S = 0.25
 """The delay before a retry. A node refuses a backup request immediately while the group has no leader."""
 
 Write = Callable[[bytes], Awaitable[None]]
-"""Writes so many bytes, and waits until there is room for more."""
+"""A function that writes the given bytes and waits until there is room for more."""
 
 
 async def take(
@@ -40,15 +40,16 @@ async def take(
     before_secrets: Callable[[], None] = lambda: None,
     timeout: float,
 ) -> Contents:
-    """Write a backup of all groups, taken from `node` or else from a follower that has caught up.
+    """Writes a backup of all groups, read from `node` or, by default, from a follower that has caught up.
 
-    `timeout` is in seconds, for each piece and for each group to have a leader. Users and roles are included if `with_users` is true, or
-    if it is None and the caller may read them. `before_secrets` is called before the first write if they may follow.
-    The result does not count users and roles."""
+    `timeout` is in seconds, and applies to each chunk and to the wait for each group's leader. Users and roles are included if `with_users`
+    is true, or if it is None and the caller may read them. If they may be included, `before_secrets` is called before the first write. The
+    result does not contain the numbers of users and roles.
+    """
     status = await client.status(node or await _follower(client))
     if status.unknown_groups:
         missing = ", ".join(status.unknown_groups)
-        raise Unavailable(f"{status.node} does not host the groups {missing}, which others do: name another node with --node")
+        raise Unavailable(f"{status.node} does not host the groups {missing}, which other nodes host; choose another node with --node")
     if not status.groups:
         raise Unavailable(f"{status.node} has no groups yet: {status.ready_detail}")
     written: list[bytes] = []
@@ -74,7 +75,7 @@ async def take(
         while isinstance(piece := await client.ask(status.node, "backup_piece", timeout=timeout, keep_connection=True), bytes):
             if group == DEFAULT_GROUP and group not in contents.groups:
                 contents.founded.update(founded_in(piece))
-                # If the node still does not host one of these when its turn comes, the backup fails.
+                # The backup fails if the node still does not host one of these groups when it is requested.
                 groups += [name for name in BUILT_IN_GROUPS if name in contents.founded and name not in groups]
                 if ACCESS_GROUP in groups and with_users is not False:
                     before_secrets()
@@ -83,14 +84,19 @@ async def take(
             await flush()
         ended = backup.end()
         if piece != {"size": ended.size, "digest": ended.digest}:
-            raise ProtocolError(f"{status.node}: group {group} came as {ended}, not as {piece!r:.200}; begin again")
+            raise ProtocolError(
+                f"{status.node}: group {group} was received as {ended}, but the node reported {piece!r:.200}; retry the backup"
+            )
     backup.finish()
     await flush()
     return contents
 
 
 async def report_done(client: Client, node: str | None) -> None:
-    """Tell all members that answer that a backup is complete: they show its age. `node` is asked who they are, else the leader."""
+    """Notifies all reachable members that a backup has completed, so that they can show its age.
+
+    The list of members is read from `node` or, by default, from the leader.
+    """
 
     async def tell(member: str) -> None:
         with suppress(QuorateError):
@@ -101,10 +107,10 @@ async def report_done(client: Client, node: str | None) -> None:
 
 
 async def _follower(client: Client) -> str:
-    """So that the leader need not do it as well: a follower that has caught up and answers; else the leader."""
+    """Returns a reachable follower that has caught up, to keep the load off the leader. Falls back to the leader."""
     leading: NodeStatus = await client.status()
     if leading.engine in UNSAFE:
-        return leading.node  # its other nodes do not know what is committed
+        return leading.node  # The other nodes do not know which entries are committed.
     for member in leading.groups[DEFAULT_GROUP].members if DEFAULT_GROUP in leading.groups else ():
         if member.name != leading.node and member.caught_up:
             try:
@@ -115,13 +121,13 @@ async def _follower(client: Client) -> str:
 
 
 async def _freeze(client: Client, node: str, group: str, timeout: float) -> GroupHeader:
-    """Have the node freeze the group's state, retrying for `timeout` seconds while no leader confirms that the state is current."""
+    """Freezes the group's state on the node, retrying for up to `timeout` seconds until a leader confirms that the state is current."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     while True:
         try:
             return _header(group, await client.ask(node, "backup", group, timeout=max(timeout, BEGIN_S), keep_connection=True))
-        except (NotLeader, Uncertain) as error:  # Uncertain: the node's read barrier timed out, which changes nothing
+        except (NotLeader, Uncertain) as error:  # Uncertain means that the node's read barrier timed out, which has no side effects.
             if loop.time() >= deadline:
                 raise Unavailable(f"no leader of group {group} confirmed the state of {node} within {timeout:g} s: {error}") from error
         await asyncio.sleep(ELECTION_PAUSE_S)
@@ -132,4 +138,4 @@ def _header(group: str, frozen: object) -> GroupHeader:
         case {"machine": str(machine), "index": int(index), "term": int(term)}:
             return GroupHeader(group, machine, index, term)
         case _:
-            raise ProtocolError(f"group {group}: not the beginning of a backup: {frozen!r:.200}")
+            raise ProtocolError(f"group {group}: expected the header of a backup, got {frozen!r:.200}")

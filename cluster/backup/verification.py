@@ -1,4 +1,4 @@
-"""Verifying a backup: the state of each group is rebuilt by its state machine, and has to give the digest that the node noted."""
+"""Verifies a backup by rebuilding the state of each group and comparing its digest with the one that the node recorded."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ from quorate.cluster.storage.backups import BackupHeader, BackupReader, GroupHea
 
 @dataclass(frozen=True, slots=True)
 class VerifiedGroup:
-    """One group of a backup that is whole."""
+    """One group of a verified backup."""
 
     header: GroupHeader
     size: int
@@ -23,7 +23,7 @@ class VerifiedGroup:
 
 @dataclass(frozen=True, slots=True)
 class VerifiedBackup:
-    """What a backup that is whole holds."""
+    """The contents of a verified backup."""
 
     header: BackupHeader
     groups: tuple[VerifiedGroup, ...]
@@ -31,7 +31,7 @@ class VerifiedBackup:
 
 
 def verify(read: Callable[[int], bytes], name: str) -> VerifiedBackup:
-    """Read all of it; DamagedBackup says what is wrong. It takes as much memory as a node needs for the largest group."""
+    """Reads the entire backup, and raises DamagedBackup if it is corrupt. Uses as much memory as a node needs for the largest group."""
     backup, contents = BackupReader(read, name), Contents()
     return VerifiedBackup(backup.header, tuple(_verify_group(backup, group, contents) for group in backup.groups()), contents)
 
@@ -44,5 +44,5 @@ def _verify_group(backup: BackupReader, group: GroupHeader, contents: Contents) 
     for part in machine.freeze()():
         rebuilt.update(part)
     if rebuilt.hexdigest() != backup.ended.digest:
-        raise backup.damaged(f"the state of group {group.group} is another one when it is rebuilt")
+        raise backup.damaged(f"the rebuilt state of group {group.group} does not match its recorded digest")
     return VerifiedGroup(group, backup.ended.size, backup.ended.digest)

@@ -1,6 +1,6 @@
-"""Finds addresses with which a node cannot start, or can never reach a member.
+"""Detects addresses that would prevent a node from starting or from ever reaching a member.
 
-The checks read the text alone. They resolve no name and dial nothing, so they give the same result on every machine.
+The checks only inspect the text. They neither resolve names nor open connections, so they give the same result on every machine.
 """
 
 import socket
@@ -16,7 +16,7 @@ BROADCAST = IPv4Address("255.255.255.255")
 
 
 def listener_problems(listeners: Mapping[str, str]) -> Iterator[str]:
-    """Yields one sentence for each address, given by the name of its setting, on which a process cannot listen."""
+    """Yields a message for each address that a process cannot listen on. `listeners` maps setting names to addresses."""
     by_port: dict[int, list[str]] = {}
     for name, address in listeners.items():
         if problem := address_problem(address, listening=True):
@@ -28,17 +28,17 @@ def listener_problems(listeners: Mapping[str, str]) -> Iterator[str]:
 
 
 def destination_problems(destinations: Mapping[str, str]) -> Iterator[str]:
-    """Yields one sentence for each address, given by the name of its setting, that cannot be dialled or that repeats another."""
+    """Yields a message for each address that cannot be dialed or is a duplicate. `destinations` maps setting names to addresses."""
     names: dict[tuple[object, int], str] = {}
     for name, address in destinations.items():
         if problem := address_problem(address):
             yield f"{name}: {problem}"
         elif (other := names.setdefault((_host(address), split_address(address)[1]), name)) != name:
-            yield f"{name}: {address} is also the address of {other}; each needs its own"
+            yield f"{name}: {address} is also the address of {other}; each must have a unique address"
 
 
 def address_problem(address: str, *, listening: bool = False) -> str:
-    """Returns why nobody can dial the address, or listen on it. Empty if nothing is wrong."""
+    """Returns the reason why the address cannot be dialed or listened on, or an empty string if it is valid."""
     try:
         is_bare_ipv6 = "[" not in address and address.rpartition(":")[2].isdecimal() and isinstance(_host(address), IPv6Address)
         addresses.address(join_address(*split_address(address)) if is_bare_ipv6 else address, listening=listening)
@@ -48,29 +48,29 @@ def address_problem(address: str, *, listening: bool = False) -> str:
         return str(error)
     host, written = _host(address), split_address(address)[0]
     if isinstance(host, IPv4Address) and written != str(host) and not (host.is_loopback or host.is_unspecified):
-        return f"{written} is read as {host}; write an IPv4 address as four numbers without leading zeros"
+        return f"{written} is interpreted as {host}; write an IPv4 address as four numbers without leading zeros"
     if isinstance(host, IPv6Address) and host.is_link_local and not host.scope_id:
-        return f"{written} is a link-local address, which needs its interface, as in [{written}%eth0]"
+        return f"{written} is a link-local address and must include an interface, as in [{written}%eth0]"
     if isinstance(host, IPv6Address) and host.ipv4_mapped and listening:
         return f"{written} is an IPv4 address in IPv6 notation; write {host.ipv4_mapped}"
     if not isinstance(host, str) and (host.is_multicast or host == BROADCAST):
-        return f"{address} is a multicast or broadcast address; give the address of one machine"
+        return f"{address} is a multicast or broadcast address; use the address of a single machine"
     return ""
 
 
 def listeners_of(config: NodeConfig) -> dict[str, str]:
-    """Returns the addresses on which a node listens, by the name of their setting."""
+    """Returns the addresses that a node listens on, keyed by setting name."""
     http = {"http.listen": config.http.listen} if config.http.enabled else {}
     return {"peer.listen": config.peer.listen, "client.listen": config.client.listen, **http}
 
 
 def addresses_of(members: Mapping[str, MemberConfig]) -> dict[str, str]:
-    """Returns the addresses of the members, by the name of their setting."""
+    """Returns the addresses of the members, keyed by setting name."""
     return {f"members.{name}.{port}": getattr(member, port) for name, member in members.items() for port in ("peer", "client")}
 
 
 def reachability_problems(config: NodeConfig) -> Iterator[str]:
-    """Yields one sentence for each setting that keeps this node from a member, or the members and clients from this node."""
+    """Yields a message for each setting that prevents this node from reaching a member, or members and clients from reaching it."""
     destinations = addresses_of(config.members)
     for port, listener, advertised in (("peer", config.peer, config.peer_address), ("client", config.client, config.client_address)):
         listed = destinations.get(f"members.{config.node}.{port}")
@@ -78,10 +78,10 @@ def reachability_problems(config: NodeConfig) -> Iterator[str]:
             if listener.advertise or not address_problem(advertised, listening=True):
                 destinations[f"{port}.{'advertise' if listener.advertise else 'listen'}"] = advertised
         elif listed != advertised:
-            yield f"members.{config.node}.{port} is {listed}, but {config.node} itself tells others {advertised}: make them the same"
+            yield f"members.{config.node}.{port} is {listed}, but {config.node} advertises {advertised}; the two addresses must match"
         if listed in (None, advertised) and is_loopback(listener.listen) and not is_loopback(advertised):
-            yield f"{port}.listen = {listener.listen} is reached from this machine only, but others are told {advertised}"
-    if list(config.members) == [config.node]:  # Nobody dials a single member, which may therefore take any free port.
+            yield f"{port}.listen = {listener.listen} is reachable only from this machine, but the advertised address is {advertised}"
+    if list(config.members) == [config.node]:  # No peer dials the only member, so it may use any free port.
         destinations = {name: address for name, address in destinations.items() if split_address(address)[1]}
     yield from destination_problems(destinations)
     http = listeners_of(config).get("http.listen")
@@ -95,14 +95,14 @@ def reachability_problems(config: NodeConfig) -> Iterator[str]:
     if config.discover.server and (problem := address_problem(config.discover.server)):
         yield f"discover.server: {problem}"
     if config.discover.dns and not addresses.is_host(config.discover.dns):
-        yield f"discover.dns: {config.discover.dns!r:.80} is not a DNS name; give it without a scheme or a port"
+        yield f"discover.dns: {config.discover.dns!r:.80} is not a DNS name; omit the scheme and the port"
     others = [member.peer for name, member in config.members.items() if name != config.node]
     if is_loopback(config.peer_address) and not all(map(is_loopback, others)):
-        yield f"the other members have addresses on other machines, where {config.peer_address} is not {config.node}: set peer.advertise"
+        yield f"the other members are on other machines and cannot reach {config.node} at {config.peer_address}; set peer.advertise"
 
 
 def _host(address: str) -> IPv4Address | IPv6Address | str:
-    """Returns the host in a form that is equal for all its spellings."""
+    """Returns the host in a canonical form."""
     host = split_address(address)[0].lower().rstrip(".")
     with suppress(OSError, ValueError):  # Like the resolver, this reads "127.1" as 127.0.0.1, and "010" as an octal number.
         return IPv4Address(socket.inet_aton("127.0.0.1" if host == "localhost" else host))
@@ -113,7 +113,7 @@ def _host(address: str) -> IPv4Address | IPv6Address | str:
 
 
 def _overlap(first: str, second: str) -> bool:
-    """Whether two listeners with one port exclude each other. A wildcard covers the addresses of its own IP version, and any name."""
+    """Returns whether two listeners on the same port conflict. A wildcard covers all addresses of its IP version and all host names."""
     hosts = _host(first), _host(second)
     wildcards = [host for host in hosts if not isinstance(host, str) and host.is_unspecified]
     return hosts[0] == hosts[1] or any(all(isinstance(host, str | type(wildcard)) for host in hosts) for wildcard in wildcards)

@@ -1,8 +1,8 @@
-"""Keeps a node whose `data` is a relative path, or begins with `~`, from starting empty while its data lies elsewhere.
+"""Prevents a node whose `data` path is relative or begins with `~` from starting empty while its data is in another directory.
 
-Such a path depends on the working directory. Before a node begins in a directory without data, it therefore looks where the same
-settings led before, as recorded in the user's state directory, and below the usual working directories. If it finds its data there, it
-refuses to start. Otherwise it starts, and warns that it creates a new directory.
+Such a path depends on the working directory. Before a node starts in a directory without data, it checks where the same settings resolved
+to previously, as recorded in the user's state directory. It also searches the usual working directories. If it finds its data, it refuses
+to start. Otherwise it starts, and warns that it is creating a new directory.
 """
 
 import json
@@ -17,11 +17,11 @@ from quorate.cluster.config.settings import ConfigError, NodeConfig
 from quorate.inputs.files import expand_path, read_text
 
 IDENTITY = "identity.json"
-"""The file that every data directory has from its first start or its restore on."""
+"""The file that exists in every data directory once the node has started or has been restored."""
 
 
 def data_path(written: str | os.PathLike[str]) -> Path:
-    """Expands `~`, unless the data lies below a directory literally named `~`. Raises ValueError if there is no such home directory."""
+    """Expands `~`, unless the data is under a directory literally named `~`. Raises ValueError if there is no such home directory."""
     return expand_path(written, marker=IDENTITY)
 
 
@@ -30,28 +30,33 @@ def has_data(directory: Path) -> bool:
 
 
 def unexpanded_problem(directory: Path) -> str:
-    """Returns why a path that begins with a variable or a quote does not lead where it seems to. Empty for any other path."""
+    """Returns an error message if the path begins with an unexpanded variable or a quote, and an empty string otherwise."""
     if not re.match(r"""[$"']|%\w""", str(directory)):
         return ""
-    return f"data: {str(directory)!r:.100} begins with a variable or a quote, which would become a directory's name; give the full path"
+    return (
+        f"data: {str(directory)!r:.100} begins with a variable or a quote, which would become part of the directory name; use the full path"
+    )
 
 
 def location_warning(directory: Path) -> str:
-    """Returns what to log before a node opens this result of `data_path`. Empty if there is nothing to warn of."""
+    """Returns the warning to log before a node opens a directory returned by `data_path`, or an empty string if there is none."""
     if directory.is_absolute():
         return ""
     if not has_data(directory):
         return (
-            f"creating the new, empty data directory {directory.absolute()}, because the path {str(directory)!r} is relative to the "
-            "working directory; give an absolute path to use the same data from every directory"
+            f"creating the new, empty data directory {directory.absolute()}, because the path {str(directory)!r} is relative to "
+            "the working directory; specify an absolute path to use the same data from any directory"
         )
     if directory.parts[:1] and directory.parts[0].startswith("~"):
-        return f"the data is in {directory.absolute()}, not in the home directory; give this absolute path, or move the data there"
+        return (
+            f"the data is in {directory.absolute()}, not in the home directory; specify this absolute path, or move the data to the "
+            "home directory"
+        )
     return ""
 
 
 class DataLocation:
-    """The setting `data` as it was `written`, and the `file` that it was written in, if that is known."""
+    """The `data` setting as it was originally `written`, and the `file` that contains it, if known."""
 
     def __init__(self, config: NodeConfig, written: str, file: Path | None) -> None:
         self._config = config
@@ -64,28 +69,29 @@ class DataLocation:
         return self._written.is_absolute()
 
     def warning(self) -> str:
-        """Returns what to log before the node opens its directory. Empty if there is nothing to warn of."""
+        """Returns the warning to log before the node opens its directory, or an empty string if there is none."""
         data = self._config.data
         if self.is_absolute or not data.is_absolute() or has_data(data):
             return location_warning(data)
         return f"creating the new, empty data directory {data}, because `~` is the home directory of the user who runs the node"
 
     def data_elsewhere(self) -> Path | None:
-        """Returns the directory with this node's data, if that is not the one to which the setting leads."""
+        """Returns the directory that contains this node's data, if the setting resolves to a different one."""
         if self.is_absolute or has_data(self._config.data):
             return None
         return next(filter(self._is_own, self._candidates()), None)
 
     def check(self) -> None:
-        """Raises ConfigError if the node would begin without data although it has some in another directory."""
+        """Raises ConfigError if the node would start empty even though it has data in another directory."""
         if found := self.data_elsewhere():
             raise ConfigError(
-                f"data: {str(self._written)!r} leads to {self._config.data.absolute()}, which has no data, but {self._config.node} has "
-                f"data in {found}; set data = {json.dumps(str(found))}, or give the other absolute path to begin without that data"
+                f"data: {str(self._written)!r} resolves to {self._config.data.absolute()}, which has no data, but "
+                f"{self._config.node} has data in {found}; set data = {json.dumps(str(found))}, or specify the other absolute "
+                "path to start without that data"
             )
 
     def record(self) -> None:
-        """Notes where the path has led. A user without a writable state directory does without the note."""
+        """Records the directory that the path resolved to. Does nothing if the user has no writable state directory."""
         if not self.is_absolute:
             with suppress(OSError, RuntimeError):
                 note = self._note()

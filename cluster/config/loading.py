@@ -1,6 +1,6 @@
-"""Reads the settings of a node: a TOML file, then the environment (QUORATE_*), then flags; the later wins.
+"""Loads the settings of a node from a TOML file, the environment (QUORATE_*) and flags. Later sources override earlier ones.
 
-Every mistake is an error before anything starts, naming the field and what it accepts.
+Every invalid setting is reported before anything starts, with the name of the field and the values that it accepts.
 """
 
 import json
@@ -23,18 +23,22 @@ from quorate.cluster.security.tls.credentials import VARIABLES
 from quorate.inputs.values import folded, merged
 
 FOR_COMMANDS = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
-"""Variables that tell the `quorate` command which cluster is meant, or that it sets for commands under a lock; no settings of a node."""
+"""Variables that are not node settings. They select the cluster for the `quorate` command, or it sets them for commands run
+under a lock.
+"""
 SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*|\w+_PORT=\w+://.*")
-"""What Kubernetes sets in every container for a service whose name begins with "quorate"."""
+"""Matches the variables that Kubernetes sets in every container for a service whose name begins with "quorate"."""
 
 
 class Loaded(NamedTuple):
-    """The settings of a node, with what their values no longer show."""
+    """The settings of a node, with details of the original input that the parsed values do not preserve."""
 
     config: NodeConfig
     location: DataLocation
     doubts: list[str]
-    """One sentence for each setting that is refused unless the node already has data, which proves that it has run with it."""
+    """A message for each questionable setting. These settings are rejected unless the node has data, which proves that it has run with
+    them.
+    """
 
 
 class _EnvironmentSource(EnvSettingsSource):
@@ -45,21 +49,25 @@ class _EnvironmentSource(EnvSettingsSource):
 
 
 def load(path: Path | None, flags: Mapping[str, object] | None = None, services: Mapping[str, type[BaseModel]] | None = None) -> NodeConfig:
-    """File, then environment, then `flags` (nested as in the file). ConfigError lists every wrong field. `services`: their settings."""
+    """Loads the file, then the environment, then `flags`, which are nested as in the file. `services` has the settings model of each
+    service.
+
+    Raises a ConfigError that lists every invalid field.
+    """
     return load_with_origin(path, flags, services).config
 
 
 def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, services: Mapping[str, type[BaseModel]] | None) -> Loaded:
-    """Loads the settings like `load`, for a caller that goes on to open or create the data directory."""
+    """Loads the settings like `load`, for a caller that will then open or create the data directory."""
     where = str(path) if path else "the environment and flags"
-    model, converter = _model_with(services or {}), Converter(missing="needed, but neither in the file nor the environment nor the flags")
+    model, converter = _model_with(services or {}), Converter(missing="required, but not set in the file, the environment or the flags")
     settings: dict[str, Any] = {}
     written = ""
     for source in (_read_file(path), _read_environment(model), flags or {}):
         written = next((str(value) for name, value in source.items() if folded(name) == "data"), written)
         settings = merged(settings, converter.convert(model, source))
     if isinstance(settings.get("data"), str):
-        with suppress(ValueError):  # The converter has reported it.
+        with suppress(ValueError):  # The converter has already reported the error.
             settings["data"] = data_path(written := trimmed_path(written))
     try:
         config = model(**settings)
@@ -76,7 +84,7 @@ def _model_with(services: Mapping[str, type[BaseModel]]) -> type[NodeConfig]:
     known: type[ServicesConfig] = create_model("KnownServices", __base__=ServicesConfig, **sections)
 
     class WithServices(ExplicitConfig):
-        services: known = Field(default={}, validate_default=True)  # type: ignore[valid-type]  # made above
+        services: known = Field(default={}, validate_default=True)  # type: ignore[valid-type]  # created above
 
     return WithServices
 
@@ -85,7 +93,7 @@ def _read_file(path: Path | None) -> Mapping[str, object]:
     try:
         return read_toml(path) if path else {}
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}; give an existing file with --config") from None
+        raise ConfigError(f"{path}: {error.strerror}; specify an existing file with --config") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
 
@@ -93,11 +101,14 @@ def _read_file(path: Path | None) -> Mapping[str, object]:
 def _read_environment(model: type[NodeConfig]) -> Mapping[str, object]:
     try:
         given = _EnvironmentSource(model)()
-        return {name: value if name == "services" else _unquoted(value) for name, value in given.items()}  # A service may want quotes.
+        # A service's values may need their quotes.
+        return {name: value if name == "services" else _unquoted(value) for name, value in given.items()}
     except RecursionError:
         raise ConfigError(f"{ENVIRONMENT_PREFIX}*: a JSON value is nested too deeply") from None
     except SettingsError as error:
-        raise ConfigError(f"{ENVIRONMENT_PREFIX}*: {error}: not valid JSON; or give its fields one by one, as SECTION__FIELD") from None
+        raise ConfigError(
+            f"{ENVIRONMENT_PREFIX}*: {error}: not valid JSON; fix the value, or set its fields individually as SECTION__FIELD"
+        ) from None
 
 
 def _unquoted(value: object) -> object:
@@ -109,18 +120,18 @@ def _unquoted(value: object) -> object:
 
 
 def unknown_variables(environment: Mapping[str, str] = os.environ) -> Iterator[str]:
-    """A sentence for each QUORATE_* that is no setting, with the nearest one that is: a mistyped setting has no effect."""
+    """Yields a warning, with the closest match, for each QUORATE_* variable that is not a setting. A mistyped variable has no effect."""
     known = [*_variables(NodeConfig, ENVIRONMENT_PREFIX), *FOR_COMMANDS, *VARIABLES.values()]
     for given, value in environment.items():
         name = given.upper()
         if not name.startswith(ENVIRONMENT_PREFIX) or name in known or not value:
             continue
         if name.removeprefix(ENVIRONMENT_PREFIX).partition("__")[0].lower() in NodeConfig.model_fields:
-            continue  # in a section, where `load` names what does not exist
+            continue  # `load` reports unknown fields within a section.
         if SERVICE_LINK.fullmatch(f"{name}={value}"):
             continue
         nearest = get_close_matches(name, known, n=1, cutoff=0)[0]
-        yield f"{given} is no setting and has no effect; the nearest is {nearest}"
+        yield f"{given} is not a setting and has no effect; the closest match is {nearest}"
 
 
 def _variables(section: type[BaseModel], prefix: str) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Converts settings as people write them into the values that a pydantic model declares.
 
-The conversion follows the type and the name of each field, so it covers every setting, including those of services, without a list:
-a choice may have any letter case, a number whose name ends in a unit may have any unit, and `~` in a path is expanded.
+The conversion is driven by the type and name of each field, so it covers every setting, including those of services, without a list.
+Choices are case-insensitive, a number whose name ends in a unit may be given in any unit, and `~` in a path is expanded.
 """
 
 import os
@@ -23,7 +23,7 @@ from quorate.units import BYTES, INTEGER_MAX, parse_duration, parse_number, pars
 
 TIME_UNITS = {"us": "us", "ms": "ms", "s": "s", "seconds": "s", "minutes": "min", "hours": "h", "days": "d"}
 SIZE_UNITS = {"bytes": "B", "kib": "KiB", "mib": "MiB", "gib": "GiB"}
-"""The last words of a setting's name, with the unit of each."""
+"""The unit for each suffix of a setting's name."""
 _STRING_OR_SPACE = re.compile(
     r'''"""(?:[^\\]|\\.)*?(?:"""|\Z) | \'{3}.*?(?:\'{3}|\Z) | "(?:[^"\\\n]|\\.)*+"? | '[^'\n]*'? | \#[^\n]* | \xa0''',
     re.DOTALL | re.VERBOSE,
@@ -34,7 +34,7 @@ Location = tuple[int | str, ...]
 
 
 class WrittenFloat(float):
-    """A float that keeps its text, because `1.000` may have been meant as a thousand."""
+    """A float that keeps its original text, because `1.000` may have been intended as one thousand."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -44,7 +44,7 @@ class WrittenFloat(float):
 
 
 def parse_toml(text: str) -> dict[str, object]:
-    """Raises ValueError, which quotes no value, if the text is not TOML."""
+    """Parses TOML text. Raises ValueError if the text is invalid. The error never quotes a value."""
     try:
         return tomllib.loads(_with_plain_spaces(text), parse_float=WrittenFloat)
     except RecursionError:
@@ -54,15 +54,15 @@ def parse_toml(text: str) -> dict[str, object]:
 
 
 def read_toml(path: Path) -> dict[str, object]:
-    """Raises OSError, or ValueError if the file is too large, is not text, or is not TOML."""
+    """Reads a TOML file. Raises OSError, or ValueError if the file is too large, is not text, or is not valid TOML."""
     text = read_text(path)
     if not text and path.stat().st_size:
-        raise ValueError("not valid TOML: the file holds nothing but a byte order mark")
+        raise ValueError("not valid TOML: the file contains only a byte order mark")
     return parse_toml(text)
 
 
 def _with_plain_spaces(text: str) -> str:
-    """Replaces the non-breaking spaces of text that was copied from a web page, except in strings and comments."""
+    """Replaces non-breaking spaces, which are common in text copied from web pages, except in strings and comments."""
     if "\xa0" not in text:
         return text
     return _STRING_OR_SPACE.sub(lambda found: " " if found[0] == "\xa0" else found[0], text)
@@ -83,7 +83,7 @@ def _advice(text: str, problem: str) -> str:
 
 
 def load_values(model: type[Model], given: Mapping[str, object]) -> Model:
-    """Converts and validates the settings of one source. Raises ValueError that names every wrong setting."""
+    """Converts and validates the settings from one source. Raises a ValueError that lists every invalid setting."""
     converter = Converter()
     try:
         loaded = model.model_validate(converter.convert(model, given))
@@ -95,20 +95,20 @@ def load_values(model: type[Model], given: Mapping[str, object]) -> Model:
 
 
 class Converter:
-    """Converts the settings of one or more sources, of which the later wins. A value that it cannot read is left to pydantic."""
+    """Converts the settings from one or more sources. Later sources override earlier ones, and unparsable values are left to pydantic."""
 
     def __init__(self, *, missing: str = "Field required") -> None:
         self._missing = missing
-        """What `explain` says of a required setting that was not given."""
+        """The message that `explain` uses for a missing required setting."""
         self._problems: dict[Location, tuple[object, str]] = {}
 
     @property
     def doubts(self) -> list[str]:
-        """One sentence for each unreadable value that pydantic takes for a number or a path all the same, such as `true` or `1.000`."""
+        """A message for each unparsable value that pydantic nevertheless accepts as a number or a path, such as `true` or `1.000`."""
         return [f"{_dotted(place)}: {problem}" for place, (value, problem) in self._problems.items() if _passes_pydantic(value)]
 
     def convert(self, model: type[BaseModel], given: Mapping[str, object], place: Location = ()) -> dict[str, object]:
-        """Returns the settings under the model's own spelling of their names."""
+        """Returns the converted settings, with their names spelled as in the model."""
         # A field with several aliases is left to pydantic.
         fields = {field.alias or name: name for name, field in model.model_fields.items() if field.validation_alias == field.alias}
         spellings = {values.folded(name): name for name in fields}
@@ -116,21 +116,21 @@ class Converter:
         for written, value in given.items():
             name = spellings.get(values.folded(written), written)
             if name != written and (name in given or name in result or written in fields):
-                name = written  # Pydantic reports the second spelling, so that neither silently wins.
+                name = written  # Pydantic reports the second spelling, so that neither one silently overrides the other.
             if name not in fields or (_has_own_reader(model, fields[name]) and not isinstance(value, Mapping)):
                 result[name] = value
                 continue
             field = model.model_fields[fields[name]]
             has_lower_bound = any(hasattr(rule, "ge") or hasattr(rule, "gt") for rule in field.metadata)
             lowest = -INTEGER_MAX if has_lower_bound else 0
-            # The field's own bounds decide about a plain integer, which may be a -1 or a huge number that means "no limit".
+            # A plain integer is checked only against the field's own bounds, because -1 or a huge number may mean "no limit".
             is_plain = _bare(field.annotation) is int and type(value) is int and lowest <= value <= INTEGER_MAX
             self._problems.pop((*place, name), None)
             result[name] = value if is_plain else self._value(field.annotation, value, (*place, name))
         return result
 
     def explain(self, error: ValidationError, model: type[BaseModel]) -> str:
-        """Names each wrong setting, what is wrong with it, and what it accepts."""
+        """Returns a message that lists each invalid setting, what is wrong with it, and what it accepts."""
         return "; ".join(self._explain(problem, model) for problem in error.errors())
 
     def _value(self, annotation: object, value: object, place: Location) -> object:
@@ -164,7 +164,7 @@ class Converter:
 
 
 def _has_own_reader(model: type[BaseModel], name: str) -> bool:
-    """Whether a validator of the model expects this field's value as it was written."""
+    """Returns whether one of the model's validators expects the unconverted value of this field."""
     field = model.model_fields[name]
     validators = model.__pydantic_decorators__.field_validators.values()
     return any(isinstance(rule, BeforeValidator | PlainValidator | WrapValidator) for rule in field.metadata) or any(
@@ -181,7 +181,7 @@ def _scalar(kind: object, value: object, place: Location) -> object:
         return str(value)
     if kind is Path and isinstance(value, str):
         return str(expand_path(trimmed_path(value)))
-    with suppress(ValueError):  # Pydantic names the choices.
+    with suppress(ValueError):  # Pydantic lists the valid choices.
         return values.choice("off" if value is False else value, _choices(kind))  # YAML reads `off` as false.
     return value
 
@@ -210,7 +210,7 @@ def _choices(kind: object) -> list[str]:
 
 
 def _passes_pydantic(value: object) -> bool:
-    """False for text such as "auto", which only the validator of a service can have accepted, and on purpose."""
+    """Returns False for text such as "auto", which passes validation only if a service's validator accepts it deliberately."""
     try:
         float(value)  # type: ignore[arg-type]
     except OverflowError:
@@ -233,11 +233,11 @@ def _dotted(place: Location) -> str:
 
 
 def _accepted(place: Location, model: type[BaseModel]) -> str:
-    """The settings that exist beside an unknown one."""
+    """Returns the part of an error message that lists the valid settings in the section of an unknown one."""
     kind: object = model
     for name in place[:-1]:
         if isinstance(kind, type) and issubclass(kind, BaseModel):
             kind = _bare(kind.model_fields[str(name)].annotation) if name in kind.model_fields else None
-        else:  # The values of a table have one type, whatever their names.
+        else:  # All values of a table have the same type, regardless of their names.
             kind = next((each for each in reversed(get_args(kind)) if each is not ...), None)
     return f"; accepted: {', '.join(kind.model_fields)}" if isinstance(kind, type) and issubclass(kind, BaseModel) else ""

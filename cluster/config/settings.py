@@ -1,4 +1,4 @@
-"""The settings of a node, and what makes them valid. loading.py reads them."""
+"""Defines the settings of a node and their validation rules. loading.py loads them."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -18,30 +18,34 @@ from quorate.protocols.engines import ENGINES
 
 ENVIRONMENT_PREFIX = "QUORATE_"
 GROUPS_MAX = 10_000
-"""Beside the default one. Each costs a core, a log in memory and a state machine, and every tick looks at all of them."""
+"""The maximum number of groups besides the default group. Each needs a protocol core, an in-memory log and a state machine, and every tick
+visits all of them.
+"""
 TICK_MS = 10
-"""One logical tick of every core. Fine enough for a failover in tens of ms, coarse enough to cost nothing."""
+"""The length of one logical tick of every core. It is short enough for a failover in tens of milliseconds, and long enough to have
+negligible cost.
+"""
 
 if TYPE_CHECKING:
     EngineName = str
 else:
     EngineName = Literal[ENGINES]
 WITHOUT_PRIORITIES = {
-    "zab": "zab elects the longest history, then the highest number",
-    "multipaxos": "multipaxos elects whoever prepares first",
-    "fastpaxos": "fastpaxos elects whoever prepares first",
-    "logship": "logship elects nobody, people promote",
+    "zab": "zab elects the node with the longest history, then the one with the highest number",
+    "multipaxos": "multipaxos elects the first node to complete the prepare phase",
+    "fastpaxos": "fastpaxos elects the first node to complete the prepare phase",
+    "logship": "logship has no elections, and primaries are promoted manually",
 }
-"""Engines whose elections know no priority, and whom they elect."""
+"""The engines that do not support election priorities, with a description of how each chooses its leader."""
 UNSAFE = {
-    "logship": "logship is log shipping, no consensus: it LOSES ACKNOWLEDGED WRITES when a replica is promoted by hand, and may have two "
-    "primaries at once. It is here to be compared with. Keep nothing in it that you need."
+    "logship": "logship is log shipping, not consensus: it LOSES ACKNOWLEDGED WRITES when a replica is promoted manually, and may have "
+    "two primaries at once. It exists only for comparison. Do not use it for data that you need."
 }
-"""Engines that do not keep what they acknowledge, and what everybody who starts them is told."""
+"""The engines that can lose acknowledged writes, with the warning that is shown when each is started."""
 
 
 class ConfigError(QuorateError):
-    """The configuration is wrong; nothing was started."""
+    """The configuration is invalid. Nothing was started."""
 
 
 def _checked_address(address: str) -> str:
@@ -50,12 +54,12 @@ def _checked_address(address: str) -> str:
 
 
 def _is_any(address: str) -> bool:
-    """Whether it stands for every address of a machine, as 0.0.0.0 does."""
+    """Returns whether the address is a wildcard, such as 0.0.0.0."""
     return split_address(address)[0] in ("0.0.0.0", "::", "0")
 
 
 def is_loopback(address: str) -> bool:
-    """Whether only this machine reaches it. Of names that is certain for `localhost` alone."""
+    """Returns whether the address is reachable only from this machine. The only host name that qualifies is `localhost`."""
     host, _ = split_address(address)
     try:
         return ip_address(host).is_loopback
@@ -64,27 +68,29 @@ def is_loopback(address: str) -> bool:
 
 
 def checked_dialable(address: str) -> str:
-    """ValueError if it is no address that others could be told."""
+    """Returns the address, or raises ValueError if it cannot be advertised to other machines."""
     if _is_any(address) or not split_address(address)[1]:
-        raise ValueError(f"{address} is no address that others can dial: it needs a host and a port of its own")
+        raise ValueError(f"{address} cannot be dialed by other machines; it must have a specific host and a nonzero port")
     return address
 
 
 def checked_name(name: str) -> str:
-    """ValueError if it is no name of a node, a cluster or a machine."""
+    """Returns the name, or raises ValueError if it is not a valid name for a node, a cluster or a state machine."""
     if not name or len(name) > 64 or not all(letter.isalnum() or letter in "-_." for letter in name):
-        raise ValueError(f"a name is 1 to 64 letters, digits, '-', '_' or '.', not {name!r}")
+        raise ValueError(f"a name must consist of 1 to 64 letters, digits, '-', '_' or '.', got {name!r}")
     return name
 
 
 def checked_group(name: str) -> str:
-    """ValueError if it is no name of a group. A group's snapshots lie in a directory of its name."""
+    """Returns the name, or raises ValueError if it is not a valid group name. The name is also used for the group's snapshot directory."""
     if checked_name(name) == DEFAULT_GROUP:
-        raise ValueError(f"{DEFAULT_GROUP!r} is always there: its machine and priority are those of the node")
+        raise ValueError(f"group {DEFAULT_GROUP!r} always exists and uses the node's own machine and priority settings; do not list it")
     if name.startswith(OWN_GROUP):
-        raise ValueError(f"names that begin with '_' are reserved for groups that services bring; choose another than {name!r}")
+        raise ValueError(f"group names that begin with '_' are reserved for services, got {name!r}")
     if not name.isascii() or not name[0].isalnum():
-        raise ValueError(f"a group's name is of ASCII letters, digits, '-', '_' and '.', and begins with a letter or digit, not {name!r}")
+        raise ValueError(
+            f"a group name must consist of ASCII letters, digits, '-', '_' and '.', and begin with a letter or digit, got {name!r}"
+        )
     return name
 
 
@@ -108,7 +114,7 @@ class MemberConfig(Section):
 
 def _checked_numbers(members: dict[str, MemberConfig]) -> dict[str, MemberConfig]:
     if len({member.number for member in members.values()}) != len(members):
-        raise ValueError("every member needs a number of its own")
+        raise ValueError("every member must have a unique number")
     return members
 
 
@@ -116,12 +122,12 @@ Members = Annotated[dict[Name, MemberConfig], AfterValidator(_checked_numbers)]
 
 
 class DiscoverConfig(Section):
-    """Where the initial members are found, in place of `members`."""
+    """Settings for discovering the initial members, as an alternative to `members`."""
 
-    dns: str | None = Field(default=None, min_length=1, description="a name with an SRV record for the peer port of each")
-    server: Address | None = Field(default=None, description="the name server to ask, if not that of the system")
-    file: Path | None = Field(default=None, description="a TOML file with the table `members`; it may appear later")
-    expect: int | None = Field(default=None, ge=1, le=NUMBER_MAX, description="how many there are")
+    dns: str | None = Field(default=None, min_length=1, description="a DNS name with an SRV record for the peer port of each member")
+    server: Address | None = Field(default=None, description="the name server to query instead of the system's default")
+    file: Path | None = Field(default=None, description="a TOML file with a `members` table; it may be created after the node starts")
+    expect: int | None = Field(default=None, ge=1, le=NUMBER_MAX, description="the number of initial members")
 
     @property
     def is_on(self) -> bool:
@@ -130,18 +136,20 @@ class DiscoverConfig(Section):
     @model_validator(mode="after")
     def _check_source(self) -> "DiscoverConfig":
         if (self.dns and self.file) or (self.expect and not self.is_on):
-            raise ValueError("give either dns or file")
+            raise ValueError("set exactly one of discover.dns and discover.file")
         if self.dns and self.expect is None:
-            raise ValueError("dns needs expect, the number of initial members: an answer may name only some of them")
+            raise ValueError(
+                "discover.dns requires discover.expect, the number of initial members, because a DNS response may list only some of them"
+            )
         if self.server is not None:
             if not self.dns:
-                raise ValueError("server is for dns")
+                raise ValueError("discover.server requires discover.dns")
             ip_address(split_address(self.server)[0])
         return self
 
 
 class GroupConfig(Section):
-    """One group beside the default one. What it leaves out is as the node's own settings say."""
+    """The settings of an additional group. Omitted settings are inherited from the node."""
 
     machine: Name = "keyvalue"
     priority: int | None = Field(default=None, ge=-1, le=1000)
@@ -149,23 +157,23 @@ class GroupConfig(Section):
 
 
 class Listener(Section):
-    """Where to listen, and the address that others are told (see NodeConfig.peer_address and client_address)."""
+    """The address to listen on and the address to advertise. See NodeConfig.peer_address and NodeConfig.client_address."""
 
     listen: Address
     advertise: Address | None = None
 
 
 class HttpConfig(Section):
-    """/health, /ready and /metrics."""
+    """The settings of the HTTP port, which serves /health, /ready and /metrics."""
 
     listen: Address = "127.0.0.1:0"
     enabled: bool = True
-    hosts: tuple[Host, ...] = Field(default=(), description="further names under which it is asked: those of a load balancer, say")
-    show_keys: Literal["auto", "always", "never"] = Field(default="auto", description="to whom the dashboard shows keys and locks")
+    hosts: tuple[Host, ...] = Field(default=(), description="additional host names to accept, such as those of a load balancer")
+    show_keys: Literal["auto", "always", "never"] = Field(default="auto", description="when the dashboard shows keys and locks")
 
 
 class TlsConfig(Section):
-    """For peers, clients and HTTP. The files are read again when they change."""
+    """The TLS settings for the peer, client and HTTP ports. The files are reloaded when they change."""
 
     mode: Literal["off", "both", "required"] = "off"
     certificate: Path | None = None
@@ -175,86 +183,100 @@ class TlsConfig(Section):
     @model_validator(mode="after")
     def _check_files(self) -> "TlsConfig":
         if self.mode != "off" and not (self.certificate and self.key and self.authority):
-            raise ValueError(f'mode = "{self.mode}" needs certificate, key and authority; `quorate certificates create` makes them')
+            raise ValueError(
+                f'mode = "{self.mode}" requires certificate, key and authority; create them with `quorate certificates create`'
+            )
         if "mode" not in self.model_fields_set and self.model_fields_set:
-            raise ValueError('the files have no effect without a mode: set mode = "required", "both" or "off"')
+            raise ValueError('the TLS files have no effect without a mode; set mode = "required", "both" or "off"')
         return self
 
 
 class AccessConfig(Section):
-    """Who may do what."""
+    """The access control settings."""
 
     mode: Literal["open", "observe", "required"] = "open"
-    administrators: tuple[str, ...] = Field(default=(), description="users with all rights, whom no command can remove")
+    administrators: tuple[str, ...] = Field(default=(), description="users who have all permissions and cannot be removed by a command")
     audit: Literal["changes", "writes"] = "changes"
 
     @model_validator(mode="after")
     def _check_administrators(self) -> "AccessConfig":
         if self.mode != "open" and not any(self.administrators):
-            raise ValueError(f'mode = "{self.mode}" needs administrators = ["NAME"], the user of a certificate: else nobody can add users')
+            raise ValueError(
+                f'mode = "{self.mode}" requires administrators = ["NAME"], where NAME is the user in a client certificate; '
+                "otherwise nobody can add users"
+            )
         return self
 
 
 class TimingConfig(Section):
-    """Milliseconds, rounded to ticks of 10 ms."""
+    """Timeouts and intervals in milliseconds, rounded to ticks of 10 ms."""
 
     election_timeout_ms: int = Field(default=1000, ge=100, le=60_000)
     heartbeat_ms: int = Field(default=100, ge=10, le=10_000)
     lease_ms: int = Field(default=150, ge=20, le=30_000)
-    coalesced: bool = Field(default=True, description="heartbeats of all groups to a peer are one frame; off to measure what that saves")
+    coalesced: bool = Field(
+        default=True, description="send the heartbeats of all groups to a peer in one frame; disable to measure the savings"
+    )
 
     @model_validator(mode="after")
     def _check_order(self) -> "TimingConfig":
         if self.heartbeat_ms * 3 > self.election_timeout_ms:
             raise ValueError("election_timeout_ms must be at least three times heartbeat_ms, or one lost heartbeat starts an election")
         if not self.heartbeat_ms < self.lease_ms <= self.election_timeout_ms // 2:
-            raise ValueError("lease_ms must be above heartbeat_ms, and at most half of election_timeout_ms")
+            raise ValueError("lease_ms must be greater than heartbeat_ms and at most half of election_timeout_ms")
         return self
 
 
 class LogConfig(Section):
-    """The write-ahead log and the snapshots."""
+    """The settings of the write-ahead log and snapshots."""
 
     segment_mib: int = Field(default=64, ge=1, le=1024)
-    snapshot_mib: int = Field(default=32, ge=1, le=4096, description="log bytes after which a snapshot is taken")
-    keep_mib: int = Field(default=8, ge=0, le=1024, description="log kept below a snapshot for followers that lag")
+    snapshot_mib: int = Field(default=32, ge=1, le=4096, description="the amount of log after which a snapshot is taken")
+    keep_mib: int = Field(default=8, ge=0, le=1024, description="the amount of log retained before a snapshot for lagging followers")
 
 
 class StoreConfig(Section):
-    """See quota.py."""
+    """The storage quota settings. See quota.py."""
 
     quota_mib: int | None = Field(
         default=None,
         ge=0,
         le=16_777_216,
-        description="memory for all groups; unset: derived from the node's memory; 0: no quota",
+        description="the memory quota for all groups; derived from the node's memory by default; 0 disables the quota",
     )
 
 
 class DiskConfig(Section):
-    """See disk_reserve.py."""
+    """The disk space settings. See disk_reserve.py."""
 
-    reserve_mib: int = Field(default=256, ge=0, le=1_048_576, description="with less free space the node is low on disk; 0: it never is")
+    reserve_mib: int = Field(
+        default=256, ge=0, le=1_048_576, description="the free space below which the node is low on disk; 0 disables the check"
+    )
 
 
 class LogshipConfig(Section):
-    """For engine = "logship" only: when a write is acknowledged. The same on all nodes."""
+    """Controls when the logship engine acknowledges a write. These settings must be the same on all nodes."""
 
-    mode: Literal["async", "semisync"] = Field(default="async", description="on the primary's disk; or also on those of `acks` replicas")
-    acks: int = Field(default=1, ge=1, le=14, description="how many replicas, in mode semisync")
+    mode: Literal["async", "semisync"] = Field(
+        default="async", description="async waits for the primary's disk; semisync also waits for `acks` replicas"
+    )
+    acks: int = Field(default=1, ge=1, le=14, description="the number of replicas that must acknowledge a write in semisync mode")
     ack_timeout_ms: int = Field(
-        default=1000, ge=10, le=600_000, description="after so long without them the primary goes on alone, in mode semisync"
+        default=1000,
+        ge=10,
+        le=600_000,
+        description="how long the primary waits for acknowledgements in semisync mode before it continues without them",
     )
 
     @model_validator(mode="after")
     def _check_acks(self) -> "LogshipConfig":
         if self.mode == "async" and (self.acks, self.ack_timeout_ms) != (1, 1000):
-            raise ValueError('acks and ack_timeout_ms are for mode = "semisync": mode async waits for nobody')
+            raise ValueError('acks and ack_timeout_ms require mode = "semisync", because async mode does not wait for replicas')
         return self
 
 
 class LoggingConfig(Section):
-    """The node's log, which goes to the standard error unless `file` is set."""
+    """The logging settings. The log is written to standard error unless `file` is set."""
 
     file: Path | None = None
     format: Literal["auto", "human", "json"] = "auto"
@@ -262,24 +284,27 @@ class LoggingConfig(Section):
 
 
 class FaultConfig(Section):
-    """Switches for chaos runs: off in production."""
+    """Fault injection switches for chaos runs. They must be off in production."""
 
     files: bool = Field(default=False, description="keep unsynced writes in memory, so that kill -9 loses them as a power cut would")
-    admin: bool = Field(default=False, description="serve the methods that inject disk and clock faults")
+    admin: bool = Field(default=False, description="enable the methods that inject disk and clock faults")
 
 
 class ServicesConfig(Section):
-    """A section for each service, by its name. `load` knows them; here there are none, and each service has its defaults."""
+    """The settings of services, with one section per service name.
+
+    `load` adds the sections in a subclass. This base class has none, so each service uses its defaults.
+    """
 
     @model_validator(mode="before")
     @classmethod
     def _add_missing_sections(cls, given: object) -> object:
-        """So that a setting without a default is missed by its name."""
+        """Adds an empty section for each omitted one, so that a missing required setting is reported by its name."""
         return {**{name: {} for name in cls.model_fields}, **given} if isinstance(given, dict) else given
 
 
 class NodeConfig(BaseSettings):
-    """One node."""
+    """The settings of one node."""
 
     model_config = SettingsConfigDict(
         extra="forbid",
@@ -299,17 +324,30 @@ class NodeConfig(BaseSettings):
     http: HttpConfig = HttpConfig()
     tls: TlsConfig = TlsConfig()
     access: AccessConfig = AccessConfig()
-    insecure: bool = Field(default=False, description="listen beyond the loopback although TLS and access are not required")
-    members: Members = Field(default_factory=dict, description="the initial members; the same on every node")
+    insecure: bool = Field(
+        default=False, description="allow listening on non-loopback addresses even though TLS and access control are not required"
+    )
+    members: Members = Field(default_factory=dict, description="the initial members, which must be the same on every node")
     discover: DiscoverConfig = DiscoverConfig()
     join: bool = Field(default=False, description="wait to be added to a running cluster instead of taking part in its bootstrap")
-    routes: dict[Name, Address] = Field(default_factory=dict, description="where this node dials a peer: a proxy in between, say")
-    machine: Name = Field(default="keyvalue", description="the default group's state machine: the name of a service")
-    groups: dict[GroupName, GroupConfig] = Field(
-        default_factory=dict, max_length=GROUPS_MAX, description="further groups; a list of names where nothing else is to be said"
+    routes: dict[Name, Address] = Field(
+        default_factory=dict, description="the address at which this node dials each peer, for example through a proxy"
     )
-    priority: int = Field(default=-1, ge=-1, le=1000, description="election priority: -1 off, 0 never elected, else a rank")
-    target_priority: int = Field(default=-1, ge=-1, le=1000, description="the highest priority of the cluster, the same on all nodes")
+    machine: Name = Field(default="keyvalue", description="the name of the service that provides the default group's state machine")
+    groups: dict[GroupName, GroupConfig] = Field(
+        default_factory=dict,
+        max_length=GROUPS_MAX,
+        description="additional groups; a list of names is enough for groups with default settings",
+    )
+    priority: int = Field(
+        default=-1,
+        ge=-1,
+        le=1000,
+        description="the election priority: -1 disables priorities, 0 is never elected, and higher values are preferred",
+    )
+    target_priority: int = Field(
+        default=-1, ge=-1, le=1000, description="the highest priority in the cluster, which must be the same on all nodes"
+    )
     timing: TimingConfig = TimingConfig()
     logship: LogshipConfig = LogshipConfig()
     log: LogConfig = LogConfig()
@@ -322,11 +360,9 @@ class NodeConfig(BaseSettings):
     @model_validator(mode="after")
     def _check_members(self) -> "NodeConfig":
         if self.members and self.discover.is_on:
-            raise ValueError("discover: it takes the place of members; leave out one of them")
+            raise ValueError("discover: cannot be combined with members; remove one of them")
         if not self.join and not self.discover.is_on and self.node not in self.members:
-            raise ValueError(
-                f"members: {self.node} is not among them ({', '.join(self.members) or 'none given'}); add it, or set join = true"
-            )
+            raise ValueError(f"members: {self.node} is not listed ({', '.join(self.members) or 'none given'}); add it, or set join = true")
         return self
 
     @model_validator(mode="after")
@@ -334,17 +370,17 @@ class NodeConfig(BaseSettings):
         for section, address in (("peer", self.peer_address), ("client", self.client_address)):
             if _is_any(address):
                 raise ValueError(
-                    f"{section}.advertise: needed, because {address} is no address that others can dial: every machine means itself by "
-                    f"it; give the host:port at which the others reach {self.node}"
+                    f"{section}.advertise: required, because {address} is a wildcard address that other machines cannot dial; "
+                    f"specify the host:port at which they can reach {self.node}"
                 )
         return self
 
     @model_validator(mode="after")
     def _check_security(self) -> "NodeConfig":
         if self.access.mode == "required" and self.tls.mode != "required":
-            raise ValueError('access.mode = "required" needs tls.mode = "required": else anybody could come as a peer')
+            raise ValueError('access.mode = "required" requires tls.mode = "required"; otherwise anyone could connect as a peer')
         if self.access.mode == "observe" and self.tls.mode == "off":
-            raise ValueError('access.mode = "observe" needs tls.mode = "both" or "required": users log in over TLS only')
+            raise ValueError('access.mode = "observe" requires tls.mode = "both" or "required", because users can log in only over TLS')
         return self
 
     @field_validator("groups", mode="before")
@@ -355,10 +391,10 @@ class NodeConfig(BaseSettings):
         if not isinstance(value, list):
             return value
         if not all(isinstance(name, str) for name in value):
-            raise ValueError("a list of groups holds their names as strings")
+            raise ValueError("a list of groups must contain only names, as strings")
         twice = sorted(name for name, count in Counter(value).items() if count > 1)
         if twice:
-            raise ValueError(f"named twice: {', '.join(twice)}")
+            raise ValueError(f"duplicate group names: {', '.join(twice)}")
         return {name: {} for name in value}
 
     @model_validator(mode="after")
@@ -368,46 +404,46 @@ class NodeConfig(BaseSettings):
             where = "" if group == DEFAULT_GROUP else f"groups.{group}."
             its = self.of_group(group)
             if elects is not None and (its.priority, its.target_priority) != (-1, -1):
-                raise ValueError(f"{where}priority: {elects}; leave out priority and target_priority")
+                raise ValueError(f"{where}priority: {elects}; remove priority and target_priority")
             if its.priority > max(0, its.target_priority):
                 raise ValueError(
-                    f"{where}target_priority: {its.target_priority} is below this node's priority {its.priority}; "
-                    "it is the highest of all nodes, the same on each"
+                    f"{where}target_priority: {its.target_priority} is below this node's priority {its.priority}; it must be "
+                    "the highest priority in the cluster, and the same on every node"
                 )
         return self
 
     @model_validator(mode="after")
     def _check_logship(self) -> "NodeConfig":
         if self.engine != "logship" and self.logship != LogshipConfig():
-            raise ValueError(f'logship: these settings are for engine = "logship", not {self.engine}; leave out the section')
+            raise ValueError(f'logship: these settings require engine = "logship", got {self.engine}; remove the section')
         return self
 
     @property
     def peer_address(self) -> str:
-        """Where the other nodes are told to dial this one."""
+        """The address that this node advertises to its peers."""
         return self._advertised(self.peer, self.members[self.node].peer if self.node in self.members else "")
 
     @property
     def client_address(self) -> str:
-        """Where clients are told to dial this node."""
+        """The address that this node advertises to clients."""
         return self._advertised(self.client, self.members[self.node].client if self.node in self.members else "")
 
     @staticmethod
     def _advertised(listener: Listener, as_member: str) -> str:
-        """`as_member` is what every node reads of this one under `members`."""
+        """Returns the address to advertise for a listener. `as_member` is this node's address as listed under `members`."""
         if listener.advertise is not None:
             return listener.advertise
         return as_member if as_member and _is_any(listener.listen) else listener.listen
 
     def of_group(self, group: str) -> "NodeConfig":
-        """The settings as this group sees them: the node's, but for what it says itself."""
+        """Returns the node's settings with the group's overrides applied."""
         own = self.groups.get(group)
         if own is None:
             return self
         return self.model_copy(update=own.model_dump(exclude_none=True))
 
     def configuration(self, storages: Mapping[str, str]) -> Configuration:
-        """The bootstrap configuration, with the storage ids that the members gave."""
+        """Returns the bootstrap configuration, using the storage ids that the members reported."""
         return Configuration(
             tuple(
                 Member(name, member.number, storages[name], peer_address=member.peer, client_address=member.client)
@@ -417,7 +453,7 @@ class NodeConfig(BaseSettings):
 
 
 class ExplicitConfig(NodeConfig):
-    """Takes its settings from its arguments alone, and ignores the QUORATE_* variables."""
+    """A node configuration that is built only from its arguments and ignores the QUORATE_* variables."""
 
     @classmethod
     def settings_customise_sources(

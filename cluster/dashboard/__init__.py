@@ -1,1 +1,1 @@
-"""The dashboard: the web pages at the HTTP port of every node. See docs/operations/dashboard.md."""
+"""The web dashboard that every node serves on its HTTP port. See docs/operations/dashboard.md."""

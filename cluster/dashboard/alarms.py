@@ -1,4 +1,4 @@
-"""Derives the active alarms from what the nodes report. Thresholds are those of deploy/alerts.yaml, and each alarm has a runbook."""
+"""Derives the active alarms from what the nodes report. The thresholds match deploy/alerts.yaml, and each alarm has a runbook."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
@@ -15,7 +15,7 @@ QUOTA_FRACTION_MAX = 0.8
 SYNC_US_MAX = 100_000
 """A sync that takes this long delays every write, and a slightly longer one causes elections."""
 RATE_MINUTES, RATE_COUNT_MAX = 5, 30
-"""More failed handshakes or refused requests than this within these minutes are an alarm."""
+"""An alarm is raised if more than this many handshakes fail, or requests are refused, within this many minutes."""
 NAMES_SHOWN = 5
 
 
@@ -58,11 +58,11 @@ RUNBOOKS_OF_UNREADY = {
     "to be promoted": Runbook.BEHIND,
     "entries behind": Runbook.BEHIND,
 }
-"""By words in the reason that /ready gives. The last are those of nodes that run an older release."""
+"""Maps phrases in the reason returned by /ready to runbooks. The last phrases come from nodes that run an older release."""
 
 
 class Alarm(NamedTuple):
-    """A critical alarm means that writes are refused, or will be after the next failure."""
+    """An active alarm. It is critical if writes are being refused, or will be after the next failure."""
 
     runbook: Runbook
     text: str
@@ -70,18 +70,18 @@ class Alarm(NamedTuple):
 
 
 class Group(NamedTuple):
-    """One group across all nodes."""
+    """The state of one group across all nodes."""
 
     name: str
     leader: str
-    """Empty if no node leads the group."""
+    """The name of the leader, or an empty string if the group has none."""
     term: int
     spare: int | None
-    """How many more voters may fail. It is negative if the leader cannot commit, and None without a leader."""
+    """The number of additional voters that can fail. It is negative if the leader cannot commit, and None if there is no leader."""
     voter_count: int
     commit: int
     lag: int
-    """The most entries that any node has not applied."""
+    """The largest number of unapplied entries on any node."""
     behind: Mapping[str, int]
     """The voters that are too far behind to count, with their lag."""
     failed: Sequence[str]
@@ -95,7 +95,10 @@ class Group(NamedTuple):
 
     @property
     def is_at_risk(self) -> bool:
-        """Whether the next failure stops the group. A single voter is a choice, and no runbook could end an alarm about it."""
+        """True if the next failure would make the group unavailable.
+
+        A group with a single voter is excluded, because that is a deliberate choice and no runbook could clear the alarm.
+        """
         return self.spare == 0 and self.voter_count > 1
 
 
@@ -104,9 +107,9 @@ def of_groups(groups: Sequence[Group]) -> Iterator[Alarm]:
     if names := [group.name for group in groups if not group.is_available]:
         yield Alarm(Runbook.NO_LEADER, f"No leader with a quorum in {_groups(names)}.", is_critical=True)
     if names := [group.name for group in groups if group.is_at_risk]:
-        yield Alarm(Runbook.NODE_DOWN, f"The next failure of a voter stops {_groups(names)}.", is_critical=True)
+        yield Alarm(Runbook.NODE_DOWN, f"The next voter failure will stop {_groups(names)}.", is_critical=True)
     if names := [group.name for group in groups if group.is_low_on_disk]:
-        text = f"A majority is low on disk, so new data is refused in {_groups(names)}. Reads and deletes continue."
+        text = f"A majority of the voters is low on disk, so new data is refused in {_groups(names)}. Reads and deletes still work."
         yield Alarm(Runbook.LOW_DISK, text, is_critical=True)
     for node in sorted({node for group in groups for node in group.failed}):
         yield Alarm(
@@ -118,9 +121,9 @@ def of_groups(groups: Sequence[Group]) -> Iterator[Alarm]:
 
 
 def of_nodes(statuses: Sequence[NodeStatus], silent: Mapping[str, str]) -> Iterator[Alarm]:
-    """`silent` has the reason for each node that gave no status."""
+    """Yields the alarms about individual nodes. `unreachable` has the reason for each node that returned no status."""
     for name, problem in silent.items():
-        yield Alarm(Runbook.NODE_DOWN, f"{name} does not answer ({problem}).")
+        yield Alarm(Runbook.NODE_DOWN, f"{name} is not responding ({problem}).")
     for status in statuses:
         yield from _of_node(status)
     if with_quota := [status for status in statuses if status.quota_bytes]:
@@ -135,12 +138,12 @@ def _of_node(status: NodeStatus) -> Iterator[Alarm]:
         runbook = next((runbook for words, runbook in RUNBOOKS_OF_UNREADY.items() if words in detail), Runbook.NODE_DOWN)
         yield Alarm(runbook, f"{name} is not ready: {detail}")
     if status.is_low_on_disk:
-        yield Alarm(Runbook.LOW_DISK, f"{name} is low on disk: {free_bytes >> 20:,} MiB are free for {status.data_directory}.")
+        yield Alarm(Runbook.LOW_DISK, f"{name} is low on disk: {free_bytes >> 20:,} MiB free for {status.data_directory}.")
     elif 0 < free_bytes < max(DISK_FREE_BYTES_MIN, status.disk_size_bytes * DISK_FREE_FRACTION_MIN):
         of_all = f" of {format_size(status.disk_size_bytes)}" if status.disk_size_bytes else ""
         yield Alarm(Runbook.LOW_DISK, f"{name} has {free_bytes >> 20:,} MiB left on its disk{of_all}.")
     if status.sync_p99_us > SYNC_US_MAX:
-        text = f"The disk of {name} is slow: 1 % of its recent syncs took more than {SYNC_US_MAX // 1_000} ms."
+        text = f"The disk of {name} is slow: 1% of its recent syncs took more than {SYNC_US_MAX // 1_000} ms."
         yield Alarm(Runbook.SLOW_DISK, text)
 
 
@@ -149,7 +152,7 @@ def _of_quota(status: NodeStatus) -> Iterator[Alarm]:
     if status.is_over_quota:
         yield Alarm(Runbook.QUOTA, f"The storage quota is exceeded ({usage}): writes that add data are refused.", is_critical=True)
     elif status.store_bytes > status.quota_bytes * QUOTA_FRACTION_MAX:
-        yield Alarm(Runbook.QUOTA, f"The store takes {status.store_bytes / status.quota_bytes:.0%} of the storage quota ({usage}).")
+        yield Alarm(Runbook.QUOTA, f"The store is using {status.store_bytes / status.quota_bytes:.0%} of the storage quota ({usage}).")
 
 
 def of_activities(activities: Mapping[str, Activity]) -> Iterator[Alarm]:
@@ -158,12 +161,12 @@ def of_activities(activities: Mapping[str, Activity]) -> Iterator[Alarm]:
     refusal_count = 0
     for node, activity in activities.items():
         if count := _increase(activity, 10, lambda totals: totals.corrupt_frame_count):
-            yield Alarm(Runbook.CORRUPT_FRAMES, f"Damaged messages reached {node}: {count:,} in the last 10 minutes.")
+            yield Alarm(Runbook.CORRUPT_FRAMES, f"Corrupt frames received by {node} in the last 10 minutes: {count:,}.")
         if (count := _increase(activity, RATE_MINUTES, lambda totals: totals.failed_handshake_count)) > RATE_COUNT_MAX:
-            yield Alarm(Runbook.HANDSHAKES, f"{count:,} TLS handshakes failed at {node} in the last {RATE_MINUTES} minutes.")
+            yield Alarm(Runbook.HANDSHAKES, f"{count:,} TLS handshakes failed on {node} in the last {RATE_MINUTES} minutes.")
         refusal_count += _increase(activity, RATE_MINUTES, lambda totals: totals.refusal_count)
     if refusal_count > RATE_COUNT_MAX:
-        yield Alarm(Runbook.REFUSALS, f"{refusal_count:,} requests lacked the necessary rights in the last {RATE_MINUTES} minutes.")
+        yield Alarm(Runbook.REFUSALS, f"{refusal_count:,} requests were denied for lack of permission in the last {RATE_MINUTES} minutes.")
 
 
 def of_facts(facts: Iterable[Fact]) -> Iterator[Alarm]:

@@ -1,4 +1,4 @@
-"""Combines the histories of all nodes into the series of the four charts, which dashboard.js draws. None is a gap in a series."""
+"""Combines the histories of all nodes into the series for the four charts that dashboard.js draws. None marks a gap in a series."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -10,7 +10,7 @@ from quorate.cluster.node.monitoring.activity import SLOT_COUNT, SLOT_MS, Activi
 from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS
 
 LATE_SLOTS_MAX = 2
-"""The charts end at the last slot that all running nodes have recorded, but wait no longer than this for one of them."""
+"""The maximum number of slots to wait for a late node. The charts end at the last slot that all running nodes have recorded."""
 
 
 class Series(NamedTuple):
@@ -23,7 +23,7 @@ class Series(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """Consecutive slots in which nothing is known of some nodes while others were running, by their positions in a series."""
+    """A run of slots, given as indexes into a series, in which some nodes have no data while others were running."""
 
     nodes: list[str]
     first_index: int
@@ -31,7 +31,7 @@ class Outage(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """`unit` selects the format of values in dashboard.js. `limit` is drawn as a line unless it is 0."""
+    """One chart. `unit` selects the value format in dashboard.js, and `limit` is drawn as a line unless it is 0."""
 
     title: str
     caption: str
@@ -46,7 +46,7 @@ class Chart(NamedTuple):
 
 
 class Histories:
-    """The points that each node has reported. They are kept when a node stops or restarts, until they are ten minutes old."""
+    """The data points that each node has reported. They are kept for ten minutes, even if the node stops or restarts."""
 
     def __init__(self) -> None:
         self._points: dict[str, dict[int, Point]] = {}
@@ -99,15 +99,20 @@ class Histories:
             sizes.append(Series(node, color, [own[slot].store_bytes if slot in own else None for slot in slots]))
         outages = list(_outages(lags))
         return [
-            Chart("Requests", "per second, at all nodes", "rate", end_ms, outages, requests),
-            Chart("Latency", "from arrival to reply", "ms", end_ms, outages, latency),
-            Chart("Replication lag", "committed entries that a node lacks", "count", end_ms, outages, lags),
-            Chart("Store size", "against the quota" if quota_bytes else "no quota is set", "bytes", end_ms, outages, sizes, quota_bytes),
+            Chart("Requests", "per second, across all nodes", "rate", end_ms, outages, requests),
+            Chart("Latency", "from arrival to response", "ms", end_ms, outages, latency),
+            Chart("Replication lag", "committed entries that a node is missing", "count", end_ms, outages, lags),
+            Chart(
+                "Store size", "relative to the quota" if quota_bytes else "no quota is set", "bytes", end_ms, outages, sizes, quota_bytes
+            ),
         ]
 
 
 def _outages(by_node: Sequence[Series]) -> Iterator[Outage]:
-    """The lines of healthy nodes coincide and would hide each other's gaps. A single slot is only a late timer."""
+    """Yields the outages to highlight, because the lines of healthy nodes overlap and would hide a gap.
+
+    A gap of a single slot is ignored, because it only indicates a late timer.
+    """
     missing = [[each.name for each in by_node if each.values[index] is None] for index in range(SLOT_COUNT)]
     for nodes, run in groupby(range(SLOT_COUNT), missing.__getitem__):
         first, *rest = run
@@ -116,7 +121,7 @@ def _outages(by_node: Sequence[Series]) -> Iterator[Outage]:
 
 
 def quantile_ms(buckets: Iterable[Sequence[int]], fraction: float) -> float | None:
-    """Interpolates within the bucket that holds the quantile, as Prometheus does. Returns None if there was no request."""
+    """Interpolates within the bucket that contains the quantile, as Prometheus does. Returns None if there were no requests."""
     counts: Counter[int] = Counter()
     for index, count in buckets:
         counts[min(index, len(LATENCY_NS_BOUNDS) - 1)] += count

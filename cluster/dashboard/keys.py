@@ -1,6 +1,6 @@
-"""The key browser: the keys and folders under a prefix, and one key with its value. It never writes.
+"""The read-only key browser, which lists the keys and folders under a prefix and shows the value of a key.
 
-A folder is a common prefix that ends with "/". A listing skips over each folder's keys, so its cost does not depend on their number.
+A folder is a common prefix that ends with "/". A listing skips over the keys in each folder, so its cost does not depend on their number.
 """
 
 import re
@@ -23,10 +23,10 @@ from quorate.errors import Forbidden
 SEPARATOR = b"/"
 ROWS_MAX = 50
 CRUMBS_MAX = 16
-"""A key may consist of 4,096 separators, and each crumb's link repeats the key."""
+"""The maximum number of breadcrumbs. A key may consist of 4,096 separators, and each breadcrumb's link repeats the key."""
 PREVIEW_BYTES_MAX = 80
 TEXT_BYTES_MAX, HEX_BYTES_MAX = 65_536, 4_096
-"""The parts of a value that its page shows. The download has all of it."""
+"""The maximum number of bytes of a value that its page shows. The download contains the entire value."""
 HEX_LINE_BYTES = 16
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
@@ -37,7 +37,7 @@ class Row(NamedTuple):
     path: bytes
     item: KeyValue | None = None
     size: int = 0
-    """The bytes of a key's value, or the number of keys in a folder."""
+    """The size of a key's value in bytes, or the number of keys in a folder."""
     preview: str | None = None
     """The beginning of the value, or None if the value is binary."""
 
@@ -66,7 +66,7 @@ class StartingPoint(NamedTuple):
 
 
 async def browse(node: HostingNode, query: Query) -> web.Response:
-    """Shows the key `key`, or lists `prefix` beginning at the name `start`."""
+    """Shows the key given by the `key` parameter, or lists `prefix` starting at the name `start`."""
     reader = KeyReader(node, query)
     key, prefix = query.get("key"), query.get("prefix", b"")
     readable = reader.readable()
@@ -94,11 +94,11 @@ async def browse(node: HostingNode, query: Query) -> web.Response:
 
 
 async def download(node: HostingNode, query: Query) -> web.Response:
-    """Returns the value of `key` as a file, which a browser never displays."""
+    """Returns the value of `key` as an attachment, so that a browser never displays it."""
     reader, key = KeyReader(node, query), query.get("key", b"")
     await reader.admit(*commands.single(key))
     if (item := await _get(reader, key)) is None:
-        return layout.respond(layout.render("layout.html", tab=layout.KEYS, node=node.name, problem="there is no such key"), status=404)
+        return layout.respond(layout.render("layout.html", tab=layout.KEYS, node=node.name, problem="the key does not exist"), status=404)
     headers = layout.HEADERS | {"Content-Disposition": 'attachment; filename="value.bin"'}
     return web.Response(body=item.value, content_type="application/octet-stream", headers=headers)
 
@@ -126,7 +126,7 @@ async def _get(reader: KeyReader, key: bytes) -> KeyValue | None:
 
 
 def _text(value: bytes, bytes_max: int) -> str | None:
-    """Returns the beginning of a value, or None unless that is UTF-8 without control characters other than tabs and line ends."""
+    """Returns the beginning of a value as text, or None if it is not UTF-8 or has control characters other than tabs and line breaks."""
     try:
         text = getincrementaldecoder("utf-8")().decode(value[:bytes_max], final=len(value) <= bytes_max)
     except UnicodeDecodeError:
@@ -144,7 +144,7 @@ def _value(value: bytes) -> Value:
 
 
 def _crumbs(path: bytes) -> list[tuple[bytes, bytes]]:
-    """Returns the name and the whole prefix of each folder on the way to `path`, and then those of the rest."""
+    """Returns the name and full prefix of each folder that leads to `path`, followed by the remainder of the path."""
     *folders, rest = path.split(SEPARATOR, CRUMBS_MAX)
     names = [*(folder + SEPARATOR for folder in folders), *([rest] if rest else [])]
     return list(zip(names, accumulate(names)))

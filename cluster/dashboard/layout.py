@@ -1,7 +1,7 @@
-"""What all pages of the dashboard share: the frame, the security headers, query parameters and error pages.
+"""The parts that all dashboard pages share: the layout, the security headers, query parameters and error pages.
 
-Pages are rendered on the node for each request, with everything escaped, and are never cached, because they differ from user to user.
-This module is also imported for /metrics, so Jinja is loaded only when a page is requested.
+Pages are rendered on the node for each request, with all values escaped. They are never cached, because they differ between users. This
+module is also imported for /metrics, so Jinja is loaded only when a page is requested.
 """
 
 import asyncio
@@ -36,12 +36,15 @@ HEADERS = {
 }
 
 Query = dict[str, bytes]
-"""The parameters of a request. They are bytes, because keys are."""
+"""The query parameters of a request. The values are bytes because keys are bytes."""
 _loaded: set[str] = set()
 
 
 def route(path: str, handler: Callable[[Query], Awaitable[web.Response]], *, node: str, module: str = "") -> web.RouteDef:
-    """Returns the route of a page. A thread imports `module` before the first call of `handler`, whose QuorateError becomes a page."""
+    """Returns the route for a page. A QuorateError raised by `handler` is rendered as an error page.
+
+    `module` is imported in a thread before `handler` is first called.
+    """
 
     async def serve(request: web.Request) -> web.Response:
         for name in {"quorate.cluster.http.templating", module} - _loaded - {""}:
@@ -61,7 +64,7 @@ def respond(page: str, *, status: int = 200) -> web.Response:
 
 
 def render(template: str, *, tab: str, node: str, package: str = PACKAGE, problem: str = "", **values: object) -> str:
-    """Renders a template of `package` for the current caller. A page with a `problem` shows it, and does not refresh itself."""
+    """Renders a template from `package` for the current caller. If `problem` is set, the page shows it and does not refresh itself."""
     from markupsafe import Markup
 
     from quorate.cluster.http import templating

@@ -1,6 +1,6 @@
-"""The pages about the whole cluster: the overview and the groups. Every node is asked for its status, as `quorate status` does it.
+"""The cluster-wide overview and groups pages. Like `quorate status`, they query every node for its status.
 
-The answers are the same for all operators and name no key, so they may be shared between users. The rendered pages may not.
+The responses are the same for all operators and contain no keys, so they can be shared between users. The rendered pages cannot.
 """
 
 import json
@@ -32,10 +32,10 @@ OVERVIEW_GROUPS_MAX, PAGE_GROUPS_MAX = 6, 100
 
 
 class Details(NamedTuple):
-    """What is derived from the nodes' answers once, however many users look at it."""
+    """Data that is derived once from the nodes' responses and shared by all users."""
 
     groups: Sequence[Group]
-    """Groups with a problem come first, and those of services last."""
+    """All groups, with unhealthy groups first and service groups last."""
     alarms: Sequence[Alarm]
     charts: Sequence[tuple[str, str, str]]
     """The title, the caption and the JSON data of each chart."""
@@ -48,7 +48,7 @@ class Row(NamedTuple):
     name: str
     role: str
     kind: str
-    """The CSS class of its role: "leader", "wrong" or empty."""
+    """The CSS class for the node's role: "leader", "wrong" or an empty string."""
     client: str
     lag: str = ""
     store: str = ""
@@ -59,12 +59,12 @@ class Row(NamedTuple):
 
 
 def survey(addresses: Sequence[str], credentials: Credentials, histories: Histories, unix_ms: Callable[[], int]) -> tuple[View, Details]:
-    """Asks all nodes, and blocks until they have answered or timed out."""
+    """Queries all nodes, and blocks until they have responded or timed out."""
 
     def ask(node: NodeView) -> Activity | None:
         try:
             return Activity.decode(call(node.client, METHOD, credentials=credentials))
-        except (QuorateError, TypeError, ValueError):  # An older release lacks the method.
+        except (QuorateError, TypeError, ValueError):  # Older releases do not have this method.
             return None
 
     view = view_endpoints(addresses, credentials)
@@ -111,7 +111,7 @@ def _group(whole: View, name: str) -> Group:
 
 
 def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice: str = "", details: Details | None = None) -> str:
-    """Renders the overview as `node` sees it at that time. `notice` says why the node knows no other."""
+    """Renders the overview as `node` sees it at `unix_ms`. `notice` explains why the node knows of no other nodes, if that is the case."""
     details = details or details_of(view, {}, Histories(), unix_ms)
     left, leader = spare(view), view.leader
     reported = (Fact(fact.what, fact.how, fact.is_alarming) for each in view.nodes if each.reported for fact in each.reported.facts)
@@ -140,7 +140,7 @@ def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice
 
 
 def render_groups(view: View, details: Details, query: layout.Query, *, node: str, notice: str) -> str:
-    """Renders the groups whose name contains the parameter `name`, beginning with the position `start`."""
+    """Renders the groups whose names contain the `name` parameter, starting at the offset `start`."""
     name, start = query.get("name", b"").decode("utf-8", "replace").strip(), query.get("start", b"")[:9]
     first = int(start) if start.isdigit() else 0
     matching = [group for group in details.groups if name.lower() in group.name.lower()]
@@ -162,7 +162,7 @@ def render_groups(view: View, details: Details, query: layout.Query, *, node: st
 def _last_backup(view: View, unix_ms: int) -> Fact:
     if not view.last_backup_unix_ms:
         is_due = any(node.reported and node.reported.uptime_ms > FIRST_BACKUP_MS for node in view.nodes)
-        return Fact("Last backup", "none is known", is_alarming=is_due)
+        return Fact("Last backup", "none recorded", is_alarming=is_due)
     age_ms = max(0, unix_ms - view.last_backup_unix_ms)
     return Fact("Last backup", f"{format_duration(age_ms)} ago", is_alarming=age_ms > BACKUP_AGE_MS_MAX)
 

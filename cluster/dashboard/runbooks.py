@@ -1,4 +1,4 @@
-"""Serves docs/operations/runbooks.md as a page. templates/runbooks.md is a symbolic link to that file, and a copy of it in a wheel."""
+"""Serves docs/operations/runbooks.md as a page. templates/runbooks.md is a symbolic link to that file, or a copy of it in a wheel."""
 
 import posixpath
 import re
@@ -21,13 +21,15 @@ def render(node: str) -> str:
 
 @cache
 def _converted() -> tuple[Markup, dict[str, str]]:
-    """Returns the HTML, and the title of each runbook by its anchor. The node lacks the manual's other pages, so links name their file."""
+    """Returns the HTML and the title of each runbook by anchor. Links to other manual pages are replaced with their file names, because the
+    node does not serve those pages.
+    """
     markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
     tokens = markdown.parse(LINK_TO_OTHER_PAGE.sub(_as_file_name, templating.source("runbooks.md", layout.PACKAGE)))
     sections = {}
     for token, following in pairwise(tokens):
         if token.type == "heading_open":
-            anchor = re.sub(r"[^\w -]", "", following.content).lower().replace(" ", "-")  # as GitHub makes it
+            anchor = re.sub(r"[^\w -]", "", following.content).lower().replace(" ", "-")  # the same anchor as on GitHub
             token.attrSet("id", anchor)
             if token.tag == "h3":
                 sections[anchor] = following.content

@@ -1,4 +1,4 @@
-"""The routes of the dashboard. A page's modules are imported when it is first opened, so that other nodes do not carry them."""
+"""The routes of the dashboard. A page's modules are imported when it is first opened, so that other nodes never load them."""
 
 import asyncio
 from collections.abc import Iterable
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from quorate.cluster.overview.view import View
 
 KEPT_S, KEPT_S_PER_GROUP = 1.0, 0.005
-"""How long the nodes' answers are reused, however many users look at them. The cost of a status grows with the number of groups."""
+"""How long the nodes' responses are cached and shared between users. The cost of a status request grows with the number of groups."""
 
 
 class _Survey(NamedTuple):
@@ -54,11 +54,13 @@ class DashboardService(Service):
         ]
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """Each page checks its further rights itself, so that a refusal is a page that leads to those that the user may see."""
+        """Admits any user. Each page checks further permissions itself, so that its error page can link to the pages that the
+        user may see.
+        """
         return ANY_USER
 
     async def _overview(self, query: "Query") -> "Response":
-        """A browser whose user may not see the overview is sent to the keys, because this is the address that everybody opens first."""
+        """Serves the overview. This is the landing page, so a browser whose user may not see it is redirected to the key browser."""
         from aiohttp import web
 
         from quorate.cluster.dashboard import layout, page
@@ -82,7 +84,7 @@ class DashboardService(Service):
         return layout.respond(runbooks.render(self.node.name))
 
     async def _log_in(self, query: "Query") -> "Response":
-        """Rejects the user `instead_of`. That is the only way to make a browser forget a password and ask for another."""
+        """Rejects the user `instead_of`, which is the only way to make a browser forget a password and prompt for another."""
         from aiohttp import web
 
         from quorate.cluster.dashboard import layout
@@ -91,7 +93,7 @@ class DashboardService(Service):
         caller = current_caller()
         if caller.has_secret and caller.request.user.encode() == query.get("instead_of"):
             response = layout.respond(
-                layout.render("layout.html", tab="", node=self.node.name, problem="no other user logged in"), status=401
+                layout.render("layout.html", tab="", node=self.node.name, problem="no other user has logged in"), status=401
             )
             response.headers.update(CHALLENGE)
             return response

@@ -1,4 +1,4 @@
-"""The aiohttp application behind a node's HTTP port: the probes, /metrics and the routes of services, each checked by the guard."""
+"""The aiohttp application on a node's HTTP port. It serves the probes, /metrics and the routes of services, all checked by the guard."""
 
 from collections.abc import Awaitable, Callable, Iterable
 
@@ -12,7 +12,7 @@ from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
 
 CHALLENGE = {"WWW-Authenticate": 'Basic realm="quorate", charset="UTF-8"'}
 REFRESH = "X-Quorate-Refresh"
-"""The header with which a page fetches itself again. A challenge would suspend that request behind a login dialog."""
+"""The header that a page sends when it refreshes itself. An authentication challenge would block that request behind a login dialog."""
 
 
 def make_application(
@@ -29,7 +29,9 @@ def make_application(
 
     @web.middleware
     async def guarded(request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> web.StreamResponse:
-        """Errors become JSON: with 400 where the caller has to ask otherwise, 503 where another node or time may do."""
+        """Checks the request and converts errors to JSON. Status 400 means that the request is invalid, and 503 that a retry may succeed
+        later or on another node.
+        """
         try:
             resource = request.match_info.route.resource
             CALLER.set(await guard.check(request, None if resource is None else paths[resource]))
@@ -46,7 +48,7 @@ def make_application(
 
 
 def _refusal_response(request: web.Request, refusal: NotAllowed) -> web.Response:
-    """Returns JSON for a program, and plain text for a person at a browser."""
+    """Returns a JSON error for programs, and a plain-text error for browsers."""
     if is_navigation(request) or REFRESH in request.headers:
         is_challenge = refusal.status == 401 and REFRESH not in request.headers
         return web.Response(text=f"Quorate: {refusal}.\n", status=refusal.status, headers=CHALLENGE if is_challenge else None)

@@ -1,6 +1,7 @@
-"""The caller of the HTTP request that is being served, for routes whose rights depend on their parameters.
+"""Identifies the caller of the current HTTP request, for routes whose required permissions depend on their parameters.
 
-`check` is the client port's access check, with its audit log. The other methods only predict it, so that a page can offer what will work.
+`check` performs the same access check as the client port, including audit logging. The other methods only predict its result, so that a
+page can offer only the actions that will succeed.
 """
 
 from collections.abc import Iterable
@@ -15,19 +16,19 @@ from quorate.errors import Forbidden
 
 @dataclass(frozen=True, slots=True)
 class HttpCaller:
-    """`access` is None where access is open."""
+    """The caller of an HTTP request. `access` is None if access control is disabled."""
 
     request: Request
     access: AccessControl | None = None
     has_secret: bool = False
-    """True if the user logged in with a password or token, and not with a certificate."""
+    """True if the user logged in with a password or token rather than a certificate."""
     why_keys_hidden: str = ""
-    """Why no key may be shown over this connection, whatever the user's rights; empty if keys may be shown."""
+    """The reason why keys must not be shown over this connection regardless of permissions, or an empty string if they may be shown."""
     is_navigation: bool = False
-    """True if a browser will display the answer as a page."""
+    """True if a browser will display the response as a page."""
 
     def check(self, needs: Iterable[Permission]) -> None:
-        """Raises Forbidden unless the caller has all these rights."""
+        """Raises Forbidden unless the caller has all of the given permissions."""
         needs = list(needs)
         if self.why_keys_hidden and any(need.verb is Verb.READ for need in needs):
             raise Forbidden(self.why_keys_hidden)
@@ -43,7 +44,7 @@ class HttpCaller:
         return principal is not None and principal.rights.allow(need)
 
     def readable(self, group: str) -> list[tuple[bytes, bytes]]:
-        """Returns the disjoint ranges [start, end) that the caller may read, in order. An empty end is no bound."""
+        """Returns the disjoint ranges [start, end) that the caller may read, in order. An empty end means that the range is unbounded."""
         if self.may(Permission(Verb.READ, group)):
             return [(b"", b"")]
         principal = self.access.principal(self.request.user) if self.access is not None and not self.why_keys_hidden else None
@@ -51,10 +52,10 @@ class HttpCaller:
 
 
 CALLER: ContextVar[HttpCaller | None] = ContextVar("caller", default=None)
-"""Set while a route of a service is being served."""
+"""The current caller. It is set while a service's route is handling a request."""
 
 
 def current_caller() -> HttpCaller:
     caller = CALLER.get()
-    assert caller is not None, "no route of a service is being served"
+    assert caller is not None, "must be called while a service's route is handling a request"
     return caller

@@ -1,6 +1,6 @@
 """Renders samples in the Prometheus text format.
 
-Metrics are plain ints on the objects that count; they are read here, when asked, and cost the hot path nothing.
+Metrics are plain integers on the objects that update them. They are read only during a scrape, so they add no cost to the hot path.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -18,7 +18,7 @@ FAMILIES = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogr
 
 
 class _Samples(Collector):
-    """Turns a node's samples into Prometheus families at the moment of a scrape."""
+    """Converts a node's samples into Prometheus metric families during a scrape."""
 
     def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
         self._samples = samples
@@ -40,7 +40,7 @@ class _Samples(Collector):
 
 
 def exposition(samples: Callable[[], Iterable[Sample]]) -> bytes:
-    """The answer to a scrape."""
+    """Returns the response body for a scrape."""
     registry = CollectorRegistry()
     registry.register(_Samples(samples))
     return generate_latest(registry)

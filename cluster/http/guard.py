@@ -1,7 +1,9 @@
-"""Which HTTP requests are served: those under a name of this node, not from another site's page, and by a user with the right.
+"""Decides which HTTP requests are served. A request must use a known host name, must not be cross-site, and must come from an authorized
+user.
 
-A browser sends requests for any page that it shows. It says in `Origin` whose page that is, and in `Host` the name that the page used,
-which its owner may have made to point here (DNS rebinding). Other sites cannot send `application/json` without asking first.
+A browser sends requests on behalf of any page that it displays. The `Origin` header identifies that page's site. The `Host` header has the
+name that the page used, which an attacker may have pointed at this node (DNS rebinding). Other sites cannot send `application/json` without
+a CORS preflight request.
 """
 
 import re
@@ -24,19 +26,21 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 PROBES = ("/health", "/ready")
-"""Served to anybody, under any name, with or without TLS: those who restart nodes and balance load have no credentials."""
+"""The paths that are served to anyone, under any host name, with or without TLS. Process supervisors and load balancers have no
+credentials.
+"""
 METRICS = "/metrics"
 LOCAL = "localhost"
 HOW_TO_LOG_IN = (
-    "this needs a user: show a certificate, or send `Authorization: Bearer TOKEN`, or a user and its password; "
-    "in a browser's login dialog, a token is the password of an empty user name"
+    "authentication required: present a client certificate, or send `Authorization: Bearer TOKEN` or a user name and password; "
+    "in a browser's login dialog, leave the user name empty and enter the token as the password"
 )
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 _HOST = re.compile(r"(?:\[(?P<six>[0-9A-Fa-f:.]+)\]|(?P<name>[A-Za-z0-9._-]+))(?::\d{1,5})?")
 
 
 class NotAllowed(Exception):
-    """With the status and the reason to answer."""
+    """Rejects an HTTP request with the given status code and message."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -45,32 +49,33 @@ class NotAllowed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class HttpGuard:
-    """The defaults are those of a node without TLS and users."""
+    """Checks HTTP requests before they are served. The defaults describe a node without TLS or users."""
 
     configured_hosts: Collection[str] = ()
-    """Names from the settings, also of sites whose pages may ask."""
+    """The host names from the settings. Pages from these hosts may also send cross-origin requests."""
     own_hosts: Callable[[], Collection[str]] = tuple
-    """Names and addresses of this cluster's nodes."""
+    """Returns the names and addresses of this cluster's nodes."""
     tls: NodeTls | None = None
     access: AccessControl | None = None
     needs: Callable[[str, str], Iterable[Permission]] = lambda method, path: OPERATOR
-    """Of a route, by its path as it was declared."""
+    """Returns the permissions that a route requires, given its method and its path as declared."""
     show_keys: Literal["auto", "always", "never"] = "auto"
     client_hosts: Callable[[], Collection[str]] = tuple
-    """The IP addresses at which the client port listens."""
+    """Returns the IP addresses that the client port listens on."""
 
     @property
     def requires_users(self) -> bool:
         return self.access is not None and self.access.is_required
 
     async def check(self, request: "web.Request", path: str | None) -> HttpCaller | None:
-        """Raises NotAllowed or a QuorateError unless the request may be served, and returns the caller of a service's route.
+        """Raises NotAllowed or a QuorateError unless the request may be served. Returns the caller if the route belongs to a service.
 
-        `path` is the route's path as it was declared, or None if no route matches."""
+        `path` is the route's path as it was declared, or None if no route matches.
+        """
         if path in PROBES:
             return None
         if self.tls is not None and self.tls.is_required and not request.secure:
-            raise NotAllowed(400, "this port speaks TLS: ask with https://")
+            raise NotAllowed(400, "this port requires TLS; use https://")
         if path != METRICS or self.requires_users:
             self._check_host(request)
         if path is None or path == METRICS:
@@ -83,36 +88,39 @@ class HttpGuard:
         return HttpCaller(asked, self.access, has_secret=bool(login.secret), why_keys_hidden=hidden, is_navigation=is_navigation(request))
 
     def _why_keys_hidden(self, request: "web.Request") -> str:
-        """Returns why this caller must not see keys, whatever its rights, or "" if it may.
+        """Returns the reason why this caller must not see keys regardless of its permissions, or an empty string if it may.
 
-        The HTTP port is often open to more machines than the client port, also by firewall rules that a node cannot see."""
+        The HTTP port is often reachable from more machines than the client port, for example through firewall rules that a node cannot see.
+        """
         if self.show_keys == "never":
-            return 'keys and locks are not shown at this port, because http.show_keys is "never"'
+            return 'keys and locks are not shown on this port, because http.show_keys is "never"'
         if self.show_keys == "always" or _is_local(request):
             return ""
-        cure = 'Open the page on the machine of the node or through an SSH tunnel, or set http.show_keys = "always"'
+        cure = 'Open the page on the same machine as the node or through an SSH tunnel, or set http.show_keys = "always"'
         if not self.requires_users:
             return f'keys and locks are not shown to other machines unless access.mode is "required". {cure}'
         here = _local_address(request)
         listening = [host for host in map(_address, self.client_hosts()) if host is not None and not host.is_loopback]
         if not any(host == here or host.is_unspecified for host in listening):
-            return f"keys and locks are not shown at an address at which the client port does not listen. {cure}"
+            return f"keys and locks are not shown on an address that the client port does not listen on. {cure}"
         return ""
 
     def _check_host(self, request: "web.Request") -> None:
         asked, host = request.headers.get("Host", ""), _host_of(request)
         if not (host == LOCAL or host in self.configured_hosts or _is_this_machine(host, request) or covers(self.own_hosts(), host)):
-            raise self._refused(request, f"host {asked!r:.100} is not known here: add it to http.hosts in the nodes' configuration")
+            raise self._refused(request, f"unknown host {asked!r:.100}; add it to http.hosts in the nodes' configuration")
 
     def _check_change(self, request: "web.Request") -> None:
         origin = request.headers.get("Origin")
         if origin is not None and not _is_own_page(origin, request.host, self.configured_hosts):
-            raise self._refused(request, f"pages of {origin!r:.100} may not change anything here: add its host to http.hosts")
+            raise self._refused(request, f"pages from {origin!r:.100} are not allowed to make changes; add that host to http.hosts")
         if request.method == "POST" and request.content_type != "application/json":
-            raise NotAllowed(415, "send JSON, with the header Content-Type: application/json")
+            raise NotAllowed(415, "the request body must be JSON, with the header Content-Type: application/json")
 
     def _refused(self, request: "web.Request", reason: str) -> NotAllowed:
-        """Before its user is known. The path is the caller's own text, and is not recorded."""
+        """Audits a request that is rejected before authentication, and returns the error. The path is untrusted input and is
+        not recorded.
+        """
         if self.access is not None:
             self.access.audit.refused(Request("", request.remote or "", "HTTP"), reason)
         return NotAllowed(403, reason)
@@ -135,12 +143,12 @@ class HttpGuard:
 
 
 def is_navigation(request: "web.Request") -> bool:
-    """Returns whether a browser will display the answer as a page. Browsers say so only over HTTPS and to localhost."""
+    """Returns whether a browser will display the response as a page. Browsers send this header only over HTTPS and to localhost."""
     return request.headers.get("Sec-Fetch-Mode") == "navigate"
 
 
 def _secret_in(authorization: str) -> tuple[str, str]:
-    """A user and its password (RFC 7617), or no user and a token (RFC 6750); empty if there is neither."""
+    """Returns a user and password (RFC 7617), an empty user and a token (RFC 6750), or two empty strings if the header has neither."""
     scheme, _, given = authorization.partition(" ")
     if scheme.lower() != "basic":
         return "", given.strip() if scheme.lower() == "bearer" else ""
@@ -179,13 +187,13 @@ def _local_address(request: "web.Request") -> IPv4Address | IPv6Address | None:
 
 
 def _is_this_machine(host: str, request: "web.Request") -> bool:
-    """The address at which the request arrived, or loopback."""
+    """Returns whether `host` is a loopback address or the address at which the request arrived."""
     address = _address(host)
     return address is not None and (address.is_loopback or address == _local_address(request))
 
 
 def _is_local(request: "web.Request") -> bool:
-    """Returns whether the request was made on this machine, and not passed on by a reverse proxy that runs here."""
+    """Returns whether the request originated on this machine and was not forwarded by a local reverse proxy."""
     remote, host = _address(request.remote or ""), _host_of(request)
     if remote is None or not (remote.is_loopback or remote == _local_address(request)):
         return False
