@@ -98,10 +98,10 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
 
 async def _rehearse_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:
     """Raises BadRequest, with advice that covers every table, if the user may not create or use `quorate_undo`."""
-    from quorate.transactions.at.resource_manager import IMAGES  # Only AT mode needs sqlglot.
+    from quorate.transactions.at.resource_manager import IMAGE_DIALECTS  # Only AT mode needs sqlglot.
     from quorate.transactions.at.undo_table import UndoTable
 
-    undo = UndoTable(database.dialect, IMAGES[database.engine.dialect.name](), tables)
+    undo = UndoTable(database.dialect, IMAGE_DIALECTS[database.engine.dialect.name](), tables)
     try:
         await tables.rehearse_statements(connection, undo.probes, [undo.create])
     except BadRequest:

@@ -149,7 +149,7 @@ def explain(
 
     from quorate.cli.transactions.listing import printable
     from quorate.errors import BadRequest
-    from quorate.transactions.at.explanation import explained
+    from quorate.transactions.at.explanation import explain_statement
 
     kind, _, where = database.partition(":")
     address = _address(invocation, kind, where, "the database") if kind in ("env", "file") else database
@@ -157,7 +157,7 @@ def explain(
         raise UsageError("an address with a password can be read by others on a command line: pass env:VARIABLE or file:PATH")
     logging.getLogger("sqlglot").setLevel(logging.ERROR)  # Its warnings repeat the statement, with any control characters in it.
     try:
-        found = asyncio.run(explained(address, statement))
+        found = asyncio.run(explain_statement(address, statement))
     except BadRequest as refusal:
         if not invocation.json:
             raise

@@ -105,10 +105,10 @@ class Coordinator:
 
     def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
         """Declare a database, of whatever mode, in which this process only finishes what others have left."""
-        from quorate.transactions.at.resource_manager import AutomaticDatabase
+        from quorate.transactions.at.resource_manager import ATDatabase
 
         self._check_declaring(f"database {name!r}")
-        self._participants.add_resource(AutomaticDatabase(check_name(name, "database"), url, only_finishes=True))
+        self._participants.add_resource(ATDatabase(check_name(name, "database"), url, only_finishes=True))
 
     def keys(self, group: str = DEFAULT_GROUP) -> "Keys":
         """The keys of a group of the cluster that coordinates, for use inside `begin`. What a transaction reads and writes in any number of

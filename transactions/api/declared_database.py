@@ -25,7 +25,7 @@ from quorate.transactions.sql.sessions import MAKERS, Sessions, engine_of
 if TYPE_CHECKING:
     import typing_extensions
 
-    from quorate.transactions.at.resource_manager import AutomaticDatabase
+    from quorate.transactions.at.resource_manager import ATDatabase
 
     # The default keeps the annotation `Database` valid. The standard library has defaults from Python 3.13.
     S = typing_extensions.TypeVar("S", bound=AsyncSession, default=AsyncSession, covariant=True)
@@ -56,12 +56,12 @@ class Database(Generic[S]):
             sessionmaker = sessionmaker or url
         sessions = Sessions(sessionmaker) if sessionmaker is not None else None
         database = cast(str | URL | AsyncEngine, engine_of(url) if isinstance(url, MAKERS) else url)  # Connections checks the type.
-        self._at: AutomaticDatabase | None = None
+        self._at: ATDatabase | None = None
         self._resource: SqlDatabase
         if mode == "at":
             from quorate.transactions.at import resource_manager  # Only AT mode needs sqlglot.
 
-            self._resource = self._at = resource_manager.AutomaticDatabase(name, database)
+            self._resource = self._at = resource_manager.ATDatabase(name, database)
         else:
             self._resource = SqlDatabase(name, database, mode=mode)
         self._resource.connections.sessions = sessions

@@ -6,18 +6,18 @@ from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from quorate.transactions.at.capturing.capture import Capture
+from quorate.transactions.at.capturing.capture import CaptureContext
 from quorate.transactions.at.capturing.modifications import targets_of
-from quorate.transactions.at.catalogue import Action, Table
-from quorate.transactions.at.resource_manager import AutomaticDatabase
-from quorate.transactions.at.syntax.analysis import analyse
+from quorate.transactions.at.catalog import ReferentialAction, Table
+from quorate.transactions.at.resource_manager import ATDatabase
+from quorate.transactions.at.syntax.analysis import analyze
 from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, OnConflict
 
 ROWS_MAX = 5
 """The maximum number of matching rows whose keys are shown."""
 PARAMETER = re.compile(r"(?<![:\w]):[A-Za-z_]\w*|\?|%s|\$\d")
 
-UNDONE = {
+UNDO_DESCRIPTIONS = {
     Kind.INSERT: "deletes the new rows, unless another writer has changed them",
     Kind.UPDATE: "restores the old values, unless another writer has changed them",
     Kind.DELETE: "reinserts the rows, unless another writer has used their keys",
@@ -55,9 +55,9 @@ class Explanation(NamedTuple):
             yield "checks that no trigger or function writes other rows, and otherwise refuses the session"
 
 
-async def explained(address: str, text: str) -> Explanation:
+async def explain_statement(address: str, text: str) -> Explanation:
     """Explains a statement for the database at `address`. Raises BadRequest with the reason if AT mode refuses the statement."""
-    database = AutomaticDatabase("database", address, only_finishes=True)
+    database = ATDatabase("database", address, only_finishes=True)
     try:
         async with database.connections.control() as connection:
             return await connection.run_sync(lambda connection: _explain(database, connection, text))
@@ -65,18 +65,18 @@ async def explained(address: str, text: str) -> Explanation:
         await database.close()
 
 
-def _explain(database: AutomaticDatabase, connection: Connection, text: str) -> Explanation:
-    capture = Capture(database.images, connection)
-    statement = analyse(text, database.images.language).statement
+def _explain(database: ATDatabase, connection: Connection, text: str) -> Explanation:
+    capture = CaptureContext(database.images, connection)
+    statement = analyze(text, database.images.language).statement
     may_write = database.images.has_hidden_writes
     assigned: dict[str, str] | None = None
     if isinstance(statement, Modification):
         source, table, assigned = targets_of(capture, statement, is_written=False)[0]
         search = statement.with_clause, statement.search
     elif isinstance(statement, Insert):
-        source, table = statement.target, capture.catalogue.table(statement.target[:2], is_written=False)
+        source, table = statement.target, capture.catalog.table(statement.target[:2], is_written=False)
     elif isinstance(statement, LockingRead) and statement.sources:
-        source, table = statement.sources[0], capture.catalogue.table(statement.sources[0][:2], is_written=False)
+        source, table = statement.sources[0], capture.catalog.table(statement.sources[0][:2], is_written=False)
         search = "", f"FROM {statement.tables} {statement.where and f'WHERE {statement.where}'}"
     else:
         return Explanation(statement.kind.value, counts_writes=may_write and statement.may_change_settings)
@@ -85,7 +85,7 @@ def _explain(database: AutomaticDatabase, connection: Connection, text: str) -> 
     if not isinstance(statement, Insert) and not PARAMETER.search(text):
         names = ", ".join(capture.rows.column(name, source.qualifier) for name in key)
         rows = tuple(" ".join(map(str, row)) for row in capture.sql.rows(f"{search[0]} SELECT {names} {search[1]} LIMIT {ROWS_MAX + 1}"))
-    undo = UNDONE.get(statement.kind, "")
+    undo = UNDO_DESCRIPTIONS.get(statement.kind, "")
     if isinstance(statement, Insert) and statement.on_conflict in (OnConflict.UPDATE, OnConflict.REPLACE):
         undo = "deletes the new rows and restores the old values, unless another writer has changed them"
     kept = tuple(name for name in table.stored if (name not in table.key if assigned is None else name in assigned))
@@ -94,10 +94,10 @@ def _explain(database: AutomaticDatabase, connection: Connection, text: str) -> 
     return Explanation(statement.kind.value, table.name, key, kept if undo else (), undo, rows, counts_writes, cascades)
 
 
-def _cascades(capture: Capture, table: Table, assigned: dict[str, str] | None) -> tuple[str, ...]:
+def _cascades(capture: CaptureContext, table: Table, assigned: dict[str, str] | None) -> tuple[str, ...]:
     if assigned is None:
-        found = [each for each in capture.catalogue.references(table) if each.on_delete is not Action.NONE]
+        found = [each for each in capture.catalog.references(table) if each.on_delete is not ReferentialAction.NONE]
     else:
-        references = capture.catalogue.references(table) if table.referenced & assigned.keys() else []
-        found = [each for each in references if each.on_update is not Action.NONE and assigned.keys() & set(each.referenced)]
+        references = capture.catalog.references(table) if table.referenced & assigned.keys() else []
+        found = [each for each in references if each.on_update is not ReferentialAction.NONE and assigned.keys() & set(each.referenced)]
     return tuple(dict.fromkeys(each.table[1] for each in found))

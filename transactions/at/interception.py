@@ -63,7 +63,7 @@ def _with_batches(context_class: type) -> type:
     return context_class if issubclass(context_class, BatchContext) else type(context_class.__name__, (BatchContext, context_class), {})
 
 
-class WatchedConnection(AsyncConnection):
+class AuditedConnection(AsyncConnection):
     """The connection of an AT session. Writes on the raw driver connection, such as COPY, bypass the recorder and must be detected."""
 
     __slots__ = ()
@@ -77,7 +77,7 @@ class WatchedConnection(AsyncConnection):
 def attach(transaction: OpenTransaction, recorder: Recorder) -> None:
     """Routes the transaction's statements to the recorder."""
     transaction.recorder = recorder
-    transaction.connection.__class__ = WatchedConnection
+    transaction.connection.__class__ = AuditedConnection
 
 
 def install(engine: AsyncEngine) -> None:

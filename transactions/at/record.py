@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from msgpack import ExtType, packb, unpackb
 
-from quorate.transactions.at.catalogue import Catalogue, Place, Settings, Table
-from quorate.transactions.at.rows import Identity, Row, Rows, identity
+from quorate.transactions.at.catalog import Catalog, QualifiedName, Settings, Table
+from quorate.transactions.at.rows import Identity, Row, RowAccess, identity
 
 FORMAT = 2
 
@@ -31,7 +31,7 @@ class Change(NamedTuple):
 class TableChanges(NamedTuple):
     """The changes that one statement made to one table, with the table's definition at that time."""
 
-    place: Place
+    qualified_name: QualifiedName
     columns: tuple[str, ...]
     key: tuple[str, ...]
     written: tuple[str, ...]
@@ -69,12 +69,14 @@ def steps_of(encoded: Sequence[Any]) -> list[Step]:
 def _encoded(table: TableChanges) -> tuple[object, ...]:
     indexes = {name: index for index, name in enumerate(table.columns)}
     changes = [[{indexes[name]: row[name] for name in row} if row else None for row in change] for change in table.changes]
-    return table.place, table.columns, table.key, table.written, changes
+    return table.qualified_name, table.columns, table.key, table.written, changes
 
 
-def _decoded(place: Place, columns: tuple[str, ...], key: tuple[str, ...], written: tuple[str, ...], changes: Any) -> TableChanges:
+def _decoded(
+    qualified_name: QualifiedName, columns: tuple[str, ...], key: tuple[str, ...], written: tuple[str, ...], changes: Any
+) -> TableChanges:
     rows = [Change(*(row and {columns[index]: image for index, image in row.items()} for row in change)) for change in changes]
-    return TableChanges(place, columns, key, written, rows)
+    return TableChanges(qualified_name, columns, key, written, rows)
 
 
 def _extension(value: object) -> ExtType:
@@ -106,7 +108,7 @@ def _from_extension(code: int, data: bytes) -> object:
             raise ValueError(f"the undo record has a value with the unknown extension type {code}")
 
 
-def steps_of_format_1(catalogue: Catalogue, rows: Rows, left: Sequence[Any], steps: Sequence[Any], recorded_settings: str) -> list[Step]:
+def steps_of_format_1(catalog: Catalog, rows: RowAccess, left: Sequence[Any], steps: Sequence[Any], recorded_settings: str) -> list[Step]:
     """Converts a format 1 record to steps. The after image of each statement is derived by working backwards from the final state."""
 
     def row_of(table: Table, columns: Sequence[str], values: Sequence[Any]) -> Row:
@@ -116,16 +118,16 @@ def steps_of_format_1(catalogue: Catalogue, rows: Rows, left: Sequence[Any], ste
             if not ((column := table.columns.get(name)) and name not in table.stored)
         }
 
-    state: dict[tuple[Place, Identity], Row | None] = {}
-    for place, columns, present, _ in left:
-        table = catalogue.table(place)
-        state |= {(place, identity(table, row)): row for row in (row_of(table, columns, values) for values in present)}
+    state: dict[tuple[QualifiedName, Identity], Row | None] = {}
+    for qualified_name, columns, present, _ in left:
+        table = catalog.table(qualified_name)
+        state |= {(qualified_name, identity(table, row)): row for row in (row_of(table, columns, values) for values in present)}
     settings = rows.images.settings_of_format_1(recorded_settings)
     found = []
-    for kind, place, columns, images in steps:
-        table, changes = catalogue.table(place), []
+    for kind, qualified_name, columns, images in steps:
+        table, changes = catalog.table(qualified_name), []
         for before in (row_of(table, columns, values) for values in images):
-            key = place, identity(table, before)
+            key = qualified_name, identity(table, before)
             after = state.get(key)
             if kind == "update" and after is not None:
                 changed = [name for name in before if name in table.key or before[name] != after[name]]
@@ -136,5 +138,5 @@ def steps_of_format_1(catalogue: Catalogue, rows: Rows, left: Sequence[Any], ste
                 state[key] = changes[-1].before
         # Format 1 does not record which columns the statement assigned, so every changed column is compared.
         names = dict.fromkeys(name for change in changes for row in change for name in row or ())
-        found.append(Step(settings, [TableChanges(place, tuple(names), table.key, tuple(names), changes)]))
+        found.append(Step(settings, [TableChanges(qualified_name, tuple(names), table.key, tuple(names), changes)]))
     return found[::-1]

@@ -11,40 +11,40 @@ from typing import Any, NamedTuple
 from sqlalchemy.engine import Connection
 
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.at.capturing.capture import Capture, Written
+from quorate.transactions.at.capturing.capture import CaptureContext, WrittenRows
 from quorate.transactions.at.capturing.inserts import insert
-from quorate.transactions.at.capturing.locking_reads import CheckFree, read_locking
+from quorate.transactions.at.capturing.locking_reads import WaitForRows, read_locking
 from quorate.transactions.at.capturing.modifications import modify
-from quorate.transactions.at.catalogue import Settings, Table
-from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.catalog import Settings, Table
+from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.record import Change, Step, TableChanges
-from quorate.transactions.at.restoring.rehearsal import forms_of, needs_rehearsal, rehearse
+from quorate.transactions.at.restoring.dry_run import dry_run_undo, forms_of, needs_dry_run
 from quorate.transactions.at.rows import Identity, batches, identity
 from quorate.transactions.at.sql import MARKER, Result
-from quorate.transactions.at.syntax.analysis import analyse
+from quorate.transactions.at.syntax.analysis import analyze
 from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
 
 _CUSTOM_SETTING = re.compile(r"\w+(\.\w+)+")
 _ROW_OF_PLACEHOLDERS = re.compile(r"\bVALUES?\s*(\(\s*%s\s*(?:,\s*%s\s*)*\))(?!\s*,)", re.IGNORECASE)
 
 
-class Recorded(NamedTuple):
+class RecordedStatement(NamedTuple):
     """The effect of one statement."""
 
     settings: Settings
-    written: list[Written]
+    written: list[WrittenRows]
 
 
 class Recorder:
     """Runs and records the statements of one local transaction."""
 
-    def __init__(self, images: Images, connection: Connection, check_free: CheckFree) -> None:
-        self.recorded: list[Recorded] = []
+    def __init__(self, images: ImageDialect, connection: Connection, check_free: WaitForRows) -> None:
+        self.recorded: list[RecordedStatement] = []
         self.refusal: Exception | None = None
         """An error that occurred after a statement had written. Even if the application catches it, only a rollback to a savepoint clears
         it.
         """
-        self._capture = Capture(images, connection)
+        self._capture = CaptureContext(images, connection)
         self._check_free = check_free
         self._savepoints: list[tuple[str, int]] = []
         """The name of each open savepoint, and the length of `recorded` when it was set."""
@@ -52,7 +52,7 @@ class Recorder:
     def run(self, text: str, parameters: Any) -> Result | None:
         """Runs a statement, or returns None if the caller should run it unchanged."""
         capture = self._capture
-        statement = self._analysed(text, parameters)
+        statement = self._analyze_and_bind(text, parameters)
         if isinstance(statement, Insert | Modification):
             return self._write(statement)
         if isinstance(statement, Savepoint):
@@ -61,16 +61,16 @@ class Recorder:
         if statement.is_query:  # Any query can call a function, for example through a view.
             capture.audit.start()
         if statement.may_change_settings and capture.images.language == "postgres":
-            capture.catalogue.reset()
+            capture.catalog.reset()
             names = (MARKER.sub(lambda found: str(capture.sql.values[int(found[1])]), name.strip()) for name in statement.sets)
-            capture.catalogue.custom_settings.update(name for name in names if _CUSTOM_SETTING.fullmatch(name))
+            capture.catalog.custom_settings.update(name for name in names if _CUSTOM_SETTING.fullmatch(name))
         if isinstance(statement, LockingRead) and capture.images.locks:
             return read_locking(capture, statement, self._check_free)
         return None
 
     def run_many(self, text: str, many: Sequence[Any]) -> Result | None:
         """Runs the statement once for each set of parameters, because drivers return no rows from a batch."""
-        statement = self._analysed(text, many[0])
+        statement = self._analyze_and_bind(text, many[0])
         if not isinstance(statement, Insert | Modification):
             self._capture.audit.start()
             return None
@@ -83,7 +83,7 @@ class Recorder:
             ]
         write_count = self._capture.write_count
         try:
-            return Result(None, [], sum(max(0, self._write(self._analysed(*run)).rowcount) for run in runs))
+            return Result(None, [], sum(max(0, self._write(self._analyze_and_bind(*run)).rowcount) for run in runs))
         except BadRequest as refusal:
             if self._capture.write_count != write_count:  # Part of the batch has already run.
                 self.refusal = refusal
@@ -94,13 +94,13 @@ class Recorder:
         self._capture.audit.is_continuous = True
         self._capture.audit.start()
 
-    def _analysed(self, text: str, parameters: Any) -> Statement:
+    def _analyze_and_bind(self, text: str, parameters: Any) -> Statement:
         """Analyzes the statement, and binds its parameters to its markers."""
         sql = self._capture.sql
         dialect = sql.connection.dialect
         style = "" if parameters is None else dialect.paramstyle
         escapes = getattr(dialect, "_backslash_escapes", True)  # SQLAlchemy derives this attribute from sql_mode.
-        statement, keys = analyse(text, self._capture.images.language, style, backslash_escapes=escapes)
+        statement, keys = analyze(text, self._capture.images.language, style, backslash_escapes=escapes)
         if self.refusal is not None and statement.kind is not Kind.ROLLBACK_TO:
             raise self.refusal
         if statement.kind is not Kind.READ or statement.sets:
@@ -125,8 +125,8 @@ class Recorder:
             if checks_each:
                 self._check_audit()
             if written := [each for each in written if each.changes]:
-                settings = {name: value for each in written for name, value in capture.catalogue.settings(each.table).items()}
-                self.recorded.append(Recorded(settings, written))
+                settings = {name: value for each in written for name, value in capture.catalog.settings(each.table).items()}
+                self.recorded.append(RecordedStatement(settings, written))
         except BaseException as error:
             if checks_each:
                 capture.audit.stop()
@@ -155,7 +155,7 @@ class Recorder:
             del self.recorded[self._savepoints[index][1] :]
             self.refusal = None
             self._capture.audit.stop()
-            self._capture.catalogue.reset()
+            self._capture.catalog.reset()
         del self._savepoints[index + (statement.kind is Kind.ROLLBACK_TO) :]
 
     # Finishing the local transaction
@@ -191,12 +191,12 @@ class Recorder:
     def needs_finishing(self) -> bool:
         """True if `finish` has to query the database."""
         audit = self._capture.audit
-        return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(needs_rehearsal, self._written()))
+        return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(needs_dry_run, self._written()))
 
     def finish(self, steps: Sequence[Step]) -> None:
         """Runs the final checks after the application's last statement. Raises BadRequest if the session cannot be undone."""
         capture = self._capture
-        is_unproven = any(map(needs_rehearsal, self._written()))
+        is_unproven = any(map(needs_dry_run, self._written()))
         if is_unproven or self._has_deferred_work():
             if self._has_deferred_work():
                 capture.audit.start()
@@ -204,16 +204,16 @@ class Recorder:
         self._check_audit()
         if is_unproven:
             capture.audit.is_continuous = False
-            rehearse(capture, steps, list(self._written()))
+            dry_run_undo(capture, steps, list(self._written()))
 
     def _has_deferred_work(self) -> bool:
         return self._capture.images.language == "postgres" and any(each.table.has_triggers for each in self._written())
 
-    def _written(self) -> Iterator[Written]:
+    def _written(self) -> Iterator[WrittenRows]:
         return (each for recorded in self.recorded for each in recorded.written)
 
 
-def _reduced(written: Written) -> TableChanges:
+def _reduced(written: WrittenRows) -> TableChanges:
     """Keeps only the key and the changed columns of an updated row, and omits rows that did not change."""
     table = written.table
     changes = []
@@ -225,4 +225,6 @@ def _reduced(written: Written) -> TableChanges:
             if identity(table, before) == identity(table, after):
                 names = [name for name in names if name in before and (name in table.key or before[name] != after[name])]
         changes.append(Change(*(row and {name: row[name] for name in names} for row in (before, after))))
-    return TableChanges(table.place, table.stored, table.key, tuple(name for name in table.stored if name in written.columns), changes)
+    return TableChanges(
+        table.qualified_name, table.stored, table.key, tuple(name for name in table.stored if name in written.columns), changes
+    )

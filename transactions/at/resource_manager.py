@@ -12,17 +12,17 @@ from sqlalchemy.util import await_only
 
 from quorate.clock import unix_ms
 from quorate.errors import Refused, Uncertain
-from quorate.transactions.at.catalogue import Table
-from quorate.transactions.at.dialects.base import Images
-from quorate.transactions.at.dialects.mariadb import MariaDBImages
-from quorate.transactions.at.dialects.postgresql import PostgreSQLImages
-from quorate.transactions.at.dialects.sqlite import SQLiteImages
+from quorate.transactions.at.catalog import Table
+from quorate.transactions.at.dialects.base import ImageDialect
+from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
+from quorate.transactions.at.dialects.postgresql import PostgreSQLImageDialect
+from quorate.transactions.at.dialects.sqlite import SQLiteImageDialect
 from quorate.transactions.at.interception import attach, install
 from quorate.transactions.at.record import Step, pack
 from quorate.transactions.at.recorder import Recorder
 from quorate.transactions.at.restoring.rollback import BranchRollback
 from quorate.transactions.at.rows import Identity
-from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.client.participation import Participation
 from quorate.transactions.records import row_key
@@ -33,41 +33,41 @@ from quorate.transactions.sql.tables import Mark, row
 
 T = TypeVar("T")
 
-IMAGES: Mapping[str, type[Images]] = {
-    "sqlite": SQLiteImages,
-    "postgresql": PostgreSQLImages,
-    "mariadb": MariaDBImages,
-    "mysql": MariaDBImages,
+IMAGE_DIALECTS: Mapping[str, type[ImageDialect]] = {
+    "sqlite": SQLiteImageDialect,
+    "postgresql": PostgreSQLImageDialect,
+    "mariadb": MariaDBImageDialect,
+    "mysql": MariaDBImageDialect,
 }
 """The dialect classes, keyed by SQLAlchemy's dialect name."""
-FORGET_S = 0.05
+CLEANUP_DELAY_S = 0.05
 """How long obsolete undo records are collected, so that they can be deleted in one transaction."""
-FORGOTTEN_MAX = 200
+CLEANUP_BATCH_MAX = 200
 """The maximum number of undo records that one statement deletes."""
 
-Lock = Callable[[list[bytes]], Awaitable[int]]
+AcquireLocks = Callable[[list[bytes]], Awaitable[int]]
 """A function that acquires global row locks and registers the branch. It returns the branch's position in the global transaction."""
 
 
-class CheckFree(Protocol):
+class WaitForGlobalLocks(Protocol):
     async def __call__(self, keys: Sequence[bytes], *, wait_s: float) -> None:
         """Waits until no other transaction holds these global row locks. Raises Refused after `wait_s` seconds."""
 
 
-class AutomaticDatabase(SqlDatabase, UndoingResource):
+class ATDatabase(SqlDatabase, UndoingResource):
     """A database in AT mode. It is created from a URL, or from an AsyncEngine, which it does not close."""
 
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, only_finishes: bool = False) -> None:
         """With `only_finishes`, the undo table is neither created nor cleaned up, because the application that needs it has created it."""
         super().__init__(name, database, mode="at")
         self._only_finishes = self.settles = only_finishes
-        self.images = IMAGES[self.engine.dialect.name]()
+        self.images = IMAGE_DIALECTS[self.engine.dialect.name]()
         self._undo: UndoTable | None = None
         self._undo_isolation: str | None = None
-        self._open_blocks: dict[tuple[str, asyncio.Task[object] | None], LocalWork] = {}
+        self._open_blocks: dict[tuple[str, asyncio.Task[object] | None], ATLocalTransaction] = {}
         """The open `session` blocks, keyed by global transaction id and task."""
-        self._forgotten: dict[BranchId, asyncio.Future[None]] = {}
-        self._forgetting: asyncio.Task[None] | None = None
+        self._obsolete: dict[BranchId, asyncio.Future[None]] = {}
+        self._cleanup_task: asyncio.Task[None] | None = None
         if not only_finishes:
             self.removers.append(lambda connection: self.undo_table.remove_old(connection, unix_ms()))
         install(self.engine)
@@ -75,7 +75,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
     async def open(self, coordinator: str) -> None:
         async with self.connections.control() as connection:
             tables = await self.connections.tables(connection)
-            self._undo_isolation = await connection.run_sync(lambda connection: self.images.undo_isolation(Sql(connection)))
+            self._undo_isolation = await connection.run_sync(lambda connection: self.images.undo_isolation(SqlExecutor(connection)))
             await connection.commit()
             undo_table = UndoTable(self.dialect, self.images, tables)
             if not self._only_finishes:
@@ -100,8 +100,8 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         """Runs the block in a local transaction that commits when the block ends. A nested block in the same task joins the outer one."""
         key = transaction.gid, asyncio.current_task()
         try:
-            if (around := self._open_blocks.get(key)) is not None:
-                yield around.session
+            if (outer := self._open_blocks.get(key)) is not None:
+                yield outer.session
                 return
             await transaction.participants.open(self, transaction.log.id)
             # Nothing may be awaited between this check and the `async with` below, which the end of the global transaction's block waits
@@ -128,7 +128,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
             transaction.fail(error)
             raise
 
-    async def work(self, branch: BranchId, *, timeout: float, check_free: CheckFree) -> "LocalWork":
+    async def work(self, branch: BranchId, *, timeout: float, check_free: WaitForGlobalLocks) -> "ATLocalTransaction":
         """Begins a local transaction."""
         row(branch, Mark.TRY)
         transaction = await self.begin_for_application(None, timeout)
@@ -140,7 +140,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
 
         recorder = Recorder(self.images, transaction.connection.sync_connection, check)
         attach(transaction, recorder)
-        return LocalWork(self, branch, transaction, recorder)
+        return ATLocalTransaction(self, branch, transaction, recorder)
 
     # Phase two
 
@@ -148,28 +148,28 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         row(branch, Mark.TRY)
         rollback = BranchRollback(self.images, self.undo_table, branch)
         try:
-            return await self._locally(rollback.run)
+            return await self._in_local_transaction(rollback.run)
         except Refused as error:
             if "FOREIGN KEY constraint failed" not in str(error):
                 raise
-            await self._locally(rollback.give_up)  # SQLite checks a deferred foreign key only at commit time.
+            await self._in_local_transaction(rollback.park)  # SQLite checks a deferred foreign key only at commit time.
             return f"not undone: {error}"
 
     async def forget(self, branch: BranchId) -> None:
-        done = self._forgotten.setdefault(branch, asyncio.get_running_loop().create_future())
-        if self._forgetting is None:
-            self._forgetting = self.spawn(self._forget())
+        done = self._obsolete.setdefault(branch, asyncio.get_running_loop().create_future())
+        if self._cleanup_task is None:
+            self._cleanup_task = self.spawn(self._delete_obsolete_records())
         await asyncio.shield(done)
 
-    async def _forget(self) -> None:
+    async def _delete_obsolete_records(self) -> None:
         """Deletes obsolete undo records in batches, because each commit costs a disk write."""
         try:
-            while self._forgotten:
-                await asyncio.sleep(FORGET_S)
-                branches = dict(islice(self._forgotten.items(), FORGOTTEN_MAX))
-                self._forgotten = {branch: done for branch, done in self._forgotten.items() if branch not in branches}
+            while self._obsolete:
+                await asyncio.sleep(CLEANUP_DELAY_S)
+                branches = dict(islice(self._obsolete.items(), CLEANUP_BATCH_MAX))
+                self._obsolete = {branch: done for branch, done in self._obsolete.items() if branch not in branches}
                 try:
-                    await self._locally(lambda connection, found=list(branches): self.undo_table.remove(connection, found))  # type: ignore[misc]
+                    await self._in_local_transaction(lambda connection, found=list(branches): self.undo_table.remove(connection, found))  # type: ignore[misc]
                 except Exception as error:
                     for done in branches.values():
                         done.set_exception(self.connections.explained(error))
@@ -178,9 +178,9 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
                     for done in branches.values():
                         done.set_result(None)
         finally:
-            self._forgetting = None
+            self._cleanup_task = None
 
-    async def _locally(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
+    async def _in_local_transaction(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
         """Runs `work` in an internal local transaction. `work` must be idempotent, because it may be retried even after it has
         committed.
         """
@@ -200,10 +200,10 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         return result
 
 
-class LocalWork:
+class ATLocalTransaction:
     """One local transaction of an application, from its start until it commits."""
 
-    def __init__(self, database: AutomaticDatabase, branch: BranchId, transaction: OpenTransaction, recorder: Recorder) -> None:
+    def __init__(self, database: ATDatabase, branch: BranchId, transaction: OpenTransaction, recorder: Recorder) -> None:
         self.branch = branch
         self._database = database
         self._transaction = transaction
@@ -217,7 +217,7 @@ class LocalWork:
     def has_written(self) -> bool:
         return bool(self._recorder.recorded)
 
-    async def commit(self, lock: Lock) -> None:
+    async def commit(self, lock: AcquireLocks) -> None:
         """Acquires the global row locks and commits. An error means that nothing was committed, except for Uncertain, which means that it
         is unknown.
         """
@@ -233,8 +233,8 @@ class LocalWork:
             if self._recorder.needs_finishing:
                 await transaction.connection.run_sync(self._finish, steps)
             if self.has_written:
-                place = await lock(database.lock_keys(self._recorder.locked_rows()))
-                last = database.in_own_role(database.undo_table.adding(self.branch, place, pack(steps)))
+                position = await lock(database.lock_keys(self._recorder.locked_rows()))
+                last = database.in_own_role(database.undo_table.insert_statement(self.branch, position, pack(steps)))
             transaction.check()
         except BaseException:
             await self.abandon()
@@ -253,7 +253,9 @@ class LocalWork:
         if not self.has_written:
             return True
         try:
-            return not await database._locally(lambda connection: database.undo_table.bury(connection, self.branch))
+            return not await database._in_local_transaction(
+                lambda connection: database.undo_table.insert_tombstone(connection, self.branch)
+            )
         except Exception as error:
             raise Uncertain(f"branch {self.branch} may have committed: {database.connections.explained(error)}") from None
 

@@ -8,9 +8,9 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from quorate.transactions.at.catalogue import Table
-from quorate.transactions.at.dialects.base import Images
-from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.catalog import Table
+from quorate.transactions.at.dialects.base import ImageDialect
+from quorate.transactions.at.sql import SqlExecutor
 
 T = TypeVar("T")
 
@@ -48,10 +48,10 @@ def any_of(conditions: Sequence[str]) -> str:
     return f"({any_of(conditions[:middle])} OR {any_of(conditions[middle:])})"
 
 
-class Rows:
+class RowAccess:
     """Generates and runs the statements that read and write rows on one connection."""
 
-    def __init__(self, images: Images, sql: Sql) -> None:
+    def __init__(self, images: ImageDialect, sql: SqlExecutor) -> None:
         self.images = images
         self.sql = sql
         # If foreign keys are checked at the end of a statement, rows that reference each other should be written together.
@@ -123,7 +123,7 @@ class Rows:
 
     def update(self, table: Table, identity: Identity, values: Row) -> int:
         """Updates a row with these values. Other ON UPDATE CURRENT_TIMESTAMP columns keep their current values."""
-        assigned = {name: self.column(name) for name, column in table.columns.items() if column.is_stamped}
+        assigned = {name: self.column(name) for name, column in table.columns.items() if column.has_update_timestamp}
         assigned |= {name: self.value(table, name, image) for name, image in values.items() if not table.columns[name].is_computed}
         assignments = ", ".join(f"{self.column(name)} = {value}" for name, value in assigned.items())
         return self.sql.execute(f"UPDATE {table.sql} SET {assignments} WHERE {self.matching(table, [identity])}").rowcount

@@ -37,7 +37,7 @@ class Result(NamedTuple):
         return Result(description or None, rows, len(self.rows), self.lastrowid)
 
 
-class Sql:
+class SqlExecutor:
     """Runs statements on one connection. It bypasses SQLAlchemy's events, so it raises the driver's errors unwrapped."""
 
     def __init__(self, connection: Connection) -> None:

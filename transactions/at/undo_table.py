@@ -11,7 +11,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest
-from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, verbatim
 from quorate.transactions.sql.tables import Tables, remove_old_rows
@@ -20,8 +20,8 @@ PARKED = -1
 """The position of a branch that an operator has to resolve. No other branch waits for a parked branch."""
 
 
-class Found(NamedTuple):
-    place: int
+class UndoLogRow(NamedTuple):
+    position: int
     """The position of the branch in its global transaction, in the order of registration with the coordinator."""
     settings: str
     """The session settings, which only records of format 1 store in this column."""
@@ -32,7 +32,7 @@ class Found(NamedTuple):
 class UndoTable:
     """Reads and writes the undo log table of one schema."""
 
-    def __init__(self, dialect: Dialect, images: Images, tables: Tables) -> None:
+    def __init__(self, dialect: Dialect, images: ImageDialect, tables: Tables) -> None:
         self.name = f"{tables.schema}quorate_undo"
         self._dialect = dialect
         self._tables = tables
@@ -62,34 +62,34 @@ class UndoTable:
         grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._tables.grantee}"
         return self._tables.missing_privileges(self.create, grant)
 
-    def adding(self, branch: BranchId, place: int, changes: bytes) -> str:
+    def insert_statement(self, branch: BranchId, position: int, changes: bytes) -> str:
         """Returns the INSERT of an undo record, which is the last statement of its local transaction. The INSERT fails if there is a
         tombstone.
         """
         return (
             f"INSERT INTO {self.name} (gid, branch, place, settings, changes) "
-            f"VALUES ('{branch.gid}', '{branch.branch}', {place}, '', {self._images.blob_literal(changes)})"
+            f"VALUES ('{branch.gid}', '{branch.branch}', {position}, '', {self._images.blob_literal(changes)})"
         )
 
-    async def bury(self, connection: AsyncConnection, branch: BranchId) -> bool:
+    async def insert_tombstone(self, connection: AsyncConnection, branch: BranchId) -> bool:
         """Inserts a tombstone. Returns False if the branch has already committed. If the branch is committing, it waits for the outcome."""
         values: dict[str, str | int | bytes] = {"gid": branch.gid, "branch": branch.branch, "place": 0, "changes": b""}
         insert = f"INSERT INTO {self.name} (gid, branch, place, settings, changes) VALUES (:gid, :branch, :place, '', :changes)"
         return await self._dialect.insert(connection, insert, values)
 
-    async def find(self, connection: AsyncConnection, branch: BranchId) -> Found | None:
+    async def find(self, connection: AsyncConnection, branch: BranchId) -> UndoLogRow | None:
         select = f"SELECT place, settings, changes FROM {self.name} WHERE gid = :gid AND branch = :branch{self._locks}"
         row = (await connection.execute(text(select), {"gid": branch.gid, "branch": branch.branch})).one_or_none()
-        return Found(row[0], row[1], bytes(row[2])) if row is not None else None
+        return UndoLogRow(row[0], row[1], bytes(row[2])) if row is not None else None
 
     async def branches(self, connection: AsyncConnection, gid: str, *, after: int, locked: bool = False) -> list[tuple[str, int]]:
         """Returns the transaction's branches with a place above `after`, and their places, the latest first."""
         select = f"SELECT branch, place FROM {self.name} WHERE gid = :gid AND place > :after ORDER BY place DESC{self._locks * locked}"
-        return [(branch, place) for branch, place in await connection.execute(text(select), {"gid": gid, "after": after})]
+        return [(branch, position) for branch, position in await connection.execute(text(select), {"gid": gid, "after": after})]
 
-    async def rewrite(self, connection: AsyncConnection, branch: BranchId, place: int, changes: bytes) -> None:
+    async def rewrite(self, connection: AsyncConnection, branch: BranchId, position: int, changes: bytes) -> None:
         update = f"UPDATE {self.name} SET place = :place, changes = :changes WHERE gid = :gid AND branch = :branch"
-        await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch, "place": place, "changes": changes})
+        await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch, "place": position, "changes": changes})
 
     async def remove(self, connection: AsyncConnection, branches: Sequence[BranchId]) -> None:
         chosen = " OR ".join(f"(gid = '{each.gid}' AND branch = '{each.branch}')" for each in branches)

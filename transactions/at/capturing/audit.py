@@ -6,15 +6,15 @@ The audit needs no knowledge of triggers, functions or views, so it also detects
 from collections import Counter
 from collections.abc import Hashable, Iterable
 
-from quorate.transactions.at.catalogue import Table
-from quorate.transactions.at.dialects.base import Deleted, Images
-from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.catalog import Table
+from quorate.transactions.at.dialects.base import DeletionCounter, ImageDialect
+from quorate.transactions.at.sql import SqlExecutor
 
 
-class Audit:
+class WriteAudit:
     """Audits the writes of one connection between calls to `start` and `stop`."""
 
-    def __init__(self, images: Images, sql: Sql) -> None:
+    def __init__(self, images: ImageDialect, sql: SqlExecutor) -> None:
         self._images = images
         self._sql = sql
         self._expected: Counter[Hashable] | None = None
@@ -42,7 +42,7 @@ class Audit:
         """Records expected writes, of which `deleted_count` are deletions. Rows changed by a foreign key have a `statement_count` of 0."""
         if self._expected is not None:
             self._expected[table.counter] += statement_count if self._images.counts_statements else row_count
-            self._expected[Deleted(table.counter)] += deleted_count
+            self._expected[DeletionCounter(table.counter)] += deleted_count
 
     def allow(self, table: Table, row_count: int) -> None:
         """Tolerates writes that foreign keys may or may not cause. It does nothing if all tables share a counter, as that could hide a
@@ -68,7 +68,7 @@ class Audit:
         parts = [
             f"{count} {unit}{'s' * (count > 1)}{f' of {table}' if table else ''}"
             for table, count in excess.items()
-            if not isinstance(table, Deleted) and not (table in self._reinserting and count == 2 * excess[Deleted(table)])
+            if not isinstance(table, DeletionCounter) and not (table in self._reinserting and count == 2 * excess[DeletionCounter(table)])
         ]
         self._reinserting.clear()
         if not parts:

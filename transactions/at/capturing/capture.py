@@ -5,16 +5,16 @@ from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from quorate.transactions.at.capturing.audit import Audit
+from quorate.transactions.at.capturing.audit import WriteAudit
 from quorate.transactions.at.capturing.dependents import Dependents, by_identity
-from quorate.transactions.at.catalogue import Action, Catalogue, Table, refused
-from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.catalog import Catalog, ReferentialAction, Table, cannot_undo
+from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.record import Change
-from quorate.transactions.at.rows import Row, Rows, is_anonymous
-from quorate.transactions.at.sql import Result, Sql
+from quorate.transactions.at.rows import Row, RowAccess, is_anonymous
+from quorate.transactions.at.sql import Result, SqlExecutor
 
 
-class Written(NamedTuple):
+class WrittenRows(NamedTuple):
     """The rows that a statement wrote in one table, including rows whose values did not change."""
 
     table: Table
@@ -23,21 +23,21 @@ class Written(NamedTuple):
     changes: list[Change]
 
 
-class Captured(NamedTuple):
+class CaptureResult(NamedTuple):
     result: Result
     """The result that the application's statement would have returned without AT mode."""
-    written: list[Written]
+    written: list[WrittenRows]
 
 
-class Capture:
+class CaptureContext:
     """Holds the SQL executor, row access, catalog and audit of one local transaction."""
 
-    def __init__(self, images: Images, connection: Connection) -> None:
+    def __init__(self, images: ImageDialect, connection: Connection) -> None:
         self.images = images
-        self.sql = Sql(connection)
-        self.rows = Rows(images, self.sql)
-        self.catalogue = Catalogue(images, self.sql)
-        self.audit = Audit(images, self.sql)
+        self.sql = SqlExecutor(connection)
+        self.rows = RowAccess(images, self.sql)
+        self.catalog = Catalog(images, self.sql)
+        self.audit = WriteAudit(images, self.sql)
         self.write_count = 0
         """The number of write statements that the application has run."""
 
@@ -54,15 +54,15 @@ class Capture:
         """Refuses an update that cascaded from a column whose foreign keys were not followed before the statement ran."""
         others = table.referenced.difference(followed)
         changed = {name for before, after in changes if before and after for name in others if before[name] != after[name]}
-        for reference in self.catalogue.references(table) if changed else ():
-            if reference.on_update is not Action.NONE and not changed.isdisjoint(reference.referenced):
-                why = (
+        for reference in self.catalog.references(table) if changed else ():
+            if reference.on_update is not ReferentialAction.NONE and not changed.isdisjoint(reference.referenced):
+                reason = (
                     f"an upsert, a trigger or a generated column changed a value that {reference.table[1]} references with an ON "
                     "UPDATE action"
                 )
-                raise refused(table.name, why)
+                raise cannot_undo(table.name, reason)
 
-    def read_back(self, dependents: dict[Table, Dependents]) -> list[Written]:
+    def read_back(self, dependents: dict[Table, Dependents]) -> list[WrittenRows]:
         """Rereads the dependent rows and returns the changes that foreign key actions made to them."""
         found = []
         for table, reached in dependents.items():
@@ -72,7 +72,7 @@ class Capture:
             self.audit.allow(table, reached.reached.total() - len(before))
             deleted_count = sum(change.after is None for change in changes)
             self.audit.expect(table, len(changes), deleted_count=deleted_count, statement_count=0)
-            found.append(Written(table, reached.written, changes))
+            found.append(WrittenRows(table, reached.written, changes))
         return found
 
 

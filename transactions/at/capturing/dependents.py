@@ -5,12 +5,12 @@ from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from quorate.transactions.at.catalogue import Action, Catalogue, Reference, Table, refused
-from quorate.transactions.at.rows import Identity, Row, Rows, any_of, batches, identity, is_anonymous
+from quorate.transactions.at.catalog import Catalog, ForeignKey, ReferentialAction, Table, cannot_undo
+from quorate.transactions.at.rows import Identity, Row, RowAccess, any_of, batches, identity, is_anonymous
 from quorate.transactions.records import KEYS_MAX
 
 
-class Affected(NamedTuple):
+class AffectedRows(NamedTuple):
     """The rows of one table that are deleted, or in which some columns are updated."""
 
     table: Table
@@ -29,22 +29,22 @@ class Dependents:
     """The number of times that the database may write each row. Several foreign keys can affect the same row."""
 
 
-def children(catalogue: Catalogue, rows: Rows, parent: Affected) -> Iterator[Affected]:
+def children(catalog: Catalog, rows: RowAccess, parent: AffectedRows) -> Iterator[AffectedRows]:
     """Yields the rows that directly reference the parent rows and would be changed with them. The parent rows must be locked."""
     if not parent.rows or (parent.written is not None and not parent.written & parent.table.referenced):
         return
-    for reference in catalogue.references(parent.table):
+    for reference in catalog.references(parent.table):
         action = reference.on_delete if parent.written is None else reference.on_update
-        if action is Action.NONE or (parent.written is not None and parent.written.isdisjoint(reference.referenced)):
+        if action is ReferentialAction.NONE or (parent.written is not None and parent.written.isdisjoint(reference.referenced)):
             continue
-        child = catalogue.table(reference.table)
-        is_deleted = parent.written is None and action is Action.CASCADE
+        child = catalog.table(reference.table)
+        is_deleted = parent.written is None and action is ReferentialAction.CASCADE
         found = list(_referring(rows, parent, reference, child, rows.images.locks if is_deleted else rows.images.update_locks))
         if found:
-            yield Affected(child, found, None if is_deleted else frozenset(child.named(reference.columns)))
+            yield AffectedRows(child, found, None if is_deleted else frozenset(child.named(reference.columns)))
 
 
-def _referring(rows: Rows, parent: Affected, reference: Reference, child: Table, locks: str) -> Iterator[Row]:
+def _referring(rows: RowAccess, parent: AffectedRows, reference: ForeignKey, child: Table, locks: str) -> Iterator[Row]:
     keys = dict.fromkeys(tuple(row[name] for name in reference.referenced) for row in parent.rows)
     for batch in batches([key for key in keys if None not in key], len(reference.columns)):
         conditions = [
@@ -57,15 +57,15 @@ def _referring(rows: Rows, parent: Affected, reference: Reference, child: Table,
         yield from rows.select(child, any_of(conditions), locks, limit=KEYS_MAX + 1)
 
 
-def dependents(catalogue: Catalogue, rows: Rows, parents: Sequence[Affected]) -> dict[Table, Dependents]:
+def dependents(catalog: Catalog, rows: RowAccess, parents: Sequence[AffectedRows]) -> dict[Table, Dependents]:
     """Returns the dependent rows at all levels, with parents before their children. Raises BadRequest if their changes cannot be undone."""
     found: dict[Table, Dependents] = {}
     followed: set[tuple[Table, Identity, Set[str] | None]] = set()
     queue = deque(parents)
     while queue:
-        for table, reached, written in children(catalogue, rows, queue.popleft()):
+        for table, reached, written in children(catalog, rows, queue.popleft()):
             if written is not None and (not written.isdisjoint(table.key) or any(is_anonymous(table.key, row) for row in reached)):
-                raise refused(table.name, "a foreign key would update the key of its rows, or rows that have no key")
+                raise cannot_undo(table.name, "a foreign key would update the key of its rows, or rows that have no key")
             known = found.setdefault(table, Dependents())
             known.written.update(written or ())
             known.reached.update(identity(table, row) for row in reached)
@@ -73,7 +73,7 @@ def dependents(catalogue: Catalogue, rows: Rows, parents: Sequence[Affected]) ->
             new = [row for row in reached if (table, identity(table, row), written) not in followed]
             followed.update((table, identity(table, row), written) for row in new)
             check_row_count(table, len(followed))
-            queue.append(Affected(table, new, written))
+            queue.append(AffectedRows(table, new, written))
     return found
 
 
@@ -87,4 +87,4 @@ def by_identity(table: Table, rows: Sequence[Row]) -> dict[Identity, list[Row]]:
 
 def check_row_count(table: Table, count: int) -> None:
     if count > KEYS_MAX:
-        raise refused(table.name, f"a session may change at most {KEYS_MAX:,} rows, including rows changed by foreign keys")
+        raise cannot_undo(table.name, f"a session may change at most {KEYS_MAX:,} rows, including rows changed by foreign keys")

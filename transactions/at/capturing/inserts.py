@@ -9,18 +9,18 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from quorate.transactions.at.capturing.capture import Capture, Captured, Written, differences
-from quorate.transactions.at.capturing.dependents import Affected, dependents
+from quorate.transactions.at.capturing.capture import CaptureContext, CaptureResult, WrittenRows, differences
+from quorate.transactions.at.capturing.dependents import AffectedRows, dependents
 from quorate.transactions.at.capturing.new_rows import NewRows, constant_rows, equal_to, given_columns
-from quorate.transactions.at.catalogue import Table, refused
+from quorate.transactions.at.catalog import Table, cannot_undo
 from quorate.transactions.at.record import Change
 from quorate.transactions.at.rows import Identity, Row, any_of, identity, is_anonymous, labelled
 from quorate.transactions.at.sql import Result
 from quorate.transactions.at.syntax.statement import Insert, Kind, OnConflict
 
 
-def insert(capture: Capture, statement: Insert) -> Captured:
-    table = capture.catalogue.table(statement.target[:2])
+def insert(capture: CaptureContext, statement: Insert) -> CaptureResult:
+    table = capture.catalog.table(statement.target[:2])
     assigned = table.named(each.column for each in statement.assignments)
     if statement.on_conflict is not OnConflict.FAIL:
         capture.audit.allow_reinsertions(table)
@@ -37,34 +37,34 @@ def insert(capture: Capture, statement: Insert) -> Captured:
             after = _read_again(capture, table, after)
         changes = differences(table, before, after)
     _check_updates(capture, table, changes, is_upsert=bool(assigned))
-    return Captured(result, [Written(table, assigned, changes)])
+    return CaptureResult(result, [WrittenRows(table, assigned, changes)])
 
 
-def _run_returning(capture: Capture, statement: Insert, table: Table, text: str) -> tuple[Result, list[Row]]:
+def _run_returning(capture: CaptureContext, statement: Insert, table: Table, text: str) -> tuple[Result, list[Row]]:
     count = len(table.imaged)
-    result = capture.write(table, statement.returning_also(labelled(capture.rows.expressions(table, table.imaged)), text))
+    result = capture.write(table, statement.with_returning(labelled(capture.rows.expressions(table, table.imaged)), text))
     after = [capture.rows.decoded(table, table.imaged, row[-count:]) for row in result.rows]
     if capture.images.language == "sqlite":
         result = result._replace(lastrowid=capture.sql.rows("SELECT last_insert_rowid()")[0][0])
     return result.without_last(count), after
 
 
-def _read_again(capture: Capture, table: Table, rows: Sequence[Row]) -> list[Row]:
+def _read_again(capture: CaptureContext, table: Table, rows: Sequence[Row]) -> list[Row]:
     keyed = [identity(table, row) for row in rows if not is_anonymous(table.key, row)]
     order = {each: index for index, each in enumerate(keyed)}
     found = sorted(capture.rows.read(table, keyed, capture.images.locks), key=lambda row: order.get(identity(table, row), 0))
     return found + [row for row in rows if is_anonymous(table.key, row)]
 
 
-def _check_updates(capture: Capture, table: Table, changes: Sequence[Change], *, is_upsert: bool) -> None:
+def _check_updates(capture: CaptureContext, table: Table, changes: Sequence[Change], *, is_upsert: bool) -> None:
     """Refuses an upsert that changed a key or cascaded. Its rows are not known in advance, so their dependents cannot be captured."""
     for before, after in changes if is_upsert else ():
         if before and (after is None or is_anonymous(table.key, before) or identity(table, before) != identity(table, after)):
-            raise refused(table.name, "an upsert changed the key of a row, or updated a row that has no key")
+            raise cannot_undo(table.name, "an upsert changed the key of a row, or updated a row that has no key")
     capture.check_no_cascade(table, changes, followed=())
 
 
-def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
+def _upsert_in_postgresql(capture: CaptureContext, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
     """Captures an upsert on PostgreSQL, using a session variable for the before image.
 
     PostgreSQL evaluates the condition and then RETURNING for one row at a time. The condition sets the variable, and RETURNING clears it.
@@ -91,7 +91,7 @@ def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table) -> 
     return result.without_last(len(returned)), changes
 
 
-def _rows_that_sqlite_updates(capture: Capture, statement: Insert, table: Table) -> list[Row]:
+def _rows_that_sqlite_updates(capture: CaptureContext, statement: Insert, table: Table) -> list[Row]:
     """Finds the rows that an upsert will update, by running it and rolling it back.
 
     SQLite has no session variables, but a dry run has no lasting effect on SQLite, not even on generated keys.
@@ -105,21 +105,21 @@ def _rows_that_sqlite_updates(capture: Capture, statement: Insert, table: Table)
         if any(key != table.key for key in table.unique) or re.sub(r'["\s]', "", assignment.value).lower() != f"excluded.{name.lower()}"
     }
     if not table.key or any(name in changing or table.columns[name].is_computed for name in table.key):
-        raise refused(table.name, "on SQLite, an upsert requires a table with a key, and must not be able to change that key")
+        raise cannot_undo(table.name, "on SQLite, an upsert requires a table with a key, and must not be able to change that key")
     capture.audit.stop()
     sql.execute("SAVEPOINT quorate_trial")
     try:
-        returned = sql.rows(statement.returning_also(labelled(rows.expressions(table, table.imaged))))
+        returned = sql.rows(statement.with_returning(labelled(rows.expressions(table, table.imaged))))
     finally:
         sql.execute("ROLLBACK TO quorate_trial")
         sql.execute("RELEASE quorate_trial")
     written = [rows.decoded(table, table.imaged, row[-len(table.imaged) :]) for row in returned]
     if any(is_anonymous(table.key, row) for row in written):
-        raise refused(table.name, "an upsert writes a row whose key contains NULL")
+        raise cannot_undo(table.name, "an upsert writes a row whose key contains NULL")
     return rows.read(table, (identity(table, row) for row in written), "")
 
 
-def _insert_in_mariadb(capture: Capture, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
+def _insert_in_mariadb(capture: CaptureContext, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
     text = _copying_old_rows(capture, statement, table) if statement.assignments else statement.text
     if not capture.sql.connection.dialect.insert_returning:
         new_rows = NewRows(capture, statement, table)
@@ -135,12 +135,12 @@ def _insert_in_mariadb(capture: Capture, statement: Insert, table: Table) -> tup
     if not copies:
         return result, events
     if sum(before is not None for before, _ in events) < len(copies):
-        raise refused(table.name, "an upsert changed the key of a row, or updated a row that has no key")
+        raise cannot_undo(table.name, "an upsert changed the key of a row, or updated a row that has no key")
     changes: dict[Identity, Change] = {}
     for before, after in events:  # The statement may write a row several times.
         key = identity(table, after or {})
         changes[key] = Change(changes[key].before if key in changes else before, after)
-    if any(column.is_stamped for column in table.columns.values()):  # Only the table shows whether a timestamp was updated.
+    if any(column.has_update_timestamp for column in table.columns.values()):  # Only the table shows whether a timestamp was updated.
         for row in capture.rows.read(table, (identity(table, row) for row in copies), capture.images.locks):
             changes[identity(table, row)] = changes[identity(table, row)]._replace(after=row)
     return result, list(changes.values())
@@ -152,7 +152,7 @@ def _paired_with_copies(table: Table, returned: Sequence[Row], copies: Sequence[
     A row is returned each time it is written and copied each time it is updated, and both sequences are in the same order.
     """
     waiting = list(reversed(copies))
-    compared = [name for name in table.stored if name in assigned or not table.columns[name].is_stamped]
+    compared = [name for name in table.stored if name in assigned or not table.columns[name].has_update_timestamp]
     inserted = Counter(identity(table, row) for row in returned) - Counter(identity(table, row) for row in copies)
     for row in returned:
         if inserted[identity(table, row)] or not waiting:
@@ -163,7 +163,7 @@ def _paired_with_copies(table: Table, returned: Sequence[Row], copies: Sequence[
             yield Change(before, row if any(before[name] != row[name] for name in compared) else before)
 
 
-def _copying_old_rows(capture: Capture, statement: Insert, table: Table) -> str:
+def _copying_old_rows(capture: CaptureContext, statement: Insert, table: Table) -> str:
     """Returns the upsert with an extra first assignment, which changes nothing but appends the before image to a variable in
     hexadecimal.
     """
@@ -178,17 +178,17 @@ def _copying_old_rows(capture: Capture, statement: Insert, table: Table) -> str:
     return f"{head} {column} = IF(({copy}) IS NULL, {column}, {column}), {statement.tail} {returning}"
 
 
-def _copied_rows(capture: Capture, table: Table) -> list[Row]:
+def _copied_rows(capture: CaptureContext, table: Table) -> list[Row]:
     [(copied,)] = capture.sql.rows("SELECT CAST(@quorate_before AS BINARY)")
     rows = [row.split(",") for row in (copied or b"").decode().split(";")[:-1]]
     if copied is None or any(len(row) != len(table.imaged) for row in rows):
-        raise refused(
+        raise cannot_undo(
             table.name, "the hexadecimal images of the rows that an upsert updated exceed max_allowed_packet; write fewer rows at a time"
         )
     return [capture.rows.decoded(table, table.imaged, [None if text == "-" else bytes.fromhex(text) for text in row]) for row in rows]
 
 
-def _insert_id(capture: Capture, statement: Insert, table: Table, events: Sequence[Change]) -> int:
+def _insert_id(capture: CaptureContext, statement: Insert, table: Table, events: Sequence[Change]) -> int:
     """Returns the first generated key, or else the key of the last row that the statement tried to write."""
     column = next((name for name, each in table.columns.items() if each.is_auto_increment), None)
     keys = [(before, after[column]) for before, after in events if column and after]
@@ -203,7 +203,7 @@ def _insert_id(capture: Capture, statement: Insert, table: Table, events: Sequen
     return int(keys[-1][1])
 
 
-def _replace(capture: Capture, statement: Insert, table: Table) -> Captured | None:
+def _replace(capture: CaptureContext, statement: Insert, table: Table) -> CaptureResult | None:
     """Captures a REPLACE by looking up the rows that it deletes through their unique keys. Returns None if no conflict is possible."""
     rows, given = capture.rows, constant_rows(capture, statement, table)
     names = given_columns(statement, table)
@@ -211,19 +211,19 @@ def _replace(capture: Capture, statement: Insert, table: Table) -> Captured | No
     if not keys:
         return None
     if Kind.INSERT in table.triggered:
-        raise refused(table.name, "a trigger could change which rows REPLACE deletes; use an upsert")
+        raise cannot_undo(table.name, "a trigger could change which rows REPLACE deletes; use an upsert")
     if statement.returning or not given or any(name not in row for row in given for key in keys for name in key):
-        raise refused(
+        raise cannot_undo(
             table.name, "REPLACE requires a parameter or literal for every unique column, and must not use RETURNING; use an upsert"
         )
     condition = any_of([equal_to(capture, row, key) for row in given for key in keys])
     before = rows.select(table, condition, capture.images.locks)
-    reached = dependents(capture.catalogue, rows, [Affected(table, before, None)])
+    reached = dependents(capture.catalog, rows, [AffectedRows(table, before, None)])
     if table in reached:
-        raise refused(table.name, "REPLACE would change other rows of the same table through a foreign key")
+        raise cannot_undo(table.name, "REPLACE would change other rows of the same table through a foreign key")
     result = capture.write(table, statement.text)
     after = rows.select(table, condition, capture.images.locks)
     new: set[Identity] = {identity(table, row) for row in after}
     if result.rowcount > len(given) + len(before) or len(new) != len(given):
-        raise refused(table.name, "REPLACE deleted or inserted rows that do not have the given unique values")
-    return Captured(result, [Written(table, table.stored, differences(table, before, after)), *capture.read_back(reached)])
+        raise cannot_undo(table.name, "REPLACE deleted or inserted rows that do not have the given unique values")
+    return CaptureResult(result, [WrittenRows(table, table.stored, differences(table, before, after)), *capture.read_back(reached)])

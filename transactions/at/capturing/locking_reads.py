@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from quorate.errors import Refused
-from quorate.transactions.at.capturing.capture import Capture
-from quorate.transactions.at.catalogue import Table
+from quorate.transactions.at.capturing.capture import CaptureContext
+from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.rows import Identity, identity, labelled
 from quorate.transactions.at.sql import Result
 from quorate.transactions.at.syntax.statement import LockingRead
@@ -17,7 +17,7 @@ from quorate.transactions.at.syntax.statement import LockingRead
 SKIPS_MAX = 100
 """The maximum number of times that a SKIP LOCKED query is repeated to skip rows that have global row locks."""
 
-CheckFree = Callable[[list[tuple[Table, Identity]], float], None]
+WaitForRows = Callable[[list[tuple[Table, Identity]], float], None]
 """A function that waits up to the given number of seconds until no other transaction locks the rows. It raises Refused on timeout."""
 
 
@@ -27,7 +27,7 @@ class LockedRow(NamedTuple):
     qualifier: str
 
 
-def read_locking(capture: Capture, statement: LockingRead, check_free: CheckFree) -> Result:
+def read_locking(capture: CaptureContext, statement: LockingRead, check_free: WaitForRows) -> Result:
     for probe in statement.probes:
         read_locking(capture, probe, check_free)
     skipped: list[str] = []
@@ -44,9 +44,9 @@ def read_locking(capture: Capture, statement: LockingRead, check_free: CheckFree
             return result
 
 
-def _read(capture: Capture, statement: LockingRead, condition: str) -> tuple[Result, list[LockedRow]]:
+def _read(capture: CaptureContext, statement: LockingRead, condition: str) -> tuple[Result, list[LockedRow]]:
     rows = capture.rows
-    tables = [(capture.catalogue.table(source[:2], is_written=False), source.qualifier) for source in statement.sources]
+    tables = [(capture.catalog.table(source[:2], is_written=False), source.qualifier) for source in statement.sources]
     columns = [expression for table, qualifier in tables for expression in rows.expressions(table, _identifying(table), qualifier)]
     result = capture.sql.execute(
         statement.text(columns=labelled(columns), condition=condition) + "".join(table.comment for table, _ in tables)
@@ -68,7 +68,7 @@ def _identifying(table: Table) -> tuple[str, ...]:
     return table.key if table.key and not any(table.columns[name].is_nullable for name in table.key) else table.stored
 
 
-def _is_held(row: LockedRow, check_free: CheckFree) -> bool:
+def _is_held(row: LockedRow, check_free: WaitForRows) -> bool:
     try:
         check_free([row[:2]], 0)
     except Refused:

@@ -8,9 +8,9 @@ import json
 from typing import NamedTuple
 
 from quorate.errors import Refused
-from quorate.transactions.at.capturing.capture import Capture, Captured, Written, differences
-from quorate.transactions.at.capturing.dependents import Affected, check_row_count, dependents
-from quorate.transactions.at.catalogue import Table, refused
+from quorate.transactions.at.capturing.capture import CaptureContext, CaptureResult, WrittenRows, differences
+from quorate.transactions.at.capturing.dependents import AffectedRows, check_row_count, dependents
+from quorate.transactions.at.catalog import Table, cannot_undo
 from quorate.transactions.at.record import Change
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous, labelled
 from quorate.transactions.at.syntax.statement import Kind, Modification, Source
@@ -28,7 +28,7 @@ class Target(NamedTuple):
         return bool(self.table.referenced if self.assigned is None else self.table.referenced & self.assigned.keys())
 
 
-class Found(NamedTuple):
+class SelectedRows(NamedTuple):
     """The rows that a statement is about to write in one table."""
 
     target: Target
@@ -37,31 +37,31 @@ class Found(NamedTuple):
     """The new key of each row whose key the statement changes."""
 
 
-def targets_of(capture: Capture, statement: Modification, *, is_written: bool = True) -> list[Target]:
+def targets_of(capture: CaptureContext, statement: Modification, *, is_written: bool = True) -> list[Target]:
     """Returns the tables that the statement writes."""
-    catalogue = capture.catalogue
+    catalog = capture.catalog
     if statement.kind is Kind.DELETE:
-        return [Target(source, catalogue.table(source[:2], is_written=is_written), None) for source in statement.targets]
+        return [Target(source, catalog.table(source[:2], is_written=is_written), None) for source in statement.targets]
     assigned: dict[Source, dict[str, str]] = {}
     for assignment in statement.assignments:
         named = [source for source in statement.targets if assignment.alias in ("", source.alias)]
         if len(named) > 1:
-            named = [source for source in named if catalogue.table(source[:2], is_written=False).find(assignment.column)]
+            named = [source for source in named if catalog.table(source[:2], is_written=False).find(assignment.column)]
         source = (named or statement.targets)[0]
-        [column] = catalogue.table(source[:2], is_written=is_written).named([assignment.column])
+        [column] = catalog.table(source[:2], is_written=is_written).named([assignment.column])
         assigned.setdefault(source, {})[column] = assignment.value
-    targets = [Target(source, catalogue.table(source[:2], is_written=is_written), columns) for source, columns in assigned.items()]
+    targets = [Target(source, catalog.table(source[:2], is_written=is_written), columns) for source, columns in assigned.items()]
     for target in targets:
         if not target.table.key:
-            raise refused(target.table.name, "the table has no primary key or unique key, so its rows can only be inserted and deleted")
+            raise cannot_undo(target.table.name, "the table has no primary key or unique key, so its rows can only be inserted and deleted")
     return targets
 
 
-def modify(capture: Capture, statement: Modification) -> Captured:
+def modify(capture: CaptureContext, statement: Modification) -> CaptureResult:
     targets = targets_of(capture, statement)
     first = targets[0]
     if len({target.table for target in targets}) < len(targets):
-        raise refused(first.table.name, "the statement writes one table under several aliases")
+        raise cannot_undo(first.table.name, "the statement writes one table under several aliases")
     if capture.images.language == "postgres" and not first.has_actions:
         key = [first.table.columns[name] for name in first.table.key]
         if first.assigned is None:
@@ -74,16 +74,18 @@ def modify(capture: Capture, statement: Modification) -> Captured:
     return _modify_locked_rows(capture, statement, [_find(capture, statement, target) for target in targets])
 
 
-def _delete_returning(capture: Capture, statement: Modification, target: Target) -> Captured:
+def _delete_returning(capture: CaptureContext, statement: Modification, target: Target) -> CaptureResult:
     table, rows = target.table, capture.rows
     result = capture.write(
-        table, statement.returning_also(labelled(rows.expressions(table, table.stored, target.source.qualifier))), deletes=True
+        table, statement.with_returning(labelled(rows.expressions(table, table.stored, target.source.qualifier))), deletes=True
     )
     changes = [Change(rows.decoded(table, table.stored, row[-len(table.stored) :]), None) for row in result.rows]
-    return Captured(result.without_last(len(table.stored)), [Written(table, (), changes)])
+    return CaptureResult(result.without_last(len(table.stored)), [WrittenRows(table, (), changes)])
 
 
-def _update_returning(capture: Capture, statement: Modification, source: Source, table: Table, assigned: dict[str, str]) -> Captured:
+def _update_returning(
+    capture: CaptureContext, statement: Modification, source: Source, table: Table, assigned: dict[str, str]
+) -> CaptureResult:
     """Captures a simple UPDATE on PostgreSQL in one statement.
 
     The common table expression locks the rows, so it returns their latest versions even after waiting for another writer.
@@ -102,8 +104,8 @@ def _update_returning(capture: Capture, statement: Modification, source: Source,
     count = len(names)
     changes = [Change(rows.decoded(table, names, row[-2 * count :]), rows.decoded(table, names, row[-count:])) for row in result.rows]
     if len({identity(table, before) for before, _ in changes if before}) < len(changes):  # A deferred key may have duplicates.
-        raise refused(table.name, "the table's key does not uniquely identify the rows that the statement wrote")
-    return Captured(result.without_last(2 * count), [Written(table, assigned, changes)])
+        raise cannot_undo(table.name, "the table's key does not uniquely identify the rows that the statement wrote")
+    return CaptureResult(result.without_last(2 * count), [WrittenRows(table, assigned, changes)])
 
 
 def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
@@ -115,8 +117,8 @@ def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
 
 
 def _joined_update_returning(
-    capture: Capture, statement: Modification, source: Source, table: Table, assigned: dict[str, str], spare: str
-) -> Captured:
+    capture: CaptureContext, statement: Modification, source: Source, table: Table, assigned: dict[str, str], spare: str
+) -> CaptureResult:
     """Captures an UPDATE with a join on PostgreSQL. The join is evaluated only once, which a job queue with SKIP LOCKED requires.
 
     A no-op assignment copies each before image into a variable just before the row is updated, and RETURNING reads the variable just after.
@@ -130,25 +132,25 @@ def _joined_update_returning(
         f"{head[:index]} {rows.column(spare)} = CASE WHEN {copy} THEN {rows.column(spare, source.qualifier)} END, {head[index:]} "
         f"{statement.where and f'WHERE {statement.where}'} {statement.tail}"
     )
-    result = capture.write(table, statement.returning_also(labelled(["current_setting('quorate.updated')", *images]), text))
+    result = capture.write(table, statement.with_returning(labelled(["current_setting('quorate.updated')", *images]), text))
     count = len(names)
     changes = [
         Change(rows.decoded(table, names, json.loads(row[-count - 1])), rows.decoded(table, names, row[-count:])) for row in result.rows
     ]
-    return Captured(result.without_last(count + 1), [Written(table, assigned, changes)])
+    return CaptureResult(result.without_last(count + 1), [WrittenRows(table, assigned, changes)])
 
 
 def _updated_columns(table: Table, assigned: dict[str, str]) -> list[str]:
     return [name for name in table.stored if table.has_triggers or name in table.key or name in assigned]
 
 
-def _find(capture: Capture, statement: Modification, target: Target) -> Found:
+def _find(capture: CaptureContext, statement: Modification, target: Target) -> SelectedRows:
     """Reads and locks the rows that the statement selects."""
     images, rows = capture.images, capture.rows
     source, table, assigned = target
     key_values = {name: assigned[name] for name in table.key if name in assigned} if assigned else {}
     if any(value.upper() in ("", "DEFAULT") for value in key_values.values()):
-        raise refused(table.name, "the statement must assign a plain expression to each key column that it changes")
+        raise cannot_undo(table.name, "the statement must assign a plain expression to each key column that it changes")
     columns = rows.expressions(table, table.imaged, source.qualifier)
     columns += [images.evaluated(table.columns[name], f"({value})") for name, value in key_values.items()]
     locks = images.locks if assigned is None else images.update_locks
@@ -165,25 +167,25 @@ def _find(capture: Capture, statement: Modification, target: Target) -> Found:
         if statement.is_joined and (old in new_keys or all(image is None for image in row.values())):
             continue  # A join can repeat a row, and an outer join can produce no row from this table.
         if assigned is not None and is_anonymous(table.key, row):
-            raise refused(table.name, "the table has no primary key, and the unique key of an updated row contains NULL")
+            raise cannot_undo(table.name, "the table has no primary key, and the unique key of an updated row contains NULL")
         found.append(row)
         new_keys[old] = identity(table, row | dict(zip(key_values, values[len(table.imaged) :])))
     check_row_count(table, len(found))
     if assigned is None and table.has_row_security:
         [(count,)] = capture.sql.rows(f"{statement.with_clause} SELECT count(DISTINCT {source.qualifier}::text) {statement.search}")
         if count > len(found):
-            raise refused(
+            raise cannot_undo(
                 table.name, "row-level security allows deleting rows that AT mode is not allowed to lock; add a policy for UPDATE"
             )
     if statement.is_joined and any(is_anonymous(table.key, row) for row in found):
         found = rows.read(table, new_keys, images.locks)  # A join selects either all identical rows or none of them.
-    return Found(target, found, {old: new for old, new in new_keys.items() if new != old})
+    return SelectedRows(target, found, {old: new for old, new in new_keys.items() if new != old})
 
 
-def _modify_locked_rows(capture: Capture, statement: Modification, found: list[Found]) -> Captured:
+def _modify_locked_rows(capture: CaptureContext, statement: Modification, found: list[SelectedRows]) -> CaptureResult:
     images, rows = capture.images, capture.rows
-    parents = [Affected(each.target.table, each.rows, _changed_columns(each)) for each in found]
-    reached = dependents(capture.catalogue, rows, parents)
+    parents = [AffectedRows(each.target.table, each.rows, _changed_columns(each)) for each in found]
+    reached = dependents(capture.catalog, rows, parents)
     conditions = [f"({statement.where})"] if statement.where and (statement.is_joined or statement.is_repeatable) else []
     watched: list[tuple[list[Identity], list[Row]]] = []
     for (source, table, _), before, new_keys in found:
@@ -221,16 +223,16 @@ def _modify_locked_rows(capture: Capture, statement: Modification, found: list[F
         after = rows.read(table, identities, images.update_locks)
         changes = differences(table, before, after) if assigned is None else _updates(table, before, after, new_keys)
         if any(change.before is None for change in changes):
-            raise refused(table.name, "the table's key does not uniquely identify the rows that the statement wrote")
+            raise cannot_undo(table.name, "the table's key does not uniquely identify the rows that the statement wrote")
         columns = {*(assigned or ()), *(reached[table].written if table in reached else ())}
         capture.check_no_cascade(table, changes, columns)
         # A row that moves to another partition counts twice.
         capture.audit.expect(table, len(new_keys) * table.is_partitioned, statement_count=0)
-        written.append(Written(table, columns, changes))
-    return Captured(result, written + capture.read_back(reached))
+        written.append(WrittenRows(table, columns, changes))
+    return CaptureResult(result, written + capture.read_back(reached))
 
 
-def _changed_columns(found: Found) -> frozenset[str] | None:
+def _changed_columns(found: SelectedRows) -> frozenset[str] | None:
     _, table, assigned = found.target
     return None if assigned is None else frozenset(name for name in assigned if found.new_keys or name not in table.key)
 
@@ -241,5 +243,5 @@ def _updates(table: Table, before: list[Row], after: list[Row], new_keys: dict[I
     changes = [Change(row, unpaired.pop(new_keys.get(key := identity(table, row), key), None)) for row in before]
     missing_count = sum(change.after is None for change in changes)
     if len(after) != len(before) or missing_count != len(unpaired) or missing_count > bool(new_keys):
-        raise refused(table.name, "the updated rows do not have distinct keys that can be derived from the statement")
+        raise cannot_undo(table.name, "the updated rows do not have distinct keys that can be derived from the statement")
     return [change if change.after else Change(change.before, *unpaired.values()) for change in changes]

@@ -7,8 +7,8 @@ before and after the statement. In both cases, the number of rows must match the
 import re
 from collections.abc import Iterable, Sequence
 
-from quorate.transactions.at.capturing.capture import Capture, differences
-from quorate.transactions.at.catalogue import Table, refused
+from quorate.transactions.at.capturing.capture import CaptureContext, differences
+from quorate.transactions.at.catalog import Table, cannot_undo
 from quorate.transactions.at.dialects.mariadb import INTEGERS
 from quorate.transactions.at.record import Change
 from quorate.transactions.at.rows import Row, any_of, identity
@@ -22,7 +22,7 @@ _VALUE = rf"{MARKER.pattern}|[-+]?\d[\w.]*|\w*\s*'(?:[^'\\]|''|\\.)*'|NULL|TRUE|
 _CONSTANT = re.compile(rf"(?:{_VALUE})|(?:UUID_TO_BIN|UNHEX)\s*\(\s*(?:{_VALUE})\s*(?:,\s*\w+\s*)?\)", re.IGNORECASE)
 
 
-def constant_rows(capture: Capture, statement: Insert, table: Table) -> list[dict[str, str]]:
+def constant_rows(capture: CaptureContext, statement: Insert, table: Table) -> list[dict[str, str]]:
     """Returns the constant expressions of each row in the VALUES list, excluding those that request a generated key."""
     names = given_columns(statement, table)
     return [
@@ -35,7 +35,7 @@ def constant_rows(capture: Capture, statement: Insert, table: Table) -> list[dic
     ]
 
 
-def equal_to(capture: Capture, row: dict[str, str], names: Iterable[str]) -> str:
+def equal_to(capture: CaptureContext, row: dict[str, str], names: Iterable[str]) -> str:
     return " AND ".join(f"{capture.rows.column(name)} = {row[name]}" for name in names) or "1 = 1"
 
 
@@ -45,7 +45,7 @@ def given_columns(statement: Insert, table: Table) -> tuple[str, ...]:
     return tuple(name for name, column in table.columns.items() if not column.is_invisible)
 
 
-def _is_generated(capture: Capture, value: str) -> bool:
+def _is_generated(capture: CaptureContext, value: str) -> bool:
     found = MARKER.fullmatch(value)
     return not capture.sql.values[int(found[1])] if found else value.upper() in ("NULL", "0", "DEFAULT")
 
@@ -53,7 +53,7 @@ def _is_generated(capture: Capture, value: str) -> bool:
 class NewRows:
     """Identifies the rows that one INSERT adds. It must be created before the statement runs."""
 
-    def __init__(self, capture: Capture, statement: Insert, table: Table) -> None:
+    def __init__(self, capture: CaptureContext, statement: Insert, table: Table) -> None:
         self._capture = capture
         self._table = table
         self._statement = statement
@@ -70,7 +70,7 @@ class NewRows:
             self._candidates = self._candidate_condition(given, names)
             self._before = capture.rows.select(table, self._candidates, "", limit=CANDIDATES_MAX + 1)
             if len(self._before) > CANDIDATES_MAX:
-                raise refused(
+                raise cannot_undo(
                     table.name, "MySQL does not return new rows, and the table is too large to search; pass each key as a parameter"
                 )
 
@@ -109,7 +109,7 @@ class NewRows:
             new = self._generated_rows(result, inserted_count)
         new = [row for row in new if identity(table, row) not in old]
         if len(new) != inserted_count or (len(old) != len(copies) and not statement.values):
-            raise refused(
+            raise cannot_undo(
                 table.name, "MySQL does not return new rows, and they could not be identified; pass each key once, as a parameter"
             )
         return updates + [Change(None, row) for row in new]

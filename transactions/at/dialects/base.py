@@ -6,17 +6,17 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from quorate.transactions.at.catalogue import Column, SchemaReader, Settings, Table
-from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.catalog import Column, SchemaReader, Settings, Table
+from quorate.transactions.at.sql import SqlExecutor
 
 
-class Deleted(NamedTuple):
+class DeletionCounter(NamedTuple):
     """The key under which `count_writes` reports how many of a table's written rows were deleted, if the database counts deletions."""
 
     counter: Hashable
 
 
-class Images(SchemaReader):
+class ImageDialect(SchemaReader):
     """The AT mode dialect of one database. An *image* is a value in a form that can be stored, compared and written back without loss."""
 
     language: str
@@ -50,7 +50,7 @@ class Images(SchemaReader):
     def blob_literal(self, data: bytes) -> str:
         return f"x'{data.hex()}'"
 
-    def undo_isolation(self, sql: Sql) -> str | None:
+    def undo_isolation(self, sql: SqlExecutor) -> str | None:
         """Returns the isolation level for an undo, which must see the latest rows and should not lock gaps."""
         return None
 
@@ -68,12 +68,12 @@ class Images(SchemaReader):
         """Returns the SQL that reads an arbitrary expression in the form that `value` expects."""
         return expression
 
-    def value(self, sql: Sql, column: Column, image: Any) -> str:
+    def value(self, sql: SqlExecutor, column: Column, image: Any) -> str:
         """Returns an SQL expression that evaluates to the value of an image."""
         return sql.bind(image)
 
     @abstractmethod
-    def is_exactly(self, sql: Sql, column: Column, expression: str, image: Any) -> str:
+    def is_exactly(self, sql: SqlExecutor, column: Column, expression: str, image: Any) -> str:
         """Returns a condition that tests for exact equality with a non-NULL image. It works for all types and ignores collations."""
 
     @abstractmethod
@@ -83,7 +83,7 @@ class Images(SchemaReader):
     # Settings
 
     @contextmanager
-    def using(self, sql: Sql, settings: Settings) -> Iterator[None]:
+    def using(self, sql: SqlExecutor, settings: Settings) -> Iterator[None]:
         """Applies settings for the duration of the block."""
         yield
 
@@ -91,17 +91,17 @@ class Images(SchemaReader):
         """Converts the `settings` column that accompanies an undo record of format 1."""
         return {}
 
-    def image_of_format_1(self, sql: Sql, column: Column, image: Any, recorded: str) -> Any:
+    def image_of_format_1(self, sql: SqlExecutor, column: Column, image: Any, recorded: str) -> Any:
         """Converts an image in an undo record of format 1."""
         return image
 
     # Side effects and errors
 
     @abstractmethod
-    def count_writes(self, sql: Sql) -> Counter[Hashable]:
+    def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
         """Reads the database's counters of this connection's writes. Only the difference between two readings is meaningful."""
 
-    def defer_constraints(self, sql: Sql, *, deferred: bool) -> None:
+    def defer_constraints(self, sql: SqlExecutor, *, deferred: bool) -> None:
         """Defers all deferrable constraints and triggers, or runs those that are pending."""
 
     @abstractmethod

@@ -14,9 +14,19 @@ from decimal import Decimal
 from itertools import groupby
 from typing import Any
 
-from quorate.transactions.at.catalogue import Action, Column, Place, Reference, Settings, Table, Version, choose_key, refused
-from quorate.transactions.at.dialects.base import Images
-from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.catalog import (
+    Column,
+    ForeignKey,
+    QualifiedName,
+    ReferentialAction,
+    SchemaVersion,
+    Settings,
+    Table,
+    cannot_undo,
+    choose_key,
+)
+from quorate.transactions.at.dialects.base import ImageDialect
+from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.syntax.statement import Kind
 from quorate.transactions.sql.mariadb import CLIENT_ERRORS
 
@@ -85,41 +95,41 @@ _PARSERS: dict[str, Callable[[str], object]] = {
 }
 
 
-class MariaDBImages(Images):
+class MariaDBImageDialect(ImageDialect):
     language = "mysql"
     blob = "LONGBLOB"
     quote = "`"
     counts_statements = checks_each_row = True
 
-    def undo_isolation(self, sql: Sql) -> str | None:
+    def undo_isolation(self, sql: SqlExecutor) -> str | None:
         """Returns READ COMMITTED, except with a statement-based binary log, where InnoDB refuses writes at that level."""
         found = dict(sql.rows("SHOW VARIABLES WHERE variable_name IN ('log_bin', 'binlog_format')"))
         return "REPEATABLE READ" if found == {"log_bin": "ON", "binlog_format": "STATEMENT"} else "READ COMMITTED"
 
-    def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
-        name = self.quoted(*place)
+    def lock_table(self, sql: SqlExecutor, qualified_name: QualifiedName, *, is_written: bool) -> SchemaVersion:
+        name = self.quoted(*qualified_name)
         # This query takes the metadata lock without starting a snapshot.
         columns = sql.execute(f"SELECT * FROM {name} LIMIT 0{self.locks * is_written}").description or ()
         # MariaDB prints the default of a binary column as raw bytes, which drivers cannot decode.
         definition = sql.rows(f"/*M! SET STATEMENT character_set_results = ascii FOR */ SHOW CREATE TABLE {name}")[0][1]
         if definition.startswith("CREATE TEMPORARY"):
-            raise refused(place[1], "the table is temporary")
+            raise cannot_undo(qualified_name[1], "the table is temporary")
         if sql.default_schema is None:
             [(sql.default_schema,)] = sql.rows("SELECT DATABASE()")
-        return Version(
+        return SchemaVersion(
             (
                 sql.default_schema,
-                place[0] or sql.default_schema,
-                place[1],
+                qualified_name[0] or sql.default_schema,
+                qualified_name[1],
                 tuple(column[0] for column in columns),
                 _NEXT_AUTO_INCREMENT.sub("", definition),
             )
         )
 
-    def describe(self, sql: Sql, place: Place) -> Table:
-        [(schema, name, current, engine)] = sql.rows(TABLE, place[0] or None, place[1])
+    def describe(self, sql: SqlExecutor, qualified_name: QualifiedName) -> Table:
+        [(schema, name, current, engine)] = sql.rows(TABLE, qualified_name[0] or None, qualified_name[1])
         if engine != "InnoDB":
-            raise refused(name, f"it is {f'a {engine} table' if engine else 'a view'}, and only InnoDB tables are supported")
+            raise cannot_undo(name, f"it is {f'a {engine} table' if engine else 'a view'}, and only InnoDB tables are supported")
         columns = {
             # MySQL's "default_generated" marks a default expression, not a generated column.
             column: Column(
@@ -127,7 +137,7 @@ class MariaDBImages(Images):
                 type,
                 is_nullable=bool(is_nullable),
                 is_computed=" generated" in extra,
-                is_stamped="on update" in extra,
+                has_update_timestamp="on update" in extra,
                 is_auto_increment="auto_increment" in extra,
                 is_invisible="invisible" in extra,
                 is_required=bool(is_required),
@@ -140,7 +150,7 @@ class MariaDBImages(Images):
         indexed = frozenset(column for _, _, column, _ in indexes if column)
         return Table(
             name=name if schema == current else f"{schema}.{name}",
-            place=(schema, name),
+            qualified_name=(schema, name),
             sql=self.quoted(schema, name),
             columns=columns,
             key=key,
@@ -153,20 +163,20 @@ class MariaDBImages(Images):
             key_index=next((parts[0][0] for parts in unique if tuple(part[2] for part in parts) == key), ""),
         )
 
-    def references(self, sql: Sql, table: Table) -> list[Reference]:
-        keys: dict[Place, list[tuple[Any, ...]]] = {}
+    def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
+        keys: dict[QualifiedName, list[tuple[Any, ...]]] = {}
         for row in sql.rows(REFERENCES):
             keys.setdefault(row[:2], []).append(row[2:])
         self._check_foreign_keys_are_visible(sql, table, keys)
         found = []
-        for schema, name, constraint, *rules in keys.get(table.place, ()):
-            on_delete, on_update = map(Action.of, rules)
-            if on_delete is not Action.NONE or on_update is not Action.NONE:
+        for schema, name, constraint, *rules in keys.get(table.qualified_name, ()):
+            on_delete, on_update = map(ReferentialAction.of, rules)
+            if on_delete is not ReferentialAction.NONE or on_update is not ReferentialAction.NONE:
                 columns, referenced = zip(*sql.rows(REFERENCE_COLUMNS, schema, name, constraint))
-                found.append(Reference((schema, name), columns, table.named(referenced), on_delete, on_update))
+                found.append(ForeignKey((schema, name), columns, table.named(referenced), on_delete, on_update))
         return found
 
-    def _check_foreign_keys_are_visible(self, sql: Sql, table: Table, visible: dict[Place, list[tuple[Any, ...]]]) -> None:
+    def _check_foreign_keys_are_visible(self, sql: SqlExecutor, table: Table, visible: dict[QualifiedName, list[tuple[Any, ...]]]) -> None:
         """Refuses the table if a foreign key that references it may be hidden from the user.
 
         InnoDB does not count the rows that a foreign key changes, and the server shows a foreign key only to users who have a privilege
@@ -176,15 +186,15 @@ class MariaDBImages(Images):
         schemas = [grant["schema"] for grant in grants if _REVEALS_FOREIGN_KEYS & set(grant["privileges"].split(", "))]
         if None in schemas:
             return
-        if not any(_matches(pattern, table.place[0]) for pattern in schemas):
-            scope = self.quoted(table.place[0])
+        if not any(_matches(pattern, table.qualified_name[0]) for pattern in schemas):
+            scope = self.quoted(table.qualified_name[0])
         elif _opens_unknown_tables(sql, table, visible):
             scope = "*"
         else:
             return
         [(account,)] = sql.rows("SELECT CURRENT_USER()")
         user, _, host = account.rpartition("@")
-        raise refused(
+        raise cannot_undo(
             table.name,
             f"the server does not show {user} which foreign keys reference the table. As an administrator, run: GRANT "
             f"REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
@@ -214,7 +224,7 @@ class MariaDBImages(Images):
             return _PARSERS.get(column.type, str)(text)
         return text
 
-    def value(self, sql: Sql, column: Column, image: Any) -> str:
+    def value(self, sql: SqlExecutor, column: Column, image: Any) -> str:
         match image:
             case str():
                 return f"_utf8mb4 x'{image.encode().hex()}'"
@@ -227,7 +237,7 @@ class MariaDBImages(Images):
             case _:
                 return sql.bind(image)
 
-    def is_exactly(self, sql: Sql, column: Column, expression: str, image: Any) -> str:
+    def is_exactly(self, sql: SqlExecutor, column: Column, expression: str, image: Any) -> str:
         if isinstance(image, str) and column.type not in _PARSERS:
             return f"{self.read(column, expression)} = x'{image.encode().hex()}'"
         return f"{expression} = {self.value(sql, column, image)}"
@@ -235,12 +245,12 @@ class MariaDBImages(Images):
     def delete_one(self, table: Table, condition: str) -> str:
         return f"DELETE FROM {table.sql} WHERE {condition} LIMIT 1"
 
-    def settings(self, sql: Sql, table: Table, custom: Iterable[str]) -> Settings:
+    def settings(self, sql: SqlExecutor, table: Table, custom: Iterable[str]) -> Settings:
         has_timestamp = any(column.type == "timestamp" for column in table.columns.values())
         return {"time_zone": "+00:00"} if has_timestamp else {}
 
     @contextmanager
-    def using(self, sql: Sql, settings: Settings) -> Iterator[None]:
+    def using(self, sql: SqlExecutor, settings: Settings) -> Iterator[None]:
         """Applies the settings and restores them even after an error, because they outlast the transaction and the connection is pooled."""
         timeout = "max_statement_time" if getattr(sql.connection.dialect, "is_mariadb", False) else "max_execution_time"
         zone = {"time_zone": settings["time_zone"]} if settings else {}
@@ -262,14 +272,14 @@ class MariaDBImages(Images):
     def settings_of_format_1(self, recorded: str) -> Settings:
         return {"time_zone": "+00:00"}
 
-    def image_of_format_1(self, sql: Sql, column: Column, image: Any, recorded: str) -> Any:
+    def image_of_format_1(self, sql: SqlExecutor, column: Column, image: Any, recorded: str) -> Any:
         """Converts a TIMESTAMP, which format 1 stores as local time in the recorded time zone."""
         if column.type != "timestamp" or not isinstance(image, datetime):
             return image
         [(in_utc,)] = sql.rows("SELECT CAST(CONVERT_TZ({0}, {1}, '+00:00') AS CHAR)", image, recorded)
         return datetime.fromisoformat(in_utc).replace(tzinfo=UTC)
 
-    def count_writes(self, sql: Sql) -> Counter[Hashable]:
+    def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
         return Counter({None: sum(int(count) for _, count in sql.rows(COUNTS))})
 
     def is_transient(self, error: Exception) -> bool:
@@ -277,12 +287,12 @@ class MariaDBImages(Images):
         return not isinstance(number, int) or number in TRANSIENT or number in CLIENT_ERRORS or number == 0
 
 
-def _opens_unknown_tables(sql: Sql, table: Table, visible: dict[Place, list[tuple[Any, ...]]]) -> bool:
+def _opens_unknown_tables(sql: SqlExecutor, table: Table, visible: dict[QualifiedName, list[tuple[Any, ...]]]) -> bool:
     """Detects a cascade into another database. To prepare a DELETE, MariaDB opens all tables that foreign keys and triggers reach."""
     if not getattr(sql.connection.dialect, "is_mariadb", False):
         return False
-    reachable: set[Place] = set()
-    pending = [table.place]
+    reachable: set[QualifiedName] = set()
+    pending = [table.qualified_name]
     while pending:
         new = {key[:2] for key in visible.get(pending.pop(), ())} - reachable
         reachable |= new

@@ -6,16 +6,26 @@ from contextlib import contextmanager
 from typing import Any
 
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.at.catalogue import Action, Column, Place, Reference, Settings, Table, Version, choose_key, refused
-from quorate.transactions.at.dialects.base import Deleted, Images
-from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.catalog import (
+    Column,
+    ForeignKey,
+    QualifiedName,
+    ReferentialAction,
+    SchemaVersion,
+    Settings,
+    Table,
+    cannot_undo,
+    choose_key,
+)
+from quorate.transactions.at.dialects.base import DeletionCounter, ImageDialect
+from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.syntax.statement import Kind
 
 SETTINGS = "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output", "lc_monetary", "search_path", "role"
 """The settings that affect the text form of images, the resolution of table names in triggers, and privileges."""
 TRIGGER_EVENTS = {Kind.INSERT: 4, Kind.DELETE: 8, Kind.UPDATE: 16}
 """The bit of pg_trigger.tgtype for each kind of statement."""
-ACTIONS = {"c": Action.CASCADE, "n": Action.SET, "d": Action.SET}
+ACTIONS = {"c": ReferentialAction.CASCADE, "n": ReferentialAction.SET, "d": ReferentialAction.SET}
 TRANSIENT = "08", "25006", "25P", "40", "53", "55P03", "55006", "57", "58"
 """The SQLSTATEs for lost connections, read-only servers, deadlocks, lack of resources, lock waits, shutdowns and I/O errors."""
 
@@ -108,7 +118,7 @@ class TableId(int):
         return self.name
 
 
-class PostgreSQLImages(Images):
+class PostgreSQLImageDialect(ImageDialect):
     language = "postgres"
     blob = "BYTEA"
     update_locks = " FOR NO KEY UPDATE"
@@ -118,31 +128,31 @@ class PostgreSQLImages(Images):
     def blob_literal(self, data: bytes) -> str:
         return f"decode('{data.hex()}', 'hex')"
 
-    def undo_isolation(self, sql: Sql) -> str | None:
+    def undo_isolation(self, sql: SqlExecutor) -> str | None:
         return "READ COMMITTED"
 
-    def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
-        name = self.quoted(*place)
+    def lock_table(self, sql: SqlExecutor, qualified_name: QualifiedName, *, is_written: bool) -> SchemaVersion:
+        name = self.quoted(*qualified_name)
         # Naming the table takes a lock before the query takes its snapshot. A trigger that is created after this query is caught by the
         # audit.
         found = sql.rows(f"{VERSION} WHERE c.oid = to_regclass({sql.bind(name)}) AND NOT EXISTS (SELECT FROM ONLY {name} WHERE false)")
         if not found or not found[0][1]:
-            raise Refused(f"the definition of {place[1]} changed after this transaction took its snapshot; retry the transaction")
+            raise Refused(f"the definition of {qualified_name[1]} changed after this transaction took its snapshot; retry the transaction")
         definition, _, *values = found[0]
         settings = dict(zip(SETTINGS, values))
         if int(settings["extra_float_digits"]) < 1:  # Otherwise the text form of a float would be rounded.
             sql.execute("SET LOCAL extra_float_digits = 3")
             settings["extra_float_digits"] = "3"
-        return Version(definition, settings)
+        return SchemaVersion(definition, settings)
 
-    def describe(self, sql: Sql, place: Place) -> Table:
-        [found] = sql.rows(TABLE, self.quoted(*place))
+    def describe(self, sql: SqlExecutor, qualified_name: QualifiedName) -> Table:
+        [found] = sql.rows(TABLE, self.quoted(*qualified_name))
         oid, schema, name, root_oid, root_schema, root_name, is_ordinary, has_children, *rest = found
         is_partitioned, has_row_security, trigger_bits = rest
         if not is_ordinary:
-            raise refused(name, "it is a view, a foreign or temporary table, or a table with rules")
+            raise cannot_undo(name, "it is a view, a foreign or temporary table, or a table with rules")
         if has_children:
-            raise refused(name, "other tables inherit from the table")
+            raise cannot_undo(name, "other tables inherit from the table")
         rows = sql.rows(COLUMNS, oid)
         columns = {
             column: Column(column, type, is_nullable, is_computed, is_auto_increment=is_identity)
@@ -151,7 +161,7 @@ class PostgreSQLImages(Images):
         key = choose_key((tuple(names) for (names,) in sql.rows(UNIQUE_KEYS, oid)), columns)
         return Table(
             name=root_name if root_schema == "public" else f"{root_schema}.{root_name}",
-            place=(schema, name),
+            qualified_name=(schema, name),
             sql=self.quoted(schema, name),
             columns={name: column._replace(is_in_key=name in key) for name, column in columns.items()},
             key=key,
@@ -166,9 +176,11 @@ class PostgreSQLImages(Images):
             counter=root_oid,
         )
 
-    def references(self, sql: Sql, table: Table) -> list[Reference]:
+    def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
         return [
-            Reference((schema, name), tuple(columns), tuple(referenced), *(ACTIONS.get(action, Action.NONE) for action in actions))
+            ForeignKey(
+                (schema, name), tuple(columns), tuple(referenced), *(ACTIONS.get(action, ReferentialAction.NONE) for action in actions)
+            )
             for schema, name, columns, referenced, *actions in sql.rows(REFERENCES, table.sql)
         ]
 
@@ -180,27 +192,27 @@ class PostgreSQLImages(Images):
     def evaluated(self, column: Column, expression: str) -> str:
         return self.read(column, f"CAST({expression} AS {column.type})")
 
-    def value(self, sql: Sql, column: Column, image: Any) -> str:
+    def value(self, sql: SqlExecutor, column: Column, image: Any) -> str:
         return f"CAST(CAST({sql.bind(image)} AS text) AS {column.type})"
 
-    def is_exactly(self, sql: Sql, column: Column, expression: str, image: Any) -> str:
+    def is_exactly(self, sql: SqlExecutor, column: Column, expression: str, image: Any) -> str:
         return f'{self.read(column, expression)} = CAST({sql.bind(image)} AS text) COLLATE "C"'
 
     def delete_one(self, table: Table, condition: str) -> str:
         return f"DELETE FROM {table.sql} WHERE (tableoid, ctid) = (SELECT tableoid, ctid FROM {table.sql} WHERE {condition} LIMIT 1)"
 
-    def settings(self, sql: Sql, table: Table, custom: Iterable[str]) -> Settings:
+    def settings(self, sql: SqlExecutor, table: Table, custom: Iterable[str]) -> Settings:
         names = tuple(dict.fromkeys((*table.settings, *custom))) if table.triggered or table.has_row_security else ()
         return {name: value for name, value in self._current(sql, names).items() if value is not None}
 
-    def _current(self, sql: Sql, names: tuple[str, ...]) -> dict[str, Any]:
+    def _current(self, sql: SqlExecutor, names: tuple[str, ...]) -> dict[str, Any]:
         if not names:
             return {}
         [values] = sql.rows(f"SELECT {', '.join(f'current_setting({sql.bind(name)}, true)' for name in names)}")
         return dict(zip(names, values))
 
     @contextmanager
-    def using(self, sql: Sql, settings: Settings) -> Iterator[None]:
+    def using(self, sql: SqlExecutor, settings: Settings) -> Iterator[None]:
         def apply(values: dict[str, Any]) -> None:
             if values:
                 calls = (f"set_config({sql.bind(name)}, {sql.bind(value or '')}, true)" for name, value in values.items())
@@ -216,17 +228,17 @@ class PostgreSQLImages(Images):
     def settings_of_format_1(self, recorded: str) -> Settings:
         return dict(zip(SETTINGS, recorded.split(";")))
 
-    def count_writes(self, sql: Sql) -> Counter[Hashable]:
+    def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
         counts: Counter[Hashable] = Counter()
         for oid, name, count, deleted_count in sql.rows(COUNTS):
             if oid is None:
                 raise BadRequest("AT mode needs the server's statistics to detect writes by triggers and functions: set track_counts = on")
             table = TableId(oid)
             table.name = name
-            counts.update({table: count, Deleted(table): deleted_count})
+            counts.update({table: count, DeletionCounter(table): deleted_count})
         return counts
 
-    def defer_constraints(self, sql: Sql, *, deferred: bool) -> None:
+    def defer_constraints(self, sql: SqlExecutor, *, deferred: bool) -> None:
         sql.execute(f"SET CONSTRAINTS ALL {'DEFERRED' if deferred else 'IMMEDIATE'}")
 
     def is_transient(self, error: Exception) -> bool:

@@ -8,10 +8,19 @@ from dataclasses import replace
 from itertools import groupby
 from typing import Any
 
-from quorate.transactions.at.catalogue import Action, Column, Place, Reference, Table, Version, choose_key, refused
-from quorate.transactions.at.dialects.base import Images
-from quorate.transactions.at.sql import Sql
-from quorate.transactions.at.syntax.analysis import Analyser
+from quorate.transactions.at.catalog import (
+    Column,
+    ForeignKey,
+    QualifiedName,
+    ReferentialAction,
+    SchemaVersion,
+    Table,
+    cannot_undo,
+    choose_key,
+)
+from quorate.transactions.at.dialects.base import ImageDialect
+from quorate.transactions.at.sql import SqlExecutor
+from quorate.transactions.at.syntax.analysis import Analyzer
 from quorate.transactions.at.syntax.statement import Kind, Modification
 from quorate.transactions.at.syntax.tokens import Tokens, Unsupported, tokenize
 from quorate.transactions.sql.sqlite import PRIMARY_CODE
@@ -37,26 +46,26 @@ _REAL_AFFINITY = re.compile(r"(?!.*INT).*(REAL|FLOA|DOUB)", re.IGNORECASE)
 _KEEPS_PARTIAL_WORK = re.compile(r"ON\s+CONFLICT\s+(REPLACE|FAIL)|RAISE\s*\(\s*FAIL", re.IGNORECASE)
 
 
-class SQLiteImages(Images):
+class SQLiteImageDialect(ImageDialect):
     language = "sqlite"
     locks = update_locks = ""
     wait_s = 0.1  # No other connection can write to the database during the wait.
     has_hidden_writes = False
 
-    def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
-        if place[0].lower() not in ("", "main"):
-            raise refused(".".join(place), "the table is not in the main database")
+    def lock_table(self, sql: SqlExecutor, qualified_name: QualifiedName, *, is_written: bool) -> SchemaVersion:
+        if qualified_name[0].lower() not in ("", "main"):
+            raise cannot_undo(".".join(qualified_name), "the table is not in the main database")
         [version] = sql.rows("SELECT * FROM pragma_schema_version, pragma_foreign_keys")
-        return Version((place[1].lower(), version))
+        return SchemaVersion((qualified_name[1].lower(), version))
 
-    def describe(self, sql: Sql, place: Place) -> Table:
-        found = sql.rows(TABLE, place[1])
+    def describe(self, sql: SqlExecutor, qualified_name: QualifiedName) -> Table:
+        found = sql.rows(TABLE, qualified_name[1])
         if not found:
-            raise refused(place[1], "there is no such table, or it is a view or a virtual table")
+            raise cannot_undo(qualified_name[1], "there is no such table, or it is a view or a virtual table")
         [(name, definition)] = found
         triggers = [text for (text,) in sql.rows(TRIGGERS, name)]
         if clause := _KEEPS_PARTIAL_WORK.search(" ".join([definition, *triggers])):
-            raise refused(
+            raise cannot_undo(
                 name, f"the table or one of its triggers uses {clause[0].upper()}, with which SQLite changes rows without reporting them"
             )
         rows = sql.rows(COLUMNS, name)
@@ -65,7 +74,7 @@ class SQLiteImages(Images):
         unique = [tuple(column or "" for _, column in parts) for _, parts in groupby(sql.rows(UNIQUE_KEYS, name), lambda part: part[0])]
         key = primary or choose_key(unique, columns)
         columns |= {column: columns[column]._replace(is_in_key=True) for column in key}
-        table = Table(name=name, place=("", name), sql=self.quoted("main", name), columns=columns, key=key)
+        table = Table(name=name, qualified_name=("", name), sql=self.quoted("main", name), columns=columns, key=key)
         referenced = frozenset(column for reference in self.references(sql, table) for column in reference.referenced)
         parsed = [tokenize(text, self.language)[0] for text in triggers]
         return replace(
@@ -78,14 +87,14 @@ class SQLiteImages(Images):
             may_write_elsewhere=not all(_writes_only_its_row(each, table, referenced) for each in parsed),
         )
 
-    def references(self, sql: Sql, table: Table) -> list[Reference]:
+    def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
         found = []
         for (child, _, *rules), parts in groupby(sql.rows(REFERENCES, table.name), lambda row: row[:4]):
-            on_delete, on_update = map(Action.of, rules)
+            on_delete, on_update = map(ReferentialAction.of, rules)
             columns, referenced = zip(*(part[4:] for part in parts))
-            if on_delete is not Action.NONE or on_update is not Action.NONE:
+            if on_delete is not ReferentialAction.NONE or on_update is not ReferentialAction.NONE:
                 found.append(
-                    Reference(("", child), columns, table.named(referenced) if all(referenced) else table.key, on_delete, on_update)
+                    ForeignKey(("", child), columns, table.named(referenced) if all(referenced) else table.key, on_delete, on_update)
                 )
         return found
 
@@ -102,13 +111,13 @@ class SQLiteImages(Images):
             return float(value)  # RETURNING shows a whole number in its storage form, which is an integer.
         return (value,) if isinstance(value, float) and not column.is_in_key and column.type.upper() in NO_AFFINITY else value
 
-    def value(self, sql: Sql, column: Column, image: Any) -> str:
+    def value(self, sql: SqlExecutor, column: Column, image: Any) -> str:
         return sql.bind(image[0] if isinstance(image, tuple) else image)
 
-    def image_of_format_1(self, sql: Sql, column: Column, image: Any, recorded: str) -> Any:
+    def image_of_format_1(self, sql: SqlExecutor, column: Column, image: Any, recorded: str) -> Any:
         return self.decoded(column, image)
 
-    def is_exactly(self, sql: Sql, column: Column, expression: str, image: Any) -> str:
+    def is_exactly(self, sql: SqlExecutor, column: Column, expression: str, image: Any) -> str:
         value = self.value(sql, column, image)
         same_type = f" AND typeof({expression}) = typeof({value})" * (column.type.upper() in NO_AFFINITY)
         return f"{expression} = {value} COLLATE BINARY{same_type}"
@@ -116,7 +125,7 @@ class SQLiteImages(Images):
     def delete_one(self, table: Table, condition: str) -> str:
         return f"DELETE FROM {table.sql} WHERE _rowid_ = (SELECT _rowid_ FROM {table.sql} WHERE {condition} LIMIT 1)"
 
-    def count_writes(self, sql: Sql) -> Counter[Hashable]:
+    def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
         return Counter({None: sql.rows("SELECT total_changes()")[0][0]})
 
     def is_transient(self, error: Exception) -> bool:
@@ -133,7 +142,7 @@ def _writes_only_its_row(trigger: Tokens, table: Table, referenced: frozenset[st
         if tokens.word(0) in ("", "SELECT"):
             continue
         try:
-            statement = Analyser("sqlite").statement(tokens)
+            statement = Analyzer("sqlite").statement(tokens)
         except Unsupported:
             return False
         if not isinstance(statement, Modification) or statement.kind is not Kind.UPDATE or statement.is_joined:

@@ -8,19 +8,19 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import Unavailable
-from quorate.transactions.at.capturing.capture import Capture
-from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.capturing.capture import CaptureContext
+from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.record import FORMAT, Step, decode, pack, steps_of, steps_of_format_1
-from quorate.transactions.at.restoring.undo import Undo, undo
+from quorate.transactions.at.restoring.undo import UndoPass, undo
 from quorate.transactions.at.restoring.writer import NotRestored, attempt
-from quorate.transactions.at.undo_table import PARKED, Found, UndoTable
+from quorate.transactions.at.undo_table import PARKED, UndoLogRow, UndoTable
 from quorate.transactions.resources import BranchId
 
 
 class BranchRollback:
     """The rollback of one branch. It is idempotent, even if several processes run it concurrently."""
 
-    def __init__(self, images: Images, table: UndoTable, branch: BranchId) -> None:
+    def __init__(self, images: ImageDialect, table: UndoTable, branch: BranchId) -> None:
         self._images = images
         self._table = table
         self._branch = branch
@@ -30,26 +30,26 @@ class BranchRollback:
         table, branch = self._table, self._branch
         # The undo of a later branch may update this record. Check the order first, so that the record is not locked while waiting for that
         # branch's rows.
-        places = dict(await table.branches(connection, branch.gid, after=PARKED - 1))
-        place = places.pop(branch.branch, PARKED)
-        self._check_latest([name for name, other in places.items() if other > place != PARKED])
+        positions = dict(await table.branches(connection, branch.gid, after=PARKED - 1))
+        position = positions.pop(branch.branch, PARKED)
+        self._check_latest([name for name, other in positions.items() if other > position != PARKED])
         # Look for the record first. In InnoDB, a tombstone insert that fails as a duplicate takes a shared lock, which would deadlock two
         # undos of the same branch.
         found = await table.find(connection, branch)
-        if found is None and not await table.bury(connection, branch):
+        if found is None and not await table.insert_tombstone(connection, branch):
             found = await table.find(connection, branch)  # The branch has committed in the meantime.
         if found is None or not found.changes:
             return ""
-        names = [name for name, other in places.items() if other == PARKED != found.place]
+        names = [name for name, other in positions.items() if other == PARKED != found.position]
         parked = [await table.find(connection, branch._replace(branch=name)) for name in names]
         try:
             done = await connection.run_sync(self._undo, found, [each for each in parked if each is not None])
         except NotRestored as reason:
-            await self.give_up(connection)
+            await self.park(connection)
             return f"not undone: {reason}"
         await self._check_still_latest(connection, found)
         if done.has_overridden:
-            for name in (name for name, other in places.items() if other != PARKED):
+            for name in (name for name, other in positions.items() if other != PARKED):
                 await self._adjust(connection, branch._replace(branch=name), done)
         if done.remaining:
             await table.rewrite(connection, branch, PARKED, pack(done.remaining))
@@ -57,31 +57,31 @@ class BranchRollback:
             await table.remove(connection, [branch])
         return done.description
 
-    async def give_up(self, connection: AsyncConnection) -> None:
+    async def park(self, connection: AsyncConnection) -> None:
         """Parks the whole undo record for an operator to resolve."""
         if (found := await self._table.find(connection, self._branch)) is not None:
             await self._check_still_latest(connection, found)
             await self._table.rewrite(connection, self._branch, PARKED, found.changes)
 
-    def _undo(self, connection: Connection, found: Found, parked: list[Found]) -> Undo:
-        capture = Capture(self._images, connection)
+    def _undo(self, connection: Connection, found: UndoLogRow, parked: list[UndoLogRow]) -> UndoPass:
+        capture = CaptureContext(self._images, connection)
         return undo(capture, _steps(capture, found), [step for each in parked for step in _steps(capture, each)])
 
-    async def _adjust(self, connection: AsyncConnection, earlier: BranchId, done: Undo) -> None:
+    async def _adjust(self, connection: AsyncConnection, earlier: BranchId, done: UndoPass) -> None:
         """Updates an earlier branch's undo record with the values that triggers set during this undo."""
         found = await self._table.find(connection, earlier)
         if found is not None and found.changes:
-            steps = await connection.run_sync(lambda connection: _steps(Capture(self._images, connection), found))
+            steps = await connection.run_sync(lambda connection: _steps(CaptureContext(self._images, connection), found))
             adjusted = [done.adjusted(step) for step in reversed(steps)][::-1]
             if adjusted != steps:
-                await self._table.rewrite(connection, earlier, found.place, pack(adjusted))
+                await self._table.rewrite(connection, earlier, found.position, pack(adjusted))
 
-    async def _check_still_latest(self, connection: AsyncConnection, found: Found) -> None:
+    async def _check_still_latest(self, connection: AsyncConnection, found: UndoLogRow) -> None:
         """Checks again that no later branch exists. Until the undo has locked the rows, another process can commit one that depends on
         them.
         """
-        if found.place != PARKED:
-            later = await self._table.branches(connection, self._branch.gid, after=found.place, locked=True)
+        if found.position != PARKED:
+            later = await self._table.branches(connection, self._branch.gid, after=found.position, locked=True)
             self._check_latest([name for name, _ in later])
 
     def _check_latest(self, later: list[str]) -> None:
@@ -92,9 +92,9 @@ class BranchRollback:
             )
 
 
-def _steps(capture: Capture, found: Found) -> list[Step]:
+def _steps(capture: CaptureContext, found: UndoLogRow) -> list[Step]:
     format, first, second = decode(found.changes)
     if format == FORMAT:
         return steps_of(first)
     with attempt(capture):
-        return steps_of_format_1(capture.catalogue, capture.rows, first, second, found.settings)
+        return steps_of_format_1(capture.catalog, capture.rows, first, second, found.settings)

@@ -8,12 +8,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
-from quorate.transactions.at.capturing.capture import Capture
+from quorate.transactions.at.capturing.capture import CaptureContext
 from quorate.transactions.at.capturing.dependents import by_identity
-from quorate.transactions.at.catalogue import Place, Table
+from quorate.transactions.at.catalog import QualifiedName, Table
 from quorate.transactions.at.record import Change, Step, TableChanges
-from quorate.transactions.at.restoring.differences import Difference, changed_by_others, described, not_restored
-from quorate.transactions.at.restoring.writer import NotRestored, Overridden, Restoration, attempt, restore
+from quorate.transactions.at.restoring.differences import Difference, describe_differences, dirty_write, not_restored
+from quorate.transactions.at.restoring.writer import NotRestored, Restoration, TriggerOverride, attempt, restore
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 
 FAILED_ATTEMPTS_MAX = 5_000
@@ -24,7 +24,7 @@ rejected.
 Failure = tuple[Restoration, str]
 
 
-def undo(capture: Capture, steps: Sequence[Step], later: Sequence[Step] = ()) -> "Undo":
+def undo(capture: CaptureContext, steps: Sequence[Step], later: Sequence[Step] = ()) -> "UndoPass":
     """Undoes the steps within the connection's transaction. Transient errors propagate, so that the caller can retry.
 
     `later` holds the changes of later branches that were not undone.
@@ -37,12 +37,12 @@ def undo(capture: Capture, steps: Sequence[Step], later: Sequence[Step] = ()) ->
     return undo_locked(capture, steps, later)
 
 
-def undo_locked(capture: Capture, steps: Sequence[Step], later: Sequence[Step]) -> "Undo":
+def undo_locked(capture: CaptureContext, steps: Sequence[Step], later: Sequence[Step]) -> "UndoPass":
     """Undoes the steps after setting the savepoint `quorate_undo`."""
     capture.sql.execute("SAVEPOINT quorate_undo")
     # The statements may have relied on deferred constraints. If a constraint fails at the end, only an immediate check identifies the row.
     capture.images.defer_constraints(capture.sql, deferred=True)
-    done = Undo(capture, later).run(steps)
+    done = UndoPass(capture, later).run(steps)
     if capture.images.language != "postgres":
         return done
     try:
@@ -54,27 +54,27 @@ def undo_locked(capture: Capture, steps: Sequence[Step], later: Sequence[Step]) 
                 raise NotRestored(hidden)
     except NotRestored:
         capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
-        capture.catalogue.reset()
+        capture.catalog.reset()
         capture.images.defer_constraints(capture.sql, deferred=False)
-        return Undo(capture, later).run(steps)
+        return UndoPass(capture, later).run(steps)
     return done
 
 
-class Undo:
+class UndoPass:
     """One pass over the steps of an undo record."""
 
-    def __init__(self, capture: Capture, later: Sequence[Step]) -> None:
+    def __init__(self, capture: CaptureContext, later: Sequence[Step]) -> None:
         self.differences: list[Difference] = []
         self.remaining: list[Step] = []
         """The changes that were not undone."""
         self.has_fired_triggers = False
         self._capture = capture
-        self._stuck = {key for step in later for table in step.tables for key in _keys(table)}
+        self._blocked_rows = {key for step in later for table in step.tables for key in _keys(table)}
         """The rows that have a change that was not undone. Their earlier changes must not be undone either."""
-        self._overridden: dict[tuple[Place, Identity], dict[str, Overridden]] = {}
+        self._overridden: dict[tuple[QualifiedName, Identity], dict[str, TriggerOverride]] = {}
         self._failed_count = 0
 
-    def run(self, steps: Sequence[Step]) -> "Undo":
+    def run(self, steps: Sequence[Step]) -> "UndoPass":
         for step in reversed(steps):
             with ExitStack() as settings:
                 self._undo_step(self.adjusted(step), settings)
@@ -82,7 +82,7 @@ class Undo:
 
     @property
     def description(self) -> str:
-        return described(self.differences)
+        return describe_differences(self.differences)
 
     @property
     def has_overridden(self) -> bool:
@@ -96,7 +96,7 @@ class Undo:
             return step
 
         def adjust(table: TableChanges, before: Row | None, after: Row | None) -> Change:
-            if after is None or not (columns := self._overridden.get((table.place, _key(table, after)))):
+            if after is None or not (columns := self._overridden.get((table.qualified_name, _key(table, after)))):
                 return Change(before, after)
             used = [columns.pop(name) for name in after if name in columns]
             return Change(before, after | {each.column: each.actual for each in used if after[each.column] == each.wanted})
@@ -135,14 +135,14 @@ class Undo:
                     self._keep(rest, table, change, outcome)
         for restoration, why in self._restore_in_any_order(pending):
             table, change = restoration[:2]
-            table.rehearsed.clear()  # Something outside the schema version has changed, such as a privilege.
+            table.dry_run_forms.clear()  # Something outside the schema version has changed, such as a privilege.
             self._keep(origins[id(restoration)], table, change, not_restored(table, change, why))
         if kept := [rest for rest in kept if rest.changes]:
             self.remaining.insert(0, Step(step.settings, kept))
 
     def _keep_all(self, table: TableChanges, why: str) -> None:
-        self._stuck.update(_keys(table))
-        self.differences.append(Difference(f"{len(table.changes)} of the rows of {table.place[1]}: {why}", False))
+        self._blocked_rows.update(_keys(table))
+        self.differences.append(Difference(f"{len(table.changes)} of the rows of {table.qualified_name[1]}: {why}", False))
 
     def _keep(self, rest: TableChanges, table: Table, change: Change, difference: Difference) -> None:
         rest.changes.append(change)
@@ -150,14 +150,14 @@ class Undo:
             self.differences.append(
                 difference if difference.text else not_restored(table, change, "a later change to the row was not undone")
             )
-        self._stuck.update((table.place, identity(table, row)) for row in change if row is not None)
+        self._blocked_rows.update((table.qualified_name, identity(table, row)) for row in change if row is not None)
 
     def _compare(self, table: Table, change: Change, current: list[Row], written: Sequence[str]) -> Restoration | Difference | None:
         """Returns the values to restore, or the reason why the row must be left unchanged, or None if there is nothing to do."""
         before, after = change
         row = after or before or {}
         anonymous = is_anonymous(table.key, row)
-        if not anonymous and (table.place, identity(table, row)) in self._stuck:
+        if not anonymous and (table.qualified_name, identity(table, row)) in self._blocked_rows:
             return Difference("", True)
         if len(current) > 1 and not anonymous:
             return not_restored(table, change, "several rows now have the same key")
@@ -165,12 +165,12 @@ class Undo:
         if after is None:
             if now is None or anonymous:
                 return Restoration(table, change, None, row, frozenset(row))
-            return changed_by_others(table, change, now)
+            return dirty_write(table, change, now)
         if now is None:
-            return changed_by_others(table, change, None)
+            return dirty_write(table, change, None)
         different = _changed_columns(after, now)
         if own := [name for name in different if before is None or name in written or identity(table, before) != identity(table, after)]:
-            return changed_by_others(table, change, now, own)
+            return dirty_write(table, change, now, own)
         if before is None:
             return Restoration(table, change, now, None, frozenset(), len(current))
         values = {name: image for name, image in before.items() if image != after[name] and name not in different}
@@ -208,13 +208,13 @@ class Undo:
             return str(reason)
         self.has_fired_triggers |= any(each.table.has_triggers for each in group)
         for each in overridden:
-            columns = self._overridden.setdefault((each.place, each.row), {})
+            columns = self._overridden.setdefault((each.qualified_name, each.row), {})
             earlier = columns.get(each.column)
             columns[each.column] = each._replace(wanted=earlier.wanted) if earlier and earlier.actual == each.wanted else each
         return ""
 
 
-def _lock(capture: Capture, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
+def _lock(capture: CaptureContext, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
     """Reads and locks the current rows. If a row may be deleted or a referenced column restored, the stronger lock prevents new
     references.
     """
@@ -228,8 +228,8 @@ def _key(table: TableChanges, row: Row) -> Identity:
     return tuple((name, row[name]) for name in table.key)
 
 
-def _keys(table: TableChanges) -> Iterator[tuple[Place, Identity]]:
-    return ((table.place, _key(table, row)) for change in table.changes for row in change if row)
+def _keys(table: TableChanges) -> Iterator[tuple[QualifiedName, Identity]]:
+    return ((table.qualified_name, _key(table, row)) for change in table.changes for row in change if row)
 
 
 def _changed_columns(written: Row, now: Row) -> list[str]:
@@ -237,12 +237,12 @@ def _changed_columns(written: Row, now: Row) -> list[str]:
     return [name for name, image in written.items() if now[name] != image]
 
 
-def _current_table(capture: Capture, recorded: TableChanges) -> Table:
+def _current_table(capture: CaptureContext, recorded: TableChanges) -> Table:
     """Returns the table's current definition, which a migration may have changed, restricted to the columns in the undo record.
 
     Columns that were dropped after the record was written need no value.
     """
-    table = capture.catalogue.table(recorded.place)
+    table = capture.catalog.table(recorded.qualified_name)
     if table.stored == recorded.columns and table.key == recorded.key:
         return table
     dropped, added = set(recorded.columns) - table.columns.keys(), set(table.stored) - set(recorded.columns)

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest
-from quorate.transactions.at.capturing.capture import Capture
-from quorate.transactions.at.capturing.dependents import Affected, children
-from quorate.transactions.at.catalogue import Place, Table
+from quorate.transactions.at.capturing.capture import CaptureContext
+from quorate.transactions.at.capturing.dependents import AffectedRows, children
+from quorate.transactions.at.catalog import QualifiedName, Table
 from quorate.transactions.at.record import Change
-from quorate.transactions.at.restoring.differences import row_name, shown
+from quorate.transactions.at.restoring.differences import format_image, row_name
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 from quorate.transactions.sql.dialect import first_line
 
@@ -34,7 +34,7 @@ class NotRestored(Exception):
 
 
 @contextmanager
-def attempt(capture: Capture) -> Iterator[None]:
+def attempt(capture: CaptureContext) -> Iterator[None]:
     """Runs the block in a savepoint. Any failure that would recur on a retry is rolled back and raised as NotRestored."""
     sql = capture.sql
     sql.execute("SAVEPOINT quorate_attempt")
@@ -67,17 +67,17 @@ class Restoration(NamedTuple):
     """The number of identical rows in the table, which is above 1 only for anonymous rows."""
 
 
-class Overridden(NamedTuple):
+class TriggerOverride(NamedTuple):
     """A column that a trigger set during the undo."""
 
-    place: Place
+    qualified_name: QualifiedName
     row: Identity
     column: str
     wanted: Any
     actual: Any
 
 
-def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bool = False) -> list[Overridden]:
+def restore(capture: CaptureContext, group: Sequence[Restoration], *, breaks_cycles: bool = False) -> list[TriggerOverride]:
     """Restores the rows. On failure it raises NotRestored or a driver error, and the caller must then roll back to a savepoint.
 
     With `breaks_cycles`, rows are inserted without their nullable foreign keys, which are set afterwards.
@@ -89,12 +89,12 @@ def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bo
     capture.audit.start(tables)
     rows = capture.rows
     for table, restorations in reversed(tables.items()):
-        capture.audit.allow(table, sum(count for (place, _), count in reached.items() if place == table.place))
+        capture.audit.allow(table, sum(count for (qualified_name, _), count in reached.items() if qualified_name == table.qualified_name))
         deleted = [(identity(table, each.now), each.copy_count) for each in reversed(restorations) if each.values is None and each.now]
         own_counts = Counter(row for row, _ in deleted)
         counts = rows.delete(table, [row for row, copy_count in deleted if copy_count <= own_counts[row]])
         counts += [rows.delete_one(table, row) for row, copy_count in deleted if copy_count > own_counts[row]]
-        may_be_fewer = any((table.place, row) in reached for row in own_counts)
+        may_be_fewer = any((table.qualified_name, row) in reached for row in own_counts)
         _count(capture, table, sum(counts), len(deleted), may_be_fewer=may_be_fewer, statement_count=len(counts))
     for table, restorations in tables.items():
         if inserted := [each.values for each in restorations if each.now is None and each.values is not None]:
@@ -113,32 +113,34 @@ def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bo
     return overridden
 
 
-def _count(capture: Capture, table: Table, count: int, expected: int, *, may_be_fewer: bool = False, statement_count: int = 1) -> None:
+def _count(
+    capture: CaptureContext, table: Table, count: int, expected: int, *, may_be_fewer: bool = False, statement_count: int = 1
+) -> None:
     if count > expected or (count < expected and not may_be_fewer):
         cause = "row-level security or a trigger" if table.has_row_security else "a trigger"
         raise NotRestored(f"the undo affected {count} rows instead of {expected}, probably because of {cause}")
     capture.audit.expect(table, count, statement_count=statement_count)
 
 
-def _own_dependents(capture: Capture, tables: dict[Table, list[Restoration]]) -> Counter[tuple[Place, Identity]]:
+def _own_dependents(capture: CaptureContext, tables: dict[Table, list[Restoration]]) -> Counter[tuple[QualifiedName, Identity]]:
     """Returns the rows that foreign key actions will change. Raises NotRestored unless all of them belong to the group."""
-    own = {(table.place, identity(table, each.now)) for table, group in tables.items() for each in group if each.now is not None}
-    reached: Counter[tuple[Place, Identity]] = Counter()
+    own = {(table.qualified_name, identity(table, each.now)) for table, group in tables.items() for each in group if each.now is not None}
+    reached: Counter[tuple[QualifiedName, Identity]] = Counter()
     for table, group in tables.items():
         parents: dict[frozenset[str] | None, list[Row]] = {}
         for each in group:
             if each.now is not None:
                 parents.setdefault(None if each.values is None else table.referenced.intersection(each.values), []).append(each.now)
         for written, rows in parents.items():
-            for child, found, _ in children(capture.catalogue, capture.rows, Affected(table, rows, written)):
+            for child, found, _ in children(capture.catalog, capture.rows, AffectedRows(table, rows, written)):
                 for row in found:
-                    if (child.place, identity(child, row)) not in own:
+                    if (child.qualified_name, identity(child, row)) not in own:
                         raise NotRestored(f"{row_name(child, row)} references the row, so the undo would change it too")
-                    reached[child.place, identity(child, row)] += 1
+                    reached[child.qualified_name, identity(child, row)] += 1
     return reached
 
 
-def _verify(capture: Capture, table: Table, group: Sequence[Restoration]) -> Iterator[Overridden]:
+def _verify(capture: CaptureContext, table: Table, group: Sequence[Restoration]) -> Iterator[TriggerOverride]:
     rows, locks = capture.rows, capture.images.update_locks
     wanted = {identity(table, row := (each.now or {}) | each.values): (each, row) for each in group if each.values is not None}
     deleted = {identity(table, each.now) for each in group if each.values is None and each.now and not is_anonymous(table.key, each.now)}
@@ -155,8 +157,10 @@ def _verify(capture: Capture, table: Table, group: Sequence[Restoration]) -> Ite
         for name in table.stored:
             if name in row and actual[name] != row[name]:
                 if not _trigger_may_set(table, name, (each.now or row)[name], actual[name], is_assigned=name in assigned):
-                    raise NotRestored(f"the undo wrote {shown(row[name])} to {name}, but the database stored {shown(actual[name])}")
-                yield Overridden(table.place, key, name, row[name], actual[name])
+                    raise NotRestored(
+                        f"the undo wrote {format_image(row[name])} to {name}, but the database stored {format_image(actual[name])}"
+                    )
+                yield TriggerOverride(table.qualified_name, key, name, row[name], actual[name])
 
 
 def _trigger_may_set(table: Table, name: str, previous: object, actual: object, *, is_assigned: bool) -> bool:

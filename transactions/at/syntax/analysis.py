@@ -51,18 +51,18 @@ class Analysis(NamedTuple):
     """The parameter that each marker stands for."""
 
 
-def analyse(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> Analysis:
+def analyze(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> Analysis:
     """Analyzes a statement. `dialect` is the name of the SQL dialect in sqlglot. Raises BadRequest if AT mode cannot undo the statement."""
-    return (_cached if len(text) <= TEXT_LENGTH_MAX else _analyse)(text, dialect, style, backslash_escapes)
+    return (_cached if len(text) <= TEXT_LENGTH_MAX else _analyze)(text, dialect, style, backslash_escapes)
 
 
-def _analyse(text: str, dialect: str, style: str, backslash_escapes: bool) -> Analysis:
+def _analyze(text: str, dialect: str, style: str, backslash_escapes: bool) -> Analysis:
     try:
         tokens, keys = tokenize(text, dialect, style, backslash_escapes=backslash_escapes)
         statements = [each for each in tokens.split(";") if each]
         if len(statements) != 1:
             raise Unsupported(f"it contains {len(statements)} statements; execute one at a time")
-        return Analysis(Analyser(dialect).statement(statements[0]), keys)
+        return Analysis(Analyzer(dialect).statement(statements[0]), keys)
     except Unsupported as reason:
         shown = " ".join(text.split())
         raise BadRequest(
@@ -70,10 +70,10 @@ def _analyse(text: str, dialect: str, style: str, backslash_escapes: bool) -> An
         ) from None
 
 
-_cached = lru_cache(CACHED_MAX)(_analyse)
+_cached = lru_cache(CACHED_MAX)(_analyze)
 
 
-class Analyser:
+class Analyzer:
     """Analyzes the statements of one SQL dialect. Its methods raise Unsupported for a statement that AT mode cannot undo."""
 
     def __init__(self, dialect: str) -> None:
@@ -246,8 +246,8 @@ class Analyser:
         is_joined = bool(others) or written.has(*_JOINS, "(")
         aliases = {each.alias for each in assignments} if is_update else {target.alias for target in targets}
         if self._dialect == "mysql" and is_joined and "" not in aliases:
-            tables = [self._sharing_others(each, aliases, tokens.part(0, start)) for each in tables]
-        search = f"FROM {', '.join(self._reading_latest(each) for each in tables if each)}"
+            tables = [self._with_shared_locks(each, aliases, tokens.part(0, start)) for each in tables]
+        search = f"FROM {', '.join(self._with_locking_subqueries(each) for each in tables if each)}"
         return Modification(
             kind=Kind.UPDATE if is_update else Kind.DELETE,
             text=tokens.text,
@@ -255,7 +255,7 @@ class Analyser:
             returning=", ".join(
                 f"{targets[0].qualifier}.*" if each.text == "*" and not is_joined else each.text for each in returning.split(",")
             ),
-            with_clause=self._reading_latest(tokens.part(0, start)),
+            with_clause=self._with_locking_subqueries(tokens.part(0, start)),
             head=tokens.part(0, where_index).text,
             first_assignment_index=len(tokens.part(0, tokens.find("SET", start=first) + 1).text),
             where=where.text,
@@ -263,11 +263,11 @@ class Analyser:
             targets=tuple(targets),
             is_joined=is_joined,
             is_repeatable=not _calls_function(where) and not any(level.has(*_UNREPEATABLE) for level in (where, *where.groups())),
-            search=f"{search} WHERE {self._reading_latest(where)}" if where else search,
+            search=f"{search} WHERE {self._with_locking_subqueries(where)}" if where else search,
             order=order.text if order.has("LIMIT") else f"{order.text} LIMIT {UNLIMITED}",
         )
 
-    def _sharing_others(self, tables: Tokens, written: set[str], with_clause: Tokens) -> Tokens:
+    def _with_shared_locks(self, tables: Tokens, written: set[str], with_clause: Tokens) -> Tokens:
         """Turns the joined tables that are only read into derived tables, which take shared locks even within SELECT ... FOR UPDATE."""
         found, start = list(tables), len(tables) + 1
         for item in reversed(tables.split(*_JOINS)):
@@ -280,7 +280,7 @@ class Analyser:
                 found[start : start + end] = [Token(" ", derived, "")]
         return Tokens(found)
 
-    def _reading_latest(self, tokens: Tokens) -> str:
+    def _with_locking_subqueries(self, tokens: Tokens) -> str:
         """Returns the text of the tokens, rewritten so that its subqueries read the latest rows when it is used in a SELECT.
 
         In InnoDB, a subquery of a write reads the latest rows with shared locks, whereas a subquery of a SELECT reads the transaction's
@@ -293,7 +293,7 @@ class Analyser:
             text = token.text
             if (inner := token.inner) is not None and token.word == "(":
                 needs_lock = inner.word(0) in ("SELECT", "WITH") and inner.has("FROM") and not inner.has(*_LOCKS)
-                text = f"({self._reading_latest(inner)}{' LOCK IN SHARE MODE' * needs_lock})"
+                text = f"({self._with_locking_subqueries(inner)}{' LOCK IN SHARE MODE' * needs_lock})"
             pieces.append(token.gap + text if pieces else text)
         return "".join(pieces)
 

@@ -95,7 +95,7 @@ class Write(Statement):
     returning: str
     """The expression list of the RETURNING clause."""
 
-    def returning_also(self, columns: str, text: str = "") -> str:
+    def with_returning(self, columns: str, text: str = "") -> str:
         """Appends result columns to the statement, or to `text`, which is a rewritten form with the same RETURNING clause."""
         return f"{text or self.text}{',' if self.returning else ' RETURNING'} {columns}"
 

@@ -4,12 +4,12 @@ import pytest
 
 from quorate.errors import BadRequest
 from quorate.transactions.at.sql import marker
-from quorate.transactions.at.syntax.analysis import analyse
+from quorate.transactions.at.syntax.analysis import analyze
 from quorate.transactions.at.syntax.statement import Kind, OnConflict
 
 
 def test_is_distinct_from_is_no_clause() -> None:
-    statement = analyse("UPDATE item SET ok = a IS DISTINCT FROM b WHERE name IS DISTINCT FROM 'x'", "postgres").statement
+    statement = analyze("UPDATE item SET ok = a IS DISTINCT FROM b WHERE name IS DISTINCT FROM 'x'", "postgres").statement
 
     assert ("name IS DISTINCT FROM 'x'", False) == (statement.where, statement.is_joined)
 
@@ -36,7 +36,7 @@ def test_is_distinct_from_is_no_clause() -> None:
 )
 def test_a_statement_whose_writes_cannot_be_captured_is_refused(dialect: str, text: str, why: str) -> None:
     with pytest.raises(BadRequest, match=why):
-        analyse(text, dialect)
+        analyze(text, dialect)
 
 
 @pytest.mark.parametrize(
@@ -48,14 +48,14 @@ def test_a_statement_whose_writes_cannot_be_captured_is_refused(dialect: str, te
     ],
 )
 def test_placeholders_become_markers_and_other_text_stays(dialect, style, text, keys) -> None:
-    analysis = analyse(text, dialect, style)
+    analysis = analyze(text, dialect, style)
 
     assert f"a = {marker(0)} AND b ? '$1 %' AND c = {marker(1)}" == " ".join(analysis.statement.where.split())
     assert keys == analysis.keys
 
 
 def test_postgresql_folds_each_part_of_a_name_unless_it_is_quoted() -> None:
-    statement = analyse(
+    statement = analyze(
         'INSERT INTO "Sales".Note AS n (Id) OVERRIDING SYSTEM VALUE VALUES (1) ON CONFLICT DO NOTHING', "postgres"
     ).statement
 
@@ -71,14 +71,14 @@ def test_postgresql_folds_each_part_of_a_name_unless_it_is_quoted() -> None:
     ],
 )
 def test_a_keyword_in_a_name_or_string_is_accepted(text: str) -> None:
-    assert analyse(text, "postgres").statement.kind.name == text.split()[0].replace("SELECT", "READ")
+    assert analyze(text, "postgres").statement.kind.name == text.split()[0].replace("SELECT", "READ")
 
 
 def test_the_quoting_modes_of_mariadb_are_understood() -> None:
-    statement = analyse(r"""UPDATE "order" SET "key" = '/*!' WHERE a LIKE b ESCAPE '\'""" + " ", "mysql", backslash_escapes=False).statement
+    statement = analyze(r"""UPDATE "order" SET "key" = '/*!' WHERE a LIKE b ESCAPE '\'""" + " ", "mysql", backslash_escapes=False).statement
 
     assert ("order", "key") == (statement.targets[0].name, statement.assignments[0].column)
 
 
 def test_a_string_function_named_like_a_statement_is_a_read() -> None:
-    assert Kind.READ is analyse("SELECT (REPLACE(name, 'a', 'b')) FROM item", "mysql").statement.kind
+    assert Kind.READ is analyze("SELECT (REPLACE(name, 'a', 'b')) FROM item", "mysql").statement.kind

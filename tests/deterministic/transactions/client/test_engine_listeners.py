@@ -2,7 +2,7 @@
 
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorate.transactions.at.resource_manager import AutomaticDatabase
+from quorate.transactions.at.resource_manager import ATDatabase
 
 
 def test_a_second_database_on_an_engine_adds_no_listener() -> None:
@@ -12,8 +12,8 @@ def test_a_second_database_on_an_engine_adds_no_listener() -> None:
     def listener_counts() -> list[int]:
         return [len(listeners) for listeners in (of_dialect.do_execute, of_engine.before_cursor_execute, of_engine.begin)]
 
-    AutomaticDatabase("first", engine)
+    ATDatabase("first", engine)
     after_first = listener_counts()
-    AutomaticDatabase("second", engine)
+    ATDatabase("second", engine)
 
     assert [1, 1, 2] == after_first == listener_counts()

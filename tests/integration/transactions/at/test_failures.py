@@ -9,8 +9,8 @@ import pytest
 
 from quorate.errors import QuorateError
 from quorate.transactions import Outcome, RolledBack
-from quorate.transactions.at.dialects.mariadb import MariaDBImages
-from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
+from quorate.transactions.at.sql import SqlExecutor
 from tests.support.databases import Server
 from tests.support.relay import Lost, Relay, relay
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
@@ -78,10 +78,10 @@ async def test_a_session_after_the_deadline_changes_nothing(shop: Shop) -> None:
 
 @pytest.mark.parametrize("shop", ["mariadb"], indirect=True)
 async def test_a_cancellation_during_the_trial_of_the_undo_propagates(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    using = MariaDBImages.using
+    using = MariaDBImageDialect.using
 
     @contextmanager
-    def cancelled_inside(dialect: MariaDBImages, sql: Sql, settings: dict[str, str]) -> Iterator[None]:
+    def cancelled_inside(dialect: MariaDBImageDialect, sql: SqlExecutor, settings: dict[str, str]) -> Iterator[None]:
         with using(dialect, sql, settings):
             asyncio.current_task().cancel()
             sql.execute("SELECT 1")
@@ -93,7 +93,7 @@ async def test_a_cancellation_during_the_trial_of_the_undo_propagates(shop: Shop
 
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
-        monkeypatch.setattr(MariaDBImages, "using", cancelled_inside)
+        monkeypatch.setattr(MariaDBImageDialect, "using", cancelled_inside)
         await asyncio.wait([updating := asyncio.create_task(update())])
         monkeypatch.undo()
 

@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 from quorate.errors import BadRequest, Refused
 from quorate.transactions import Outcome, RolledBack
 from quorate.transactions.administration import Administration
-from quorate.transactions.at.resource_manager import AutomaticDatabase
+from quorate.transactions.at.resource_manager import ATDatabase
 from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Closed
@@ -179,7 +179,7 @@ async def late(shop: Shop) -> object:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
         database = shop.database._resource
-        assert isinstance(database, AutomaticDatabase)
+        assert isinstance(database, ATDatabase)
         with pytest.raises(Stop):
             async with shop.tx.begin() as deal:
                 branch = deal.next_branch("shop")
@@ -197,7 +197,7 @@ async def late(shop: Shop) -> object:
 
 
 async def test_without_tombstones_it_would_stay(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(UndoTable, "bury", AsyncMock(return_value=True))
+    monkeypatch.setattr(UndoTable, "insert_tombstone", AsyncMock(return_value=True))
 
     assert START != await late(shop)
 
@@ -329,7 +329,7 @@ async def test_the_block_raises_only_after_an_undo_that_the_worker_began_first(s
     worker_has_rows, block_is_undoing = asyncio.Event(), asyncio.Event()
     async with shop.tx:
         log, database = shop.tx._opened(), shop.database._resource
-        assert isinstance(database, AutomaticDatabase)
+        assert isinstance(database, ATDatabase)
         decide, undo, remove = log.decide, database.undo, database.undo_table.remove
 
         async def decide_slowly(*arguments, **options):

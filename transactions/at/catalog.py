@@ -13,21 +13,21 @@ from itertools import count
 from typing import NamedTuple
 
 from quorate.errors import BadRequest
-from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.syntax.statement import Kind
 
 DEFINITIONS_MAX = 5_000
 """The maximum number of cached table definitions per database."""
 
-Place = tuple[str, str]
+QualifiedName = tuple[str, str]
 """The schema and the name of a table."""
 Settings = Mapping[str, str]
 """Session settings, keyed by name."""
 _numbers = count()
 
 
-def refused(table: str, why: str) -> BadRequest:
-    return BadRequest(f"AT mode cannot undo changes to {table}: {why}")
+def cannot_undo(table: str, reason: str) -> BadRequest:
+    return BadRequest(f"AT mode cannot undo changes to {table}: {reason}")
 
 
 class Column(NamedTuple):
@@ -36,7 +36,7 @@ class Column(NamedTuple):
     is_nullable: bool = True
     is_computed: bool = False
     """True for a generated column, which cannot be written."""
-    is_stamped: bool = False
+    has_update_timestamp: bool = False
     """True for a column with ON UPDATE CURRENT_TIMESTAMP."""
     is_auto_increment: bool = False
     """True for AUTO_INCREMENT and identity columns."""
@@ -47,7 +47,7 @@ class Column(NamedTuple):
     """True for a NOT NULL column without a default, for which the database would substitute an implicit value."""
 
 
-class Action(Enum):
+class ReferentialAction(Enum):
     """The action that a foreign key applies to the referencing rows."""
 
     NONE = "none"
@@ -55,26 +55,26 @@ class Action(Enum):
     SET = "set null or default"
 
     @classmethod
-    def of(cls, rule: str) -> "Action":
+    def of(cls, rule: str) -> "ReferentialAction":
         """Returns the action for an SQL rule such as "CASCADE" or "SET NULL"."""
         return cls.CASCADE if rule == "CASCADE" else cls.SET if rule.startswith("SET") else cls.NONE
 
 
-class Reference(NamedTuple):
+class ForeignKey(NamedTuple):
     """A foreign key that references a table and has an ON DELETE or ON UPDATE action."""
 
-    table: Place
+    table: QualifiedName
     columns: tuple[str, ...]
     referenced: tuple[str, ...]
-    on_delete: Action
-    on_update: Action
+    on_delete: ReferentialAction
+    on_update: ReferentialAction
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Table:
     name: str
     """The canonical name that is used in messages and global row locks, regardless of how a statement spells it."""
-    place: Place
+    qualified_name: QualifiedName
     sql: str
     """The quoted, schema-qualified name."""
     columns: Mapping[str, Column]
@@ -105,7 +105,7 @@ class Table:
     """A unique comment that is appended to generated statements, so that a driver does not reuse a statement prepared for an older
     definition.
     """
-    rehearsed: set[Hashable] = field(default_factory=set)
+    dry_run_forms: set[Hashable] = field(default_factory=set)
     """The forms of change whose undo has succeeded in a dry run."""
 
     @cached_property
@@ -128,7 +128,7 @@ class Table:
         """
         found = {name: self.find(name) for name in names}
         if unknown := [name for name, own in found.items() if own is None]:
-            raise refused(self.name, f"the table has no column {', '.join(unknown)}")
+            raise cannot_undo(self.name, f"the table has no column {', '.join(unknown)}")
         return tuple(own for own in found.values() if own is not None)
 
 
@@ -138,7 +138,7 @@ def choose_key(unique: Iterable[tuple[str, ...]], columns: Mapping[str, Column])
     return min(usable, key=lambda key: any(columns[name].is_nullable for name in key), default=())
 
 
-class Version(NamedTuple):
+class SchemaVersion(NamedTuple):
     """The result of locking a table."""
 
     definition: Hashable
@@ -155,18 +155,18 @@ class SchemaReader(ABC):
         """The cached tables, keyed by the version of their definition."""
 
     @abstractmethod
-    def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
+    def lock_table(self, sql: SqlExecutor, qualified_name: QualifiedName, *, is_written: bool) -> SchemaVersion:
         """Blocks changes to the table's definition until the transaction ends, and returns its version."""
 
     @abstractmethod
-    def describe(self, sql: Sql, place: Place) -> Table:
+    def describe(self, sql: SqlExecutor, qualified_name: QualifiedName) -> Table:
         """Reads the definition of a locked table. Raises BadRequest if changes to the table cannot be undone."""
 
     @abstractmethod
-    def references(self, sql: Sql, table: Table) -> list[Reference]:
+    def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
         """Reads the foreign keys that reference the table and have an action. Raises BadRequest if some may be hidden from the user."""
 
-    def settings(self, sql: Sql, table: Table, custom: Iterable[str]) -> Settings:
+    def settings(self, sql: SqlExecutor, table: Table, custom: Iterable[str]) -> Settings:
         """Returns the settings that an undo in this table needs in addition to those in its `SchemaVersion`.
 
         `custom` holds the names of the custom settings that the session has set.
@@ -174,36 +174,36 @@ class SchemaReader(ABC):
         return {}
 
 
-class Catalogue:
+class Catalog:
     """Provides the definitions of the tables that one local transaction uses."""
 
-    def __init__(self, reader: SchemaReader, sql: Sql) -> None:
+    def __init__(self, reader: SchemaReader, sql: SqlExecutor) -> None:
         self.custom_settings: set[str] = set()
         """The names of the custom settings that the session has set."""
         self._reader = reader
         self._sql = sql
-        self._tables: dict[tuple[Place, bool], Table] = {}
-        self._versions: dict[Table, Version] = {}
-        self._references: dict[Table, list[Reference]] = {}
+        self._tables: dict[tuple[QualifiedName, bool], Table] = {}
+        self._versions: dict[Table, SchemaVersion] = {}
+        self._references: dict[Table, list[ForeignKey]] = {}
 
-    def table(self, place: Place, *, is_written: bool = True) -> Table:
+    def table(self, qualified_name: QualifiedName, *, is_written: bool = True) -> Table:
         """Returns the current definition of a table. The schema may be empty. Raises BadRequest if AT mode cannot undo changes to the
         table.
         """
-        if (table := self._tables.get((place, True)) or self._tables.get((place, is_written))) is not None:
+        if (table := self._tables.get((qualified_name, True)) or self._tables.get((qualified_name, is_written))) is not None:
             return table
-        if is_written and place[1].lower().startswith("quorate_"):
-            raise refused(place[1], "an outbox would publish before the transaction is decided; send to a topic instead")
-        version, definitions = self._reader.lock_table(self._sql, place, is_written=is_written), self._reader.definitions
+        if is_written and qualified_name[1].lower().startswith("quorate_"):
+            raise cannot_undo(qualified_name[1], "an outbox would publish before the transaction is decided; send to a topic instead")
+        version, definitions = self._reader.lock_table(self._sql, qualified_name, is_written=is_written), self._reader.definitions
         if (table := definitions.get(version.definition)) is None:
             if len(definitions) >= DEFINITIONS_MAX:
                 definitions.clear()
-            table = definitions[version.definition] = self._reader.describe(self._sql, place)
-        self._tables[place, is_written] = self._tables[table.place, is_written] = table
+            table = definitions[version.definition] = self._reader.describe(self._sql, qualified_name)
+        self._tables[qualified_name, is_written] = self._tables[table.qualified_name, is_written] = table
         self._versions[table] = version
         return table
 
-    def references(self, table: Table) -> list[Reference]:
+    def references(self, table: Table) -> list[ForeignKey]:
         """Returns the foreign keys that reference the table and have an action. They belong to other tables, so its version does not cover
         them.
         """

@@ -4,15 +4,15 @@ reported later.
 
 from collections.abc import Collection, Hashable, Sequence
 
-from quorate.transactions.at.capturing.capture import Capture, Written
-from quorate.transactions.at.catalogue import Table, refused
+from quorate.transactions.at.capturing.capture import CaptureContext, WrittenRows
+from quorate.transactions.at.catalog import Table, cannot_undo
 from quorate.transactions.at.record import Step, TableChanges
 from quorate.transactions.at.restoring.undo import undo_locked
 from quorate.transactions.at.restoring.writer import NotRestored, attempt
 from quorate.transactions.at.syntax.statement import Kind
 
 
-def forms_of(written: Written) -> set[Hashable]:
+def forms_of(written: WrittenRows) -> set[Hashable]:
     """Returns the kinds of statement that undo the changes. An UPDATE is represented by its columns."""
     columns = frozenset(written.columns)
     return {
@@ -20,14 +20,14 @@ def forms_of(written: Written) -> set[Hashable]:
     }
 
 
-def needs_rehearsal(written: Written) -> bool:
+def needs_dry_run(written: WrittenRows) -> bool:
     """Returns True if the undo of these changes has to be tested with a dry run.
 
     An undo can fail for lack of a privilege, or fire triggers that the statement did not fire. One successful dry run for each form of
     change rules this out, unless the result depends on the rows.
     """
     table, forms = written.table, forms_of(written)
-    return bool(forms) and (table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.rehearsed)
+    return bool(forms) and (table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.dry_run_forms)
 
 
 def _is_plain_log(table: Table) -> bool:
@@ -35,19 +35,19 @@ def _is_plain_log(table: Table) -> bool:
     return not (table.key or table.triggered or table.has_row_security)
 
 
-def rehearse(capture: Capture, steps: Sequence[Step], written: Sequence[Written]) -> None:
+def dry_run_undo(capture: CaptureContext, steps: Sequence[Step], written: Sequence[WrittenRows]) -> None:
     """Performs a dry run of the undo. Raises BadRequest if the undo would currently fail."""
     inserted = {each.table for each in written if Kind.DELETE in forms_of(each)}
     logs = set(filter(_is_plain_log, inserted))
     # The rows of a keyless log table are kept during the dry run, so the new rows that they may reference must be kept too.
-    if problem := _trial(capture, steps, inserted if any(table.foreign for table in logs) else logs):
+    if problem := _try_undo(capture, steps, inserted if any(table.foreign for table in logs) else logs):
         names = ", ".join(dict.fromkeys(each.table.name for each in written))
-        raise refused(names, f"the session will not commit, because a dry run of its undo failed: {problem}")
+        raise cannot_undo(names, f"the session will not commit, because a dry run of its undo failed: {problem}")
     for each in written:
-        each.table.rehearsed.update(forms_of(each))
+        each.table.dry_run_forms.update(forms_of(each))
 
 
-def _trial(capture: Capture, steps: Sequence[Step], keeping: Collection[Table]) -> str:
+def _try_undo(capture: CaptureContext, steps: Sequence[Step], keeping: Collection[Table]) -> str:
     """Undoes the steps and then rolls the undo back. Returns a description of the first row that could not be restored, if any.
 
     The new rows of the tables in `keeping` are not deleted, because finding them would scan and lock other rows. For these tables, the
@@ -56,15 +56,15 @@ def _trial(capture: Capture, steps: Sequence[Step], keeping: Collection[Table]) 
     try:
         for table in keeping:
             with attempt(capture):
-                capture.catalogue.references(table)
+                capture.catalog.references(table)
                 capture.sql.execute(f"DELETE FROM {table.sql} WHERE 1 = 0")
     except NotRestored as reason:
         return str(reason)
     capture.audit.stop()
-    places = {table.place for table in keeping}
+    qualified_names = {table.qualified_name for table in keeping}
 
     def reduced(table: TableChanges) -> TableChanges:
-        return table._replace(changes=[change for change in table.changes if change.before or table.place not in places])
+        return table._replace(changes=[change for change in table.changes if change.before or table.qualified_name not in qualified_names])
 
     done = undo_locked(capture, [Step(settings, list(map(reduced, tables))) for settings, tables in steps], ())
     capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
