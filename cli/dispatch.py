@@ -164,7 +164,7 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
                 app(args=words, prog_name="quorate", obj=here)
         except SystemExit as end:  # Typer raises SystemExit after a finished command, a usage error and --help.
             if end.code == Exit.USAGE:
-                _tell_of_misplaced_credentials(words)
+                _warn_of_misplaced_credentials(words)
             return end.code if isinstance(end.code, int) else Exit.OK
         return Exit.OK
 
@@ -252,7 +252,7 @@ def _without_root_options(words: Sequence[str]) -> Sequence[str]:
     return words
 
 
-def _tell_of_misplaced_credentials(words: Sequence[str]) -> None:
+def _warn_of_misplaced_credentials(words: Sequence[str]) -> None:
     """Prints a hint if a credential flag follows the subcommand, where users tend to append it after an error message mentions it.
 
     --key and --user are not checked, because some subcommands have their own options with these names.

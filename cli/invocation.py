@@ -93,24 +93,24 @@ class Invocation:
         """Returns the endpoints that the user specified, if any. --data takes precedence over endpoints from the environment."""
         return self.endpoints or (None if self.data else self.environment.get("QUORATE_ENDPOINTS")) or None
 
-    def reach(self) -> str:
+    def resolve_endpoints(self) -> str:
         """Returns the endpoints to connect to. Raises an error immediately if they belong to a local cluster that is not running."""
         named = self.named_endpoints()
         if named:
             return named
-        self._tell_of_mistyped_variables()
+        self._warn_of_unknown_variables()
         from quorate.cluster.local.directory import Directory, NoLocalCluster
 
-        place = Directory(self.directory())
+        directory = Directory(self.directory())
         try:
-            nodes = place.read().remaining
+            nodes = directory.read().remaining
         except NoLocalCluster:
             raise NoLocalCluster(
-                f"no cluster to connect to: there is no local cluster in {place.path}; start one with `quorate up`, or specify "
+                f"no cluster to connect to: there is no local cluster in {directory.path}; start one with `quorate up`, or specify "
                 "nodes with --endpoints HOST:PORT,... or QUORATE_ENDPOINTS"
             ) from None
         if not any(node.running for node in nodes.values()):
-            raise Unavailable(f"no node of the local cluster in {place.path} is running; start the cluster with `quorate up`")
+            raise Unavailable(f"no node of the local cluster in {directory.path} is running; start the cluster with `quorate up`")
         return ",".join(node.client for node in nodes.values())
 
     def credentials(self) -> "Credentials":
@@ -136,7 +136,7 @@ class Invocation:
         credentials.login()  # A credential file may be a pipe, so read it once here, before several threads need its contents.
         return credentials
 
-    def _tell_of_mistyped_variables(self) -> None:
+    def _warn_of_unknown_variables(self) -> None:
         """Warns about unknown variables. With a mistyped QUORATE_ENDPOINTS, a command would use the wrong cluster."""
         if any(name.startswith("QUORATE_") and name not in ("QUORATE_LOCAL", "QUORATE_GROUP") for name in self.environment):
             from quorate.cluster.config.loading import unknown_variables
@@ -196,11 +196,11 @@ class Invocation:
         """
         import asyncio
 
-        reached = self.reach()
+        endpoints = self.resolve_endpoints()
         only_given = only_named and self.named_endpoints() is not None
 
         async def working() -> T:
-            async with self.connect(reached, self.timeout, only_given, self.credentials()) as client:
+            async with self.connect(endpoints, self.timeout, only_given, self.credentials()) as client:
                 return await work(client.group(self.group) if self.group else client)
 
         try:

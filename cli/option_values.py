@@ -28,7 +28,7 @@ from quorate.inputs.files import expand_path
 from quorate.units import parse_duration, parse_number, parse_size, parse_whole_duration, parse_whole_number
 
 Command = TypeVar("Command")
-Reader = Callable[[str], object]
+ValueParser = Callable[[str], object]
 
 SIZE_UNITS = {"BYTES": "B", "MIB": "MiB"}
 
@@ -38,17 +38,17 @@ class RootGroup(TyperGroup):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        with_readers(self)
+        with_value_parsers(self)
 
 
-def with_readers(command: Command) -> Command:
+def with_value_parsers(command: Command) -> Command:
     """Installs the value parsers in a command that Typer has built, and in its subcommands. Returns the command."""
     built: Any = command
     for parameter in built.params:
         parameter.process_value = partial(_process, parameter, parameter.process_value, built.callback)
     built.get_params = partial(_without_types_of_flags, built.get_params)
     for below in getattr(built, "commands", {}).values():
-        with_readers(below)
+        with_value_parsers(below)
     return command
 
 
@@ -67,7 +67,7 @@ def _without_types_of_flags(get_params: Callable[[typer.Context], list[Any]], co
 def _process(parameter: Any, process: Callable[..., object], function: object, context: typer.Context, value: object) -> object:
     is_list = isinstance(value, list | tuple)
     given = value if isinstance(value, list | tuple) else [value]
-    if any(isinstance(each, str) for each in given) and (read := _reader_of(function, parameter)):
+    if any(isinstance(each, str) for each in given) and (read := _parser_for(function, parameter)):
         try:
             converted = [read(each) if isinstance(each, str) else each for each in given]
         except ValueError as error:
@@ -76,7 +76,7 @@ def _process(parameter: Any, process: Callable[..., object], function: object, c
     return process(context, value)
 
 
-def _reader_of(function: object, parameter: Any) -> Reader | None:
+def _parser_for(function: object, parameter: Any) -> ValueParser | None:
     kind = get_type_hints(function, include_extras=True).get(parameter.name)
     declaration = next((each for each in get_args(kind) if isinstance(each, ParameterInfo)), None)
     if declaration is not None and declaration.parser is not None:

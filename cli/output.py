@@ -148,12 +148,12 @@ def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], styles: Sequ
         line(plain_table(columns, rows))
 
 
-Show = Callable[[float, str], None]
+ProgressCallback = Callable[[float, str], None]
 """A function that updates a progress bar, given the amount completed and a short description."""
 
 
 @contextmanager
-def progress(total: float, *, silent: bool) -> Iterator[Show]:
+def progress(total: float, *, silent: bool) -> Iterator[ProgressCallback]:
     """Shows a progress bar on standard error if that is a terminal. The bar disappears at the end."""
     if silent or not sys.stderr.isatty():
         yield lambda done, words: None

@@ -108,7 +108,7 @@ class EmbeddedClient(Client):
 
         # Not the caller's context: the node would keep what is in it for as long as it runs.
         context = Context()
-        context.run(logs.leave_to_program)
+        context.run(logs.use_application_logging)
         around = Environment(make_core=_make_core, has_ports=False, timer_ticks=TIMER_TICKS, on_hosting=tell)
         node = self._node = context.run(Node, _configuration(self._data, self._store_settings), around)
         running = self._running = loop.create_task(self._run(node), context=context)
@@ -185,7 +185,9 @@ def _warn_of_relative_path(config: NodeConfig) -> None:
     is_at_home = script is None or script.parent == Path.cwd()
     warning, elsewhere = location_warning(config.data), location.data_elsewhere()
     if warning and (elsewhere or not is_at_home or has_data(config.data)):
-        logs.program_logger().warning("check the data directory", what=f"{warning}; there is data in {elsewhere}" if elsewhere else warning)
+        logs.application_logger().warning(
+            "check the data directory", what=f"{warning}; there is data in {elsewhere}" if elsewhere else warning
+        )
     if not is_at_home:
         location.record()
 

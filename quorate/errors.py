@@ -160,7 +160,7 @@ class ProtocolError(QuorateError):
     """The peer sent data that violates the protocol, so the connection was closed."""
 
 
-NEAREST = "nearest"
+BASE_CODE_DETAIL = "nearest"
 """The key of the detail that holds the code of the error's nearest base class in this module."""
 
 
@@ -168,7 +168,7 @@ def to_wire(error: QuorateError) -> list[object]:
     details = dict(error.details)
     if type(error).__module__ != __name__:
         above = next(kind for kind in type(error).__mro__ if kind.__module__ == __name__)
-        details[NEAREST] = above.__name__ if above is not QuorateError else "Refused" if error.definite else "Uncertain"
+        details[BASE_CODE_DETAIL] = above.__name__ if above is not QuorateError else "Refused" if error.definite else "Uncertain"
     return [error.code, error.message, details]
 
 
@@ -176,7 +176,7 @@ def from_wire(body: object) -> QuorateError:
     """Decodes the error in a response. An unknown error becomes its nearest known base class, or else an Uncertain that quotes it."""
     match body:
         case [str(code), str(message), dict(details), *_]:
-            nearest = details.pop(NEAREST, None)
+            nearest = details.pop(BASE_CODE_DETAIL, None)
             kind = REGISTRY.get(code) or (REGISTRY.get(nearest) if isinstance(nearest, str) else None)
             if kind is not None:
                 return kind(message, **{str(key): value for key, value in details.items()})

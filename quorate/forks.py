@@ -15,17 +15,17 @@ class Forkable(Protocol):
         """Handles a fork. It is called in the child process, where this object is a copy of the parent's object."""
 
 
-_copied: WeakSet[Forkable] = WeakSet()
+_registered: WeakSet[Forkable] = WeakSet()
 
 
 def call_in_forked_child(owner: Forkable) -> None:
     """Registers `owner._on_forked()` to be called in every child that is forked while `owner` is alive."""
-    _copied.add(owner)
+    _registered.add(owner)
 
 
 def _call_all() -> None:
     with ExitStack() as calls:  # ExitStack runs every callback, even if one of them raises.
-        for owner in list(_copied):
+        for owner in list(_registered):
             calls.callback(owner._on_forked)
 
 

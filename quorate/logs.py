@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
-_is_in_program: ContextVar[bool] = ContextVar("quorate_is_in_program", default=False)
+_is_embedded: ContextVar[bool] = ContextVar("quorate_is_in_program", default=False)
 
 
 class Logger(Protocol):
@@ -28,7 +28,7 @@ class Logger(Protocol):
     def error(self, event: str, **fields: object) -> None: ...
 
 
-def set_up(node: str, *, form: str = "auto", level: str = "info") -> None:
+def configure(node: str, *, form: str = "auto", level: str = "info") -> None:
     """Configures logging, and must be called once per process. `form` is "human", "json", or "auto" (human on a terminal,
     otherwise JSON).
     """
@@ -63,36 +63,36 @@ class _StandardError:
     debug = info = warning = error = critical = exception = msg
 
 
-def leave_to_program() -> None:
+def use_application_logging() -> None:
     """Makes loggers that are later created in this context write to `logging.getLogger("quorate")`, which the application configures."""
-    _is_in_program.set(True)
+    _is_embedded.set(True)
 
 
 def logger() -> Logger:
     """Returns the logger of a node, which is a structlog logger in a standalone process and the application's logger in an
     embedded node.
     """
-    if _is_in_program.get():
-        return program_logger()
+    if _is_embedded.get():
+        return application_logger()
     import structlog
 
     made: Logger = structlog.get_logger()
     return made
 
 
-def program_logger() -> Logger:
+def application_logger() -> Logger:
     """Returns the logger for code that only runs inside an application, such as locks and transactions."""
-    return _ProgramLogger({})
+    return _ApplicationLogger({})
 
 
-class _ProgramLogger:
+class _ApplicationLogger:
     """Writes `event name=value ...` to `logging.getLogger("quorate")`, so that applications do not have to import structlog."""
 
     def __init__(self, bound: dict[str, Any]) -> None:
         self._bound = bound
 
     def bind(self, **fields: object) -> Logger:
-        return _ProgramLogger(self._bound | fields)
+        return _ApplicationLogger(self._bound | fields)
 
     def debug(self, event: str, **fields: object) -> None:
         self._write(logging.DEBUG, event, fields)

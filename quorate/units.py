@@ -53,7 +53,7 @@ _GROUPED = re.compile(r"[0-9]{1,3}(?:([ '])[0-9]{3}(?:\1[0-9]{3})*|([,.])[0-9]{3
 _THOUSANDS_OR_FRACTION = re.compile(r"\s*[+-]?([1-9][0-9]{0,2})([.,])([0-9]{3})(?![0-9.,eE])")
 
 
-class Ambiguous(ValueError):
+class AmbiguousValue(ValueError):
     """The input can be interpreted in two ways."""
 
 
@@ -67,7 +67,7 @@ def parse_quantity(value: object, units: Mapping[str, Fraction], *, expected: st
         raise _too_large(value, f"{INTEGER_MAX:,}")
     if isinstance(value, bool) or not isinstance(value, str | int | float) or len(text := str(value).strip()) > LENGTH_MAX:
         raise wrong
-    _refuse_separator(text, ",")
+    _reject_ambiguous_separator(text, ",")
     text = unicodedata.normalize("NFKC", text).replace("\N{MINUS SIGN}", "-").lower()
     is_negative, position = text.startswith("-"), int(text.startswith(("+", "-")))
     terms: list[tuple[Fraction, str]] = []
@@ -99,7 +99,7 @@ def parse_number(value: object) -> float:
 def parse_whole_number(value: object) -> int:
     """Parses an integer of at most 64 bits, which may be negative."""
     found = parse_quantity(value, {"": Fraction(1)}, expected="a whole number", signed=True)
-    _refuse_separator(str(value), ".")
+    _reject_ambiguous_separator(str(value), ".")
     if found.denominator != 1:
         raise ValueError(f"expected a whole number, got {quoted(value)}")
     if abs(found) > INTEGER_MAX:
@@ -112,7 +112,7 @@ def parse_duration(value: object, unit: str = "s", *, signed: bool = False, year
     expected = f"a duration such as 500ms, 30s or 1m30s, or a number of {'seconds' if unit == 's' else unit}"
     seconds = parse_quantity(value, {**SECONDS, "": SECONDS[unit]}, expected=expected, signed=signed, summed=True)
     if re.fullmatch(r"[^a-zA-Z]*M\s*", str(value)):
-        raise Ambiguous(f"{quoted(value)} can mean minutes or months; write min or a number of days")
+        raise AmbiguousValue(f"{quoted(value)} can mean minutes or months; write min or a number of days")
     if abs(seconds) > years_max * 365 * SECONDS["d"]:
         raise _too_large(value, f"{years_max:,} years")
     return float(seconds / SECONDS[unit])
@@ -127,7 +127,7 @@ def parse_size(value: object, unit: str = "B") -> int:
     """Parses a size such as `1GiB`, `512 MB` or `2Gi`, and returns it in `unit`, rounded. A plain number is also interpreted in `unit`."""
     expected = f"a size such as 512MiB or 1GB, or an integer number of {'bytes' if unit == 'B' else unit}"
     found = parse_quantity(value, {**BYTES, "": BYTES[unit.lower()]}, expected=expected)
-    _refuse_separator(str(value), ".")
+    _reject_ambiguous_separator(str(value), ".")
     if found > INTEGER_MAX:
         raise _too_large(value, f"{INTEGER_MAX:,} bytes")
     return _rounded(found / BYTES[unit.lower()], value, unit)
@@ -167,10 +167,10 @@ def format_number(value: float) -> str:
     return f"{value:.6f}".rstrip("0").rstrip(".")
 
 
-def _refuse_separator(text: str, separator: str) -> None:
+def _reject_ambiguous_separator(text: str, separator: str) -> None:
     if (found := _THOUSANDS_OR_FRACTION.match(text)) and found[2] == separator:
         fraction = f"{found[1]}.{found[3]}".rstrip("0").rstrip(".")
-        raise Ambiguous(f"{quoted(text)} can mean {found[1]}{found[3]} or {fraction}; write it without a thousands separator")
+        raise AmbiguousValue(f"{quoted(text)} can mean {found[1]}{found[3]} or {fraction}; write it without a thousands separator")
 
 
 def _rounded(amount: float | Fraction, value: object, unit: str) -> int:

@@ -24,10 +24,10 @@ BEFORE_S, AFTER_S = 1.5, 1.5
 """How long the client writes before the kill, and after the first write that the new leader acknowledges."""
 DEADLINE_S = 30.0
 """The time limit for the failover. It is far longer than any healthy failover, so the demo fails when it is reached."""
-COMMAND_S = 120.0
+COMMAND_TIMEOUT_S = 120.0
 
 
-class Show:
+class Demo:
     """One run of the demo, with its own cluster directory."""
 
     def __init__(self, directory: Path) -> None:
@@ -39,36 +39,36 @@ class Show:
         """Prints a command, runs it, and then prints and returns its output."""
         print(f"\n$ quorate {' '.join(words)}", flush=True)
         done = subprocess.run(
-            [str(QUORATE), *words], env=self._environment, stdout=subprocess.PIPE, text=True, timeout=COMMAND_S, check=False
+            [str(QUORATE), *words], env=self._environment, stdout=subprocess.PIPE, text=True, timeout=COMMAND_TIMEOUT_S, check=False
         )
         print(done.stdout, end="", flush=True)
         if done.returncode:
             raise SystemExit(f"quickstart: `quorate {' '.join(words)}` exited with code {done.returncode}")
         return done.stdout
 
-    def expect(self, wanted: str, *words: str) -> None:
-        said = self.type(*words)
-        if said.strip() != wanted:
-            raise SystemExit(f"quickstart: expected {wanted!r}")
+    def expect(self, expected: str, *words: str) -> None:
+        output = self.type(*words)
+        if output.strip() != expected:
+            raise SystemExit(f"quickstart: expected {expected!r}")
 
-    def play(self) -> None:
-        say("Start three nodes. Each is a separate process with its own data directory and ports.")
+    def run(self) -> None:
+        narrate("Start three nodes. Each is a separate process with its own data directory and ports.")
         self.type("up", "--detach")
-        say("A write is acknowledged once a majority of the nodes has it on disk.")
+        narrate("A write is acknowledged once a majority of the nodes has it on disk.")
         self.type("put", "greeting", "hello")
         self.expect("hello", "get", "greeting")
-        say("Now a Python client writes continuously, and the leader is killed with kill -9.")
+        narrate("Now a Python client writes continuously, and the leader is killed with kill -9.")
         cluster = LocalCluster.open(self.directory, attached=False)
         asyncio.run(crash_under_writes(cluster))
-        say("The killed node is shown as down. The others keep serving, and no data is lost.")
+        narrate("The killed node is shown as down. The others keep serving, and no data is lost.")
         self.type("status")
         self.expect("hello", "get", "greeting")
-        say("Restart the node. It catches up automatically.")
+        narrate("Restart the node. It catches up automatically.")
         self.type("start")
         self.type("status")
 
 
-def say(text: str) -> None:
+def narrate(text: str) -> None:
     print(f"\n# {text}", flush=True)
 
 
@@ -78,7 +78,7 @@ async def crash_under_writes(cluster: LocalCluster) -> None:
     pid = cluster.pid(leader)
     written: list[tuple[str, float]] = []
     async with connect(cluster.endpoints, timeout=DEADLINE_S) as client:
-        writing = asyncio.create_task(write_on(client, written))
+        writing = asyncio.create_task(write_continuously(client, written))
         await asyncio.sleep(BEFORE_S)
         killed = time.perf_counter()
         os.kill(pid, signal.SIGKILL)
@@ -99,7 +99,7 @@ async def crash_under_writes(cluster: LocalCluster) -> None:
         raise SystemExit(f"quickstart: {len(lost)} acknowledged writes were lost, starting with {lost[0]}")
 
 
-async def write_on(client: Client, written: list[tuple[str, float]]) -> None:
+async def write_continuously(client: Client, written: list[tuple[str, float]]) -> None:
     """Writes keys one at a time until cancelled, and records those that succeed. The client itself retries whenever that is safe."""
     number = 0
     while True:
@@ -134,31 +134,31 @@ def main() -> int:
         return 2
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, end)
-    show = Show(Path(tempfile.mkdtemp(prefix="quorate-quickstart-")) / "cluster")
+    demo = Demo(Path(tempfile.mkdtemp(prefix="quorate-quickstart-")) / "cluster")
     finished = False
     try:
-        show.play()
+        demo.run()
         finished = True
     except KeyboardInterrupt:
         return 130
     finally:
         if finished and keep:
-            say("The cluster is still running. Run the first command to use it, and the second to remove it:")
-            print(f"export QUORATE_LOCAL={show.directory} PATH={QUORATE.parent}:$PATH\nquorate down --wipe --yes")
+            narrate("The cluster is still running. Run the first command to use it, and the second to remove it:")
+            print(f"export QUORATE_LOCAL={demo.directory} PATH={QUORATE.parent}:$PATH\nquorate down --wipe --yes")
         else:
-            clean_up(show)
-    say("Next, follow the tour in README.md.")
+            clean_up(demo)
+    narrate("Next, follow the tour in README.md.")
     return 0
 
 
-def clean_up(show: Show) -> None:
+def clean_up(demo: Demo) -> None:
     """Stops all nodes and removes the cluster directory, even if the demo failed."""
-    if (show.directory / "cluster.json").exists():
+    if (demo.directory / "cluster.json").exists():
         try:
-            show.type("down")
+            demo.type("down")
         finally:
-            LocalCluster.open(show.directory).kill()
-    shutil.rmtree(show.directory.parent, ignore_errors=True)
+            LocalCluster.open(demo.directory).kill()
+    shutil.rmtree(demo.directory.parent, ignore_errors=True)
 
 
 if __name__ == "__main__":

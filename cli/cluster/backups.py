@@ -29,16 +29,16 @@ if TYPE_CHECKING:
     from quorate.cluster.config.settings import NodeConfig
 
 STDIO = "-"
-PIECE_S = 10.0
+CHUNK_TIMEOUT_S = 10.0
 """The default timeout for each chunk of a group's state. Even a busy node sends a chunk within milliseconds."""
 NICENESS = 10
 """The nice increment for verification, which occupies a core for seconds and often runs on the same machine as a node."""
-SECRET = "including the hashes of their tokens and passwords. Keep the backup secret."
+SECRETS_NOTICE = "including the hashes of their tokens and passwords. Keep the backup secret."
 NOT_ON_DISK = "this node had not received them"
 COLUMNS = (Column("GROUP"), Column("MACHINE"), Column("INDEX", number=True), Column("TERM", number=True), Column("BYTES", number=True))
 
 
-class _CreateUnlessNamed(TyperGroup):
+class _DefaultToCreateGroup(TyperGroup):
     """A command group that treats `quorate backup FILE` as `quorate backup create FILE`."""
 
     def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
@@ -56,7 +56,7 @@ Examples:
 - `quorate backup cluster.backup`
 - `quorate backup verify cluster.backup`
 """
-backup_app = typer.Typer(cls=_CreateUnlessNamed, no_args_is_help=True, help=BACKUP_HELP, rich_markup_mode="markdown")
+backup_app = typer.Typer(cls=_DefaultToCreateGroup, no_args_is_help=True, help=BACKUP_HELP, rich_markup_mode="markdown")
 FileArgument = Annotated[
     str, typer.Argument(metavar="FILE", show_default=False, help="The backup file, or `-` for standard output or input.")
 ]
@@ -87,7 +87,7 @@ def create(
     endpoints: EndpointsOption = None,
     timeout: Annotated[
         float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Fail if no data arrives for this long.")
-    ] = PIECE_S,
+    ] = CHUNK_TIMEOUT_S,
 ) -> None:
     """Back up all groups of a cluster to one file.
 
@@ -135,7 +135,7 @@ def create(
             )
             raise ExitWith(Exit.SYSTEM) from None
         if ACCESS_GROUP in contents.groups:
-            output.error_line(f"The backup contains users and roles, {SECRET}")
+            output.error_line(f"The backup contains users and roles, {SECRETS_NOTICE}")
     else:
         from quorate.cluster.backup.files import new_file
         from quorate.cluster.backup.verification import verify
@@ -147,8 +147,8 @@ def create(
             made = verify(new.read, file)
         _show(file, made, json=invocation.json)
         contents = made.contents
-    why = "--without-users was given" if without_users else "only an administrator may back them up" if data is None else NOT_ON_DISK
-    _warn_of_missing(contents, why)
+    reason = "--without-users was given" if without_users else "only an administrator may back them up" if data is None else NOT_ON_DISK
+    _warn_of_missing(contents, reason)
     if data is None:
         _report_done(invocation, node)
 
@@ -173,13 +173,14 @@ def _protect_standard_output() -> None:
 
 
 def _warn_of_missing(
-    contents: "Contents", why_no_users: str = "it was created with --without-users, without permission to read them, or by an older release"
+    contents: "Contents",
+    no_users_reason: str = "it was created with --without-users, without permission to read them, or by an older release",
 ) -> None:
     """Warns about groups that the backup lacks. It writes to standard error, so the warning is also visible with --json or a pipe."""
     for group in contents.missing_groups:
         if group == ACCESS_GROUP:
             output.error_line(
-                f"warning: the backup lacks the cluster's users and roles: {why_no_users}. After a restore, only the "
+                f"warning: the backup lacks the cluster's users and roles: {no_users_reason}. After a restore, only the "
                 "administrators listed in the configuration can log in until users and roles are added again"
             )
         else:
@@ -347,7 +348,7 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[
     else:
         output.table(COLUMNS, [[*map(str, row)] for row in shown])
     if ACCESS_GROUP in backup.contents.groups:
-        output.line(f"It contains {_accounts(backup.contents)}, {SECRET}")
+        output.line(f"It contains {_accounts(backup.contents)}, {SECRETS_NOTICE}")
 
 
 def _source(choice: "Choice") -> dict[str, Json]:

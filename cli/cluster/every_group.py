@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import MemberStatus
     from quorate.protocols.core import Member
 
-LOOK_S = 3.0
+PROGRESS_CHECK_TIMEOUT_S = 3.0
 """The timeout for checking how far a failed change progressed. It is much longer than an election."""
 
 T = TypeVar("T")
@@ -33,19 +33,21 @@ async def in_every_group(
     if not further:
         return await change(client)
     groups = [client.group(name) for name in (*further, DEFAULT_GROUP)]
-    left = [(name, group) for name, group in zip((*further, DEFAULT_GROUP), groups) if not await is_done(group)]
-    made: list[str] = []
+    pending = [(name, group) for name, group in zip((*further, DEFAULT_GROUP), groups) if not await is_done(group)]
+    changed: list[str] = []
     result: T
-    for name, group in left or [(DEFAULT_GROUP, groups[-1])]:  # If all groups are done, the default group provides the result or the error.
+    for name, group in pending or [
+        (DEFAULT_GROUP, groups[-1])
+    ]:  # If all groups are done, the default group provides the result or the error.
         try:
             result = await change(group)
         except (QuorateError, HintedError) as error:
-            if not made:
+            if not changed:
                 raise
-            why = error.error if isinstance(error, HintedError) else error
+            reason = error.error if isinstance(error, HintedError) else error
             again = "run the same command again to continue where it stopped"
-            raise HintedError(Unfinished(f"the change was applied in {', '.join(made)}, but not in {name}: {why}"), again) from None
-        made.append(name)
+            raise HintedError(Unfinished(f"the change was applied in {', '.join(changed)}, but not in {name}: {reason}"), again) from None
+        changed.append(name)
     return result
 
 
@@ -67,7 +69,9 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
         except QuorateError as error:
             if name not in members:
                 raise
-            raise await _unfinished(group, name, members[name].client_address, error, min(LOOK_S, timeout_s)) from None
+            raise await _replacement_error(
+                group, name, members[name].client_address, error, min(PROGRESS_CHECK_TIMEOUT_S, timeout_s)
+            ) from None
 
     async def is_done(group: "Client") -> bool:
         member = next((member for member in await group.members() if member.name == name), None)
@@ -79,14 +83,16 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
     return await in_every_group(client, only, change, is_done)
 
 
-async def _unfinished(client: "Client", name: str, address: str, error: QuorateError, look_s: float) -> Exception:
+async def _replacement_error(client: "Client", name: str, address: str, error: QuorateError, check_timeout_s: float) -> Exception:
     """Returns the error for a failed replacement. The first of its two changes, the removal, may have been applied."""
     add = f"`quorate member add {name} --client {address}`"
-    why = error.message.rstrip(".")
+    reason = error.message.rstrip(".")
     try:
-        is_member = any(member.name == name for member in await client.members(timeout=look_s))
+        is_member = any(member.name == name for member in await client.members(timeout=check_timeout_s))
     except QuorateError:
-        return HintedError(Unfinished(f"{name} may have been removed: {why}"), f"if `quorate member list` does not show {name}, run {add}")
+        return HintedError(
+            Unfinished(f"{name} may have been removed: {reason}"), f"if `quorate member list` does not show {name}, run {add}"
+        )
     if not is_member:
-        return HintedError(Unfinished(f"{name} was removed, but not added again: {why}"), add)
+        return HintedError(Unfinished(f"{name} was removed, but not added again: {reason}"), add)
     return error

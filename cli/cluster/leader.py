@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from quorate.cluster.client import Client
     from quorate.cluster.client.status import NodeStatus
 
-TRANSFER_S = 30.0
+TRANSFER_TIMEOUT_S = 30.0
 """The default timeout of a leadership transfer, which has to wait for the target to catch up."""
 
 leader_app = typer.Typer(rich_markup_mode="markdown", invoke_without_command=True)
@@ -45,7 +45,7 @@ def leader(invocation: Invocation) -> None:
 
 
 @leader_app.command("transfer")
-@common_options(timeout=TRANSFER_S)
+@common_options(timeout=TRANSFER_TIMEOUT_S)
 def transfer(
     invocation: Invocation,
     to: Annotated[

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 NODES_DEFAULT = 3
 ENGINE_DEFAULT = "raft"
-DOWN_S = 30.0
+DOWN_TIMEOUT_S = 30.0
 """How long to wait for a `quorate up` in another process to stop its nodes and exit."""
 POLL_S = 0.05
 FAULT_SETTINGS = ("faults.files=true", "faults.admin=true")
@@ -42,10 +42,10 @@ ENGINE_HELP = (
     "The consensus engine of a new cluster: raft, zab, kraft, multipaxos or fastpaxos. logship is also accepted, but it is not "
     "a consensus engine and can lose acknowledged writes.  [default: raft]"
 )
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-class _Ended(BaseException):
+class _StopRequested(BaseException):
     """Raised when a signal asks the process to exit. It is not an Exception, so `except Exception` does not catch it."""
 
 
@@ -184,17 +184,17 @@ def _check(settings: "Settings", engine: str) -> None:
 
     sample = ClusterRecord("local", engine, {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
     config = load(None, node_settings(sample, "n1", Path(os.devnull)), settings_of_services())
-    told = {"peer.advertise": config.peer.advertise, "client.advertise": config.client.advertise}
-    for name, address in (told | {f"routes.{name}": address for name, address in config.routes.items()}).items():
+    advertised = {"peer.advertise": config.peer.advertise, "client.advertise": config.client.advertise}
+    for name, address in (advertised | {f"routes.{name}": address for name, address in config.routes.items()}).items():
         if address and (problem := address_problem(address)):
             raise UsageError(f"{name}: {problem}")
 
 
-def _warn(engine: str, say: Callable[[str], None]) -> None:
+def _warn(engine: str, write_line: Callable[[str], None]) -> None:
     from quorate.cluster.config.settings import UNSAFE
 
     if (unsafe := UNSAFE.get(engine)) is not None:
-        say(f"warning: {unsafe}")
+        write_line(f"warning: {unsafe}")
 
 
 def _start(cluster: "LocalCluster") -> None:
@@ -224,8 +224,8 @@ def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
 
 def _wait_ready(cluster: "LocalCluster", started: Sequence[str]) -> None:
     """Waits until the started nodes are ready, except for those that must first be added to the cluster."""
-    if founding := [name for name in started if not cluster.record.nodes[name].join]:
-        cluster.wait_ready(*founding)
+    if initial := [name for name in started if not cluster.record.nodes[name].join]:
+        cluster.wait_ready(*initial)
 
 
 def _next_steps(path: Path, cluster: "LocalCluster", invocation: Invocation) -> str:
@@ -252,26 +252,26 @@ def _short(path: Path) -> str:
 
 def _run(cluster: "LocalCluster", hint: str) -> None:
     """Starts the cluster, shows its status until a signal arrives, and then stops it."""
-    with _signals_end():
+    with _stop_on_signals():
         try:
             _start(cluster)
             _show_live(cluster, hint)
-        except _Ended:
+        except _StopRequested:
             pass
         finally:
             _stop(cluster)
 
 
 @contextlib.contextmanager
-def _signals_end() -> Iterator[None]:
+def _stop_on_signals() -> Iterator[None]:
     def end(number: int, frame: FrameType | None) -> None:
         # Further signals are ignored while the nodes stop.
-        for other in ENDING:
+        for other in STOP_SIGNALS:
             signal.signal(other, signal.SIG_IGN)
-        raise _Ended
+        raise _StopRequested
 
     is_under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    before = {number: signal.signal(number, end) for number in ENDING if not (is_under_nohup and number == signal.SIGHUP)}
+    before = {number: signal.signal(number, end) for number in STOP_SIGNALS if not (is_under_nohup and number == signal.SIGHUP)}
     try:
         yield
     finally:
@@ -280,7 +280,7 @@ def _signals_end() -> Iterator[None]:
 
 
 def _stop(cluster: "LocalCluster") -> None:
-    for number in ENDING:
+    for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     with contextlib.suppress(OSError):  # The terminal may have been closed.
         output.line("Stopping ...")
@@ -337,9 +337,9 @@ def down(
         if invocation.json or not sys.stdin.isatty():
             raise UsageError("--wipe removes all data; confirm with --yes")
         typer.confirm(f"Remove the cluster in {path} and all its data?", abort=True)
-    place = Directory(path)
-    if wipe and not _readable(place):
-        place.remove()
+    directory = Directory(path)
+    if wipe and not _readable(directory):
+        directory.remove()
         invocation.report(
             {"directory": str(path), "stopped": [], "removed": "record"},
             f"Removed the damaged cluster record in {path}. The node directories remain; delete them manually.",
@@ -347,8 +347,8 @@ def down(
         return
     cluster = LocalCluster.open(path, attached=False)
     running = [name for name in cluster.names if cluster.is_running(name)]
-    if place.up_is_held():
-        _end_up(place)
+    if directory.up_is_held():
+        _terminate_foreground_up(directory)
     cluster.stop()
     if not invocation.json:
         output.line(f"Stopped {', '.join(running)}." if running else "Nothing was running.")
@@ -360,11 +360,11 @@ def down(
         output.line(f"Removed {path}.")
 
 
-def _readable(place: "Directory") -> bool:
+def _readable(directory: "Directory") -> bool:
     from quorate.cluster.local.directory import LocalError, NoLocalCluster
 
     try:
-        place.read()
+        directory.read()
     except NoLocalCluster:
         raise
     except LocalError:
@@ -372,16 +372,16 @@ def _readable(place: "Directory") -> bool:
     return True
 
 
-def _end_up(place: "Directory") -> None:
+def _terminate_foreground_up(directory: "Directory") -> None:
     """Terminates the `quorate up` that is running in another terminal, and waits until it has stopped its nodes."""
     from quorate.cluster.local.directory import LocalError
 
-    holder = place.up_holder()
+    holder = directory.up_holder()
     if holder:
         with contextlib.suppress(ProcessLookupError):
             os.kill(holder, signal.SIGTERM)
-    deadline = monotonic() + DOWN_S
-    while place.up_is_held():
+    deadline = monotonic() + DOWN_TIMEOUT_S
+    while directory.up_is_held():
         if monotonic() >= deadline:
             raise LocalError(f"`quorate up` (pid {holder}) did not exit; check its terminal")
         sleep_blocking(POLL_S)

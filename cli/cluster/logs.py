@@ -10,7 +10,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.clock import sleep_blocking
 
-FOLLOW_S = 0.1
+FOLLOW_INTERVAL_S = 0.1
 """The polling interval of --follow. It is short enough that users do not notice it."""
 LINES_MAX = 100_000
 
@@ -37,12 +37,12 @@ def logs(
     from quorate.cluster.local import logs as files
     from quorate.cluster.local.directory import Directory
 
-    place = Directory(invocation.directory())
-    known = list(place.read().nodes)
+    directory = Directory(invocation.directory())
+    known = list(directory.read().nodes)
     for node in nodes or ():
         if node not in known:
-            raise UsageError(f"no node {node!r} in {place.path}; the nodes are {', '.join(known)}")
-    paths = {node: place.log_path(node) for node in nodes or known}
+            raise UsageError(f"no node {node!r} in {directory.path}; the nodes are {', '.join(known)}")
+    paths = {node: directory.log_path(node) for node in nodes or known}
     following = files.follow(paths)
     if follow:
         next(following)  # Record the file positions before reading the last lines. A line may then appear twice, but none is lost.
@@ -55,7 +55,7 @@ def logs(
             if node:
                 output.line(as_json(node, text) if invocation.json else files.readable(node, text))
             else:
-                sleep_blocking(FOLLOW_S)
+                sleep_blocking(FOLLOW_INTERVAL_S)
     except KeyboardInterrupt:
         return
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import MemberStatus, NodeStatus
     from quorate.protocols.core import Member
 
-CHANGE_S = 30.0
+CHANGE_TIMEOUT_S = 30.0
 """The default timeout of a membership change, which has to wait for a majority."""
 COLUMNS = (
     Column("MEMBER"),
@@ -114,7 +114,7 @@ def _member_json(member: "MemberStatus", *, leads: bool) -> dict[str, Json]:
 
 
 @member_app.command("add")
-@common_options(timeout=CHANGE_S)
+@common_options(timeout=CHANGE_TIMEOUT_S)
 def add(
     invocation: Invocation,
     name: NameArgument,
@@ -195,7 +195,7 @@ def _show_added(member: "Member", *, json: bool) -> None:
 
 
 @member_app.command("promote")
-@common_options(timeout=CHANGE_S)
+@common_options(timeout=CHANGE_TIMEOUT_S)
 def promote(invocation: Invocation, name: NameArgument) -> None:
     """Promote a learner to a voter.
 
@@ -252,7 +252,7 @@ def promote_by_hand(
 
 
 @member_app.command("remove")
-@common_options(timeout=CHANGE_S)
+@common_options(timeout=CHANGE_TIMEOUT_S)
 def remove(invocation: Invocation, name: NameArgument) -> None:
     """Remove a node from the cluster.
 
@@ -277,7 +277,7 @@ def remove(invocation: Invocation, name: NameArgument) -> None:
 
 
 @member_app.command("move")
-@common_options(timeout=CHANGE_S)
+@common_options(timeout=CHANGE_TIMEOUT_S)
 def move(
     invocation: Invocation,
     name: NameArgument,
@@ -320,7 +320,7 @@ def move(
 
 
 @member_app.command("replace")
-@common_options(timeout=CHANGE_S)
+@common_options(timeout=CHANGE_TIMEOUT_S)
 def replace(invocation: Invocation, name: NameArgument) -> None:
     """Replace a member whose disk was lost.
 

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from quorate.cluster.local import LocalCluster
 
 SIGNALS = {name.name.removeprefix("SIG"): name for name in signal.Signals}
-START_S = 30.0
-SLICE_S = 1.0
+START_TIMEOUT_S = 30.0
+STATUS_INTERVAL_S = 1.0
 """How long to wait for a node between checks of its status."""
-COMMAND_FOR_A_PERSON = "`quorate member"
+OPERATOR_ACTION_MARKER = "`quorate member"
 """The text that appears in a node's status when the node is waiting for an operator to run a command."""
 
 
-@common_options(endpoints=False, timeout=START_S)
+@common_options(endpoints=False, timeout=START_TIMEOUT_S)
 def start(
     invocation: Invocation,
     nodes: Annotated[
@@ -73,11 +73,11 @@ def _wait(cluster: "LocalCluster", node: str, timeout_s: float) -> None:
     deadline = monotonic() + timeout_s
     while True:
         try:
-            cluster.wait_ready(node, timeout_s=min(SLICE_S, max(0.0, deadline - monotonic())))
+            cluster.wait_ready(node, timeout_s=min(STATUS_INTERVAL_S, max(0.0, deadline - monotonic())))
             return
         except NotReady:
             detail = _detail(cluster, node)
-            if COMMAND_FOR_A_PERSON in detail:
+            if OPERATOR_ACTION_MARKER in detail:
                 raise NotReady(f"{node} is running, but cannot participate in the cluster: {detail}") from None
             if monotonic() >= deadline or not cluster.is_running(node):
                 raise
@@ -97,7 +97,7 @@ def _start_new(invocation: Invocation, cluster: "LocalCluster", *, promote: bool
     from quorate.errors import Unavailable
 
     # Check the cluster before creating the node, so that nothing changes if the node cannot be added.
-    invocation.reach()
+    invocation.resolve_endpoints()
     if cluster.leader() is None:
         raise Unavailable("cannot add a node while there is no leader; check `quorate status`")
     name = cluster.add_node()
@@ -139,14 +139,14 @@ def kill(
     if name not in SIGNALS:
         raise UsageError(f"--signal must be a signal name such as KILL, TERM, STOP or CONT, got {by!r}")
     cluster = invocation.local_cluster()
-    chosen = list(dict.fromkeys(_named(cluster, node) for node in nodes))
+    chosen = list(dict.fromkeys(_resolve_node(cluster, node) for node in nodes))
     for node in chosen:
         if not cluster.is_running(node):
             raise UsageError(f"{node} is not running; start it with `quorate start {node}`")
     for node in chosen:
-        told = _signal(cluster, node, name)
+        message = _signal(cluster, node, name)
         if not invocation.json:
-            output.line(told)
+            output.line(message)
     if invocation.json:
         output.document({"signal": name, "nodes": chosen})
 
@@ -165,7 +165,7 @@ def _signal(cluster: "LocalCluster", node: str, name: str) -> str:
             return f"Sent SIG{name} to {node}."
 
 
-def _named(cluster: "LocalCluster", node: str) -> str:
+def _resolve_node(cluster: "LocalCluster", node: str) -> str:
     if node not in cluster.names and node != "leader":
         raise UsageError(f"no node {node!r}; specify one of {', '.join(cluster.names)}, or `leader`")
     if node != "leader":

@@ -97,6 +97,6 @@ def _check(loaded: "Loaded") -> None:
     loaded.location.check()
     for group in (config, *map(config.of_group, config.groups)):
         make_machine(group.machine)
-    if why := exposure(config):
-        raise ConfigError(why)
+    if reason := exposure(config):
+        raise ConfigError(reason)
     output.line(f"The configuration of {config.node} in cluster {config.cluster} is valid.")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from quorate.cluster.client import Client
     from quorate.cluster.client.status import NodeIdentity
 
-ASK_S = 2.0
+IDENTITY_TIMEOUT_S = 2.0
 """The timeout for each member to report its release."""
 COLUMNS = (Column("MEMBER"), Column("RELEASE"), Column("PROTOCOL", number=True), Column("STATE"))
 FINISHED = "The upgrade is finished: no node can be downgraded to the older release."
@@ -58,14 +58,25 @@ def status(invocation: Invocation) -> None:
     advice = advise(members)
     if invocation.json:
         rows: list[Json] = [
-            {"name": name, "release": its.version if its else None, "protocol": its.protocol if its else None, "state": states[name]}
-            for name, its in members.items()
+            {
+                "name": name,
+                "release": identity.version if identity else None,
+                "protocol": identity.protocol if identity else None,
+                "state": states[name],
+            }
+            for name, identity in members.items()
         ]
         is_finished = DONE in states.values() and AHEAD not in states.values()
         step: dict[str, Json] = {"next": advice.step, "next_members": [*advice.members], "advice": advice.text}
         output.document({"finished": is_finished, "can_finish": set(states.values()) == {NEWER}, **step, "members": rows})
         return
-    output.table(COLUMNS, [[name, *((its.version, str(its.protocol)) if its else ("", "")), states[name]] for name, its in members.items()])
+    output.table(
+        COLUMNS,
+        [
+            [name, *((identity.version, str(identity.protocol)) if identity else ("", "")), states[name]]
+            for name, identity in members.items()
+        ],
+    )
     output.line(advice.text)
 
 
@@ -141,7 +152,7 @@ async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":
 
     async def ask(name: str) -> "NodeIdentity | None":
         try:
-            return await client.identity(name, timeout=ASK_S)
+            return await client.identity(name, timeout=IDENTITY_TIMEOUT_S)
         except Unavailable:
             return None
 

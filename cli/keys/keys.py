@@ -234,12 +234,12 @@ def cas(
     elif result.succeeded:
         output.line(f"{'deleted' if remove else 'swapped'}, revision {result.revision}")
     else:
-        stands = (
+        current_state = (
             f"the value is {visible(result.current.value)!r}, revision {result.current.mod_revision}"
             if result.current
             else "the key does not exist"
         )
-        output.line(f"not swapped: {stands}")
+        output.line(f"not swapped: {current_state}")
     if not result.succeeded:
         raise ExitWith(Exit.NO)
 

@@ -66,17 +66,17 @@ def list_range(
     from quorate.cluster.kv_api import commands
 
     low, high = commands.prefix(bytes_of(prefix)) if prefix else (bytes_of(start or ""), bytes_of(end or ""))
-    wanted = Wanted(low, high, limit, revision, keys, reverse, consistency(level))
+    query = RangeQuery(low, high, limit, revision, keys, reverse, consistency(level))
 
     async def count_them(client: "Client") -> int:
-        found = await client.range(low, high, revision=revision, count_only=True, consistency=wanted.consistency)
+        found = await client.range(low, high, revision=revision, count_only=True, consistency=query.consistency)
         invocation.report({"revision": found.revision, "total": found.total, "more": False}, str(found.total))
         return found.total
 
     async def list_them(client: "Client") -> int:
-        listing = JsonListing(wanted) if invocation.json else Listing(wanted)
+        listing = JsonListing(query) if invocation.json else Listing(query)
         try:
-            async with aclosing(pages(client, wanted)) as replies:
+            async with aclosing(pages(client, query)) as replies:
                 async for reply in replies:
                     listing.add(reply)
         except QuorateError as error:
@@ -87,12 +87,12 @@ def list_range(
         return listing.item_count
 
     work = count_them if count else list_them
-    if not invocation.with_client(work, only_named=wanted.consistency is Consistency.LOCAL):
+    if not invocation.with_client(work, only_named=query.consistency is Consistency.LOCAL):
         raise ExitWith(Exit.NO)
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class RangeQuery:
     """A query for the keys in [low, high). An empty `high` means no upper bound, and a `limit` of 0 means no limit."""
 
     low: bytes
@@ -104,36 +104,36 @@ class Wanted:
     consistency: "Consistency"
 
 
-async def pages(client: "Client", wanted: Wanted) -> "AsyncGenerator[RangeResult, None]":
+async def pages(client: "Client", query: RangeQuery) -> "AsyncGenerator[RangeResult, None]":
     """Yields the result of the query page by page. All pages are read at the revision of the first page."""
     while True:
         page = await client.range(
-            wanted.low,
-            wanted.high,
-            limit=wanted.limit,
-            revision=wanted.revision,
-            keys_only=wanted.keys_only,
-            descending=wanted.descending,
-            consistency=wanted.consistency,
+            query.low,
+            query.high,
+            limit=query.limit,
+            revision=query.revision,
+            keys_only=query.keys_only,
+            descending=query.descending,
+            consistency=query.consistency,
         )
         yield page
-        if not page.more or not page.items or len(page.items) == wanted.limit:
+        if not page.more or not page.items or len(page.items) == query.limit:
             return
         last = page.items[-1].key
-        wanted = replace(
-            wanted,
-            low=wanted.low if wanted.descending else last + b"\0",
-            high=last if wanted.descending else wanted.high,
-            limit=wanted.limit and wanted.limit - len(page.items),
-            revision=wanted.revision or page.revision,
+        query = replace(
+            query,
+            low=query.low if query.descending else last + b"\0",
+            high=last if query.descending else query.high,
+            limit=query.limit and query.limit - len(page.items),
+            revision=query.revision or page.revision,
         )
 
 
 class Listing:
     """Prints a range as text: only the keys, a table on a terminal, or `key TAB value` lines otherwise."""
 
-    def __init__(self, wanted: Wanted) -> None:
-        self.wanted = wanted
+    def __init__(self, query: RangeQuery) -> None:
+        self.query = query
         self.item_count = 0
         self.total: int | None = None
         """The number of keys in the whole range, as reported by the first page."""
@@ -150,7 +150,7 @@ class Listing:
         """Prints any output that precedes the first items."""
 
     def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:
-        if self.wanted.keys_only:
+        if self.query.keys_only:
             output.line("\n".join(visible(item.key) for item in items))
         elif sys.stdout.isatty():
             rows = [[str(item.mod_revision), visible(item.key), visible(item.value)] for item in items]
@@ -167,11 +167,11 @@ class JsonListing(Listing):
     """Prints a range as a single JSON document, page by page."""
 
     def _begin(self, page: "RangeResult") -> None:
-        head = output.json_text({"revision": page.revision, "total": page.total, "more": 0 < self.wanted.limit < page.total})
+        head = output.json_text({"revision": page.revision, "total": page.total, "more": 0 < self.query.limit < page.total})
         output.write(head.removesuffix("}") + ', "items": [')
 
     def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:
-        shown: list[Json] = [json_bytes("key", item.key) if self.wanted.keys_only else item_json(item) for item in items]
+        shown: list[Json] = [json_bytes("key", item.key) if self.query.keys_only else item_json(item) for item in items]
         output.write(("" if is_first else ", ") + ", ".join(map(output.json_text, shown)))
 
     def end(self) -> None:

@@ -97,10 +97,10 @@ def _show(result: "TxnResult", ran: "list[Span]") -> None:
     branch = "then" if result.succeeded else "else"
     output.line(f"{branch}, revision {result.revision}" if ran else f"{branch}: nothing to do")
     for (phrase, _), each in zip(ran, result.results):
-        output.line(f"  {phrase}: {_words(each)}")
+        output.line(f"  {phrase}: {_describe_result(each)}")
 
 
-def _words(result: "PutResult | DeleteResult | GetResult | RangeResult") -> str:
+def _describe_result(result: "PutResult | DeleteResult | GetResult | RangeResult") -> str:
     from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult
 
     match result:

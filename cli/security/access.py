@@ -88,9 +88,9 @@ def _administer(invocation: Invocation, work: "Callable[[AccessAdministration], 
     return invocation.with_client(working)
 
 
-def _change(invocation: Invocation, change: Change, name: str, *arguments: object, said: str, **fields: Json) -> None:
+def _change(invocation: Invocation, change: Change, name: str, *arguments: object, message: str, **fields: Json) -> None:
     unconfirmed = _administer(invocation, lambda access: access.change(change, name, *arguments))
-    invocation.report({"name": name, **fields, "unconfirmed": unconfirmed}, said)
+    invocation.report({"name": name, **fields, "unconfirmed": unconfirmed}, message)
     if unconfirmed:
         output.error_line(
             f"uncertain: the change was applied, but was not confirmed by {', '.join(unconfirmed)}\n  next: a node that is down "
@@ -114,7 +114,7 @@ def add_user(
 
     - `quorate user add shop --role app`
     """
-    _change(invocation, Change.ADD_USER, name, roles or [], said=_has_roles(name, roles), roles=roles or [])
+    _change(invocation, Change.ADD_USER, name, roles or [], message=_has_roles(name, roles), roles=roles or [])
 
 
 @user_app.command("roles")
@@ -130,7 +130,7 @@ def set_roles(
 
     - `quorate user roles shop app locks`
     """
-    _change(invocation, Change.SET_ROLES, name, roles, said=_has_roles(name, roles), roles=roles)
+    _change(invocation, Change.SET_ROLES, name, roles, message=_has_roles(name, roles), roles=roles)
 
 
 def _has_roles(name: str, roles: list[str] | None) -> str:
@@ -146,7 +146,7 @@ def remove_user(invocation: Invocation, name: UserArgument) -> None:
 
     - `quorate user remove shop`
     """
-    _change(invocation, Change.REMOVE_USER, name, said=f"User {name} was removed.")
+    _change(invocation, Change.REMOVE_USER, name, message=f"User {name} was removed.")
 
 
 @user_app.command("token")
@@ -168,10 +168,10 @@ def token(
     from quorate.cluster.security.access.secrets import new_token, token_digest
 
     if retire:
-        _change(invocation, Change.RETIRE_TOKEN, name, said=f"Only the newest token of {name} is valid.")
+        _change(invocation, Change.RETIRE_TOKEN, name, message=f"Only the newest token of {name} is valid.")
     else:
         made = new_token()
-        _change(invocation, Change.ADD_TOKEN, name, token_digest(made), said=made, token=made)
+        _change(invocation, Change.ADD_TOKEN, name, token_digest(made), message=made, token=made)
 
 
 @user_app.command("password")
@@ -191,8 +191,8 @@ def password(
     from quorate.cluster.security.access.secrets import password_digest
 
     digest = b"" if remove else password_digest(_read_password(name))
-    said = f"User {name} has {'no' if remove else 'a new'} password."
-    _change(invocation, Change.SET_PASSWORD, name, digest, said=said)
+    message = f"User {name} has {'no' if remove else 'a new'} password."
+    _change(invocation, Change.SET_PASSWORD, name, digest, message=message)
 
 
 def _first_line() -> str:
@@ -240,7 +240,7 @@ def limit(
     """
     if connections is None and rate is None:
         raise UsageError("specify --connections, --rate or both; `quorate user list` shows the current limits")
-    _change(invocation, Change.LIMIT, name, connections, rate, said=f"The limits of {name} were updated.")
+    _change(invocation, Change.LIMIT, name, connections, rate, message=f"The limits of {name} were updated.")
 
 
 @user_app.command("list")
@@ -254,7 +254,7 @@ def list_users(invocation: Invocation) -> None:
     """
     from quorate.cluster.client.access import UserInfo
 
-    administrators, added, _ = _administer(invocation, _everything)
+    administrators, added, _ = _administer(invocation, _read_access_state)
     users = dict.fromkeys(administrators, UserInfo()) | added
     if invocation.json:
         output.document([{"name": name, "administrator": name in administrators, **user._asdict()} for name, user in users.items()])
@@ -272,7 +272,7 @@ def list_users(invocation: Invocation) -> None:
     output.table([Column("USER"), Column("ROLES"), Column("PASSWORD"), *numbers], rows)
 
 
-async def _everything(access: "AccessAdministration") -> "tuple[list[str], dict[str, UserInfo], dict[str, list[Grant]]]":
+async def _read_access_state(access: "AccessAdministration") -> "tuple[list[str], dict[str, UserInfo], dict[str, list[Grant]]]":
     return access.administrators, *await access.read()
 
 
@@ -301,7 +301,7 @@ def allow(
     grants = _grants(invocation, verbs, prefix, key, end, group)
     if group and group not in (known := _administer(invocation, lambda access: access.groups())):
         output.error_line(f"warning: there is no group {group!r} yet; the groups are {', '.join(known)}")
-    _change(invocation, Change.ALLOW, name, grants, said="\n".join(f"Role {name} may {grant}." for grant in grants))
+    _change(invocation, Change.ALLOW, name, grants, message="\n".join(f"Role {name} may {grant}." for grant in grants))
 
 
 @role_app.command("revoke")
@@ -322,7 +322,7 @@ def revoke(
     - `quorate role revoke app write --prefix app/`
     """
     grants = _grants(invocation, verbs, prefix, key, end, group)
-    _change(invocation, Change.REVOKE, name, grants, said="\n".join(f"Revoked from role {name}: {grant}." for grant in grants))
+    _change(invocation, Change.REVOKE, name, grants, message="\n".join(f"Revoked from role {name}: {grant}." for grant in grants))
 
 
 def _grants(invocation: Invocation, words: str, prefix: str | None, key: str | None, end: str | None, group: str | None) -> list[Grant]:
@@ -359,7 +359,7 @@ def remove_role(invocation: Invocation, name: RoleArgument) -> None:
 
     - `quorate role remove app`
     """
-    _change(invocation, Change.REMOVE_ROLE, name, said=f"Role {name} was removed.")
+    _change(invocation, Change.REMOVE_ROLE, name, message=f"Role {name} was removed.")
 
 
 @role_app.command("list")
@@ -371,7 +371,7 @@ def list_roles(invocation: Invocation) -> None:
 
     - `quorate role list`
     """
-    _, _, roles = _administer(invocation, _everything)
+    _, _, roles = _administer(invocation, _read_access_state)
     if invocation.json:
         output.document([{"name": name, "rights": list(map(_grant_json, grants))} for name, grants in roles.items()])
     else:
@@ -404,7 +404,7 @@ def check(
     from quorate.cluster.security.access.owners import tag_of
 
     asked = _grants(invocation, verbs, prefix, key, None, group)
-    administrators, users, roles = _administer(invocation, _everything)
+    administrators, users, roles = _administer(invocation, _read_access_state)
     rights = Rights([grant for role in users[name].roles for grant in roles[role]] if name in users else [], tag_of(name))
     allowed = {each: name in administrators or rights.allow(Permission(*each)) for each in asked}
     if invocation.json:
@@ -430,7 +430,7 @@ def refused(invocation: Invocation) -> None:
     """
     from quorate.cluster.security.access.audit import Refusals
 
-    answers = ask_all(invocation, "access_refused")
+    answers = query_all_nodes(invocation, "access_refused")
     found = [
         (node, Refusals(*row[: len(Refusals._fields)])) for node, rows in answers.given.items() if isinstance(rows, list) for row in rows
     ]
@@ -457,10 +457,10 @@ def refused(invocation: Invocation) -> None:
         )
     else:
         output.line("Nothing was refused.")
-    end_if_incomplete(answers)
+    exit_if_incomplete(answers)
 
 
-def ask_all(invocation: Invocation, method: str) -> "Answers":
+def query_all_nodes(invocation: Invocation, method: str) -> "Answers":
     """Calls a method on every node and returns the responses. Raises an error if no node responds."""
     from quorate.cluster.client.access import ask_every_node
 
@@ -470,7 +470,7 @@ def ask_all(invocation: Invocation, method: str) -> "Answers":
     return answers
 
 
-def end_if_incomplete(answers: "Answers") -> None:
+def exit_if_incomplete(answers: "Answers") -> None:
     for node, error in answers.missing.items():
         output.error_line(f"uncertain: {node} is missing from the result: {error.message}")
     if answers.missing:

@@ -12,11 +12,11 @@ from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import JsonOption, common_options
 from quorate.cli.output import Column
-from quorate.cli.security.access import ask_all, end_if_incomplete
+from quorate.cli.security.access import exit_if_incomplete, query_all_nodes
 from quorate.clock import utc_now
 from quorate.cluster.security.access.changes import NAME
 
-SOON = timedelta(days=30)
+EXPIRY_WARNING = timedelta(days=30)
 HELP = """Create TLS certificates and show when they expire.
 
 Examples:
@@ -27,7 +27,7 @@ Examples:
 certificates_app = typer.Typer(no_args_is_help=True, help=HELP, rich_markup_mode="markdown")
 
 
-class _Ending(NamedTuple):
+class _Expiry(NamedTuple):
     where: str
     what: str
     ends: datetime
@@ -120,28 +120,30 @@ def show(
     if paths:
         _show(_in_files(paths), [], json=invocation.json)
         return
-    answers = ask_all(invocation, "security")
+    answers = query_all_nodes(invocation, "security")
     nodes = {node: SecurityStatus.decode(reply) for node, reply in answers.given.items()}
-    endings = [
-        _Ending(node, what, datetime.fromtimestamp(ends, UTC)) for node, its in nodes.items() for what, ends in its.ends_unix_s.items()
+    expiries = [
+        _Expiry(node, what, datetime.fromtimestamp(ends, UTC))
+        for node, status in nodes.items()
+        for what, ends in status.ends_unix_s.items()
     ]
-    if not endings:
+    if not expiries:
         raise UsageError('these nodes have no certificates: their tls.mode is "off"')
     _show(
-        endings,
-        [f"{node} is not using its newest certificate files: {its.problem}" for node, its in nodes.items() if its.problem],
+        expiries,
+        [f"{node} is not using its newest certificate files: {status.problem}" for node, status in nodes.items() if status.problem],
         json=invocation.json,
     )
-    end_if_incomplete(answers)
+    exit_if_incomplete(answers)
 
 
-def _in_files(paths: list[Path]) -> list[_Ending]:
+def _in_files(paths: list[Path]) -> list[_Expiry]:
     from quorate.cluster.security.tls import authority
 
     files = [file for path in paths for file in (_certificate_files(path) if path.is_dir() else [path])]
     if not files:
         raise UsageError(f"{paths[0]} has no .pem, .crt or .cer file that contains a certificate")
-    return [_Ending(str(file), names, ends) for file in files for names, ends in authority.read(file)]
+    return [_Expiry(str(file), names, ends) for file in files for names, ends in authority.read(file)]
 
 
 def _certificate_files(directory: Path) -> list[Path]:
@@ -156,17 +158,17 @@ def _certificate_files(directory: Path) -> list[Path]:
     return files
 
 
-def _show(endings: list[_Ending], problems: list[str], *, json: bool) -> None:
+def _show(expiries: list[_Expiry], problems: list[str], *, json: bool) -> None:
     now = utc_now()
     problems += [
         f"{where}: {what} {'expires' if ends > now else 'expired'} on {ends:%F}; renew it"
-        for where, what, ends in endings
-        if ends < now + SOON
+        for where, what, ends in expiries
+        if ends < now + EXPIRY_WARNING
     ]
     if json:
-        output.document({"certificates": [each._asdict() | {"ends": each.ends.isoformat()} for each in endings], "problems": problems})
+        output.document({"certificates": [each._asdict() | {"ends": each.ends.isoformat()} for each in expiries], "problems": problems})
     else:
-        rows = [[where, what, f"{ends:%F}", str((ends - now).days)] for where, what, ends in endings]
+        rows = [[where, what, f"{ends:%F}", str((ends - now).days)] for where, what, ends in expiries]
         output.table([Column("WHERE"), Column("WHAT"), Column("ENDS"), Column("DAYS", number=True)], rows)
         for problem in problems:
             output.line(problem)

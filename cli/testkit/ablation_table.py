@@ -34,7 +34,7 @@ def rows(engine: str) -> tuple[Row, ...]:
     return found
 
 
-def miss(row: Row, seeds_max: int) -> RowResult:
+def detect(row: Row, seeds_max: int) -> RowResult:
     """Searches for a seed that detects the ablation, starting with the row's own seed if it has one."""
     own = [] if row.seed is None else [row.seed]
     seeds = [*own, *(seed for seed in range(seeds_max) if seed != row.seed)][:seeds_max]
@@ -47,48 +47,48 @@ def miss(row: Row, seeds_max: int) -> RowResult:
 
 def run_table(engine: str, seeds_max: int | None, *, json: bool) -> None:
     """Runs all rows and prints the table. The command fails unless every ablation is detected. Ctrl-C prints the rows completed so far."""
-    table, missed, interrupted = rows(engine), list[RowResult](), False
+    table, results, interrupted = rows(engine), list[RowResult](), False
     with progress(len(table), silent=json) as show:
         try:
             for row in table:
-                show(len(missed), row.name)
-                missed.append(miss(row, seeds_max or SEEDS_MAX))
+                show(len(results), row.name)
+                results.append(detect(row, seeds_max or SEEDS_MAX))
         except KeyboardInterrupt:
             interrupted = True
     if json:
-        output.document({"engine": engine, "rows": [facts(one) for one in missed], "interrupted": interrupted})
+        output.document({"engine": engine, "rows": [row_json(entry) for entry in results], "interrupted": interrupted})
     else:
-        output.table(COLUMNS, [cells(one) for one in missed], ["" if one.result else "red" for one in missed])
-        output.line(summary(engine, missed) + (", then interrupted" if interrupted else ""))
-    if any(one.result is None for one in missed):
+        output.table(COLUMNS, [cells(entry) for entry in results], ["" if entry.result else "red" for entry in results])
+        output.line(summary(engine, results) + (", then interrupted" if interrupted else ""))
+    if any(entry.result is None for entry in results):
         raise ExitWith(Exit.NO)
     if interrupted:
         raise ExitWith(Exit.INTERRUPTED)
 
 
-def cells(one: RowResult) -> list[str]:
-    row, result = one.row, one.result
+def cells(entry: RowResult) -> list[str]:
+    row, result = entry.row, entry.result
     if result is None or result.violation is None:
-        return [row.name, row.safeguard, row.source, "-", "-", f"not detected in {counted(one.tried, 'seed')}"]
+        return [row.name, row.safeguard, row.source, "-", "-", f"not detected in {counted(entry.tried, 'seed')}"]
     return [row.name, row.safeguard, row.source, str(result.seed), f"{result.events:,}", result.violation.invariant]
 
 
-def summary(engine: str, missed: list[RowResult]) -> str:
-    found = sum(one.result is not None for one in missed)
-    moved = sum(one.result is not None and one.tried > 1 for one in missed)
-    summary = f"{engine}: {found} of {counted(len(missed), 'ablation')} detected"
+def summary(engine: str, results: list[RowResult]) -> str:
+    found = sum(entry.result is not None for entry in results)
+    moved = sum(entry.result is not None and entry.tried > 1 for entry in results)
+    summary = f"{engine}: {found} of {counted(len(results), 'ablation')} detected"
     return summary + (f"; {moved} with a different seed than the table lists" if moved else "")
 
 
-def facts(one: RowResult) -> dict[str, Json]:
-    row, result = one.row, one.result
+def row_json(entry: RowResult) -> dict[str, Json]:
+    row, result = entry.row, entry.result
     violation = None if result is None else result.violation
     return {
         "name": row.name,
         "safeguard": row.safeguard,
         "source": row.source,
         "kind": row.kind,
-        "seeds_tried": one.tried,
+        "seeds_tried": entry.tried,
         "seed": None if result is None else result.seed,
         "events": None if result is None else result.events,
         "invariant": None if violation is None else violation.invariant,

@@ -16,7 +16,7 @@ from typer.models import CommandInfo
 
 from quorate.cli import output
 from quorate.cli.invocation import Invocation
-from quorate.cli.option_values import with_readers
+from quorate.cli.option_values import with_value_parsers
 from quorate.cli.options import common_options
 from quorate.cli.output import Json
 from quorate.inputs.values import folded
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from quorate.testkit.chaos.faults.injector import FaultInjector
 
 TTL = "30s"
-ENDING = (signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 """The signals that, like Ctrl-C, make a foreground command end its fault before it exits."""
 
 
@@ -56,14 +56,14 @@ def command(word: str) -> "Command | None":
         ] = 0,
         hold: Annotated[bool, typer.Option("--hold", help="Wait until the fault ends, and report what it affected.")] = False,
     ) -> None:
-        ttl_s, said = units.ttl_s("--for", ttl), parse([verb, *(words or [])])
-        asyncio.run(_inject(invocation.local_cluster(), said, ttl_s, seed, hold=hold, json=invocation.json))
+        ttl_s, parsed = units.ttl_s("--for", ttl), parse([verb, *(words or [])])
+        asyncio.run(_inject(invocation.local_cluster(), parsed, ttl_s, seed, hold=hold, json=invocation.json))
 
     # -h is not an option here, because it could be confused with an argument, as in `clock n3 -1h`.
     settings = {"ignore_unknown_options": True, "help_option_names": ["--help"], "max_content_width": 120}
     short = _doc(verb).partition(". ")[0].rstrip(".")
     info = CommandInfo(verb, callback=fault, help=_help(verb), short_help=f"{short}.", context_settings=settings)
-    return with_readers(get_command_from_info(info, pretty_exceptions_short=True, rich_markup_mode="markdown"))
+    return with_value_parsers(get_command_from_info(info, pretty_exceptions_short=True, rich_markup_mode="markdown"))
 
 
 def _doc(verb: str) -> str:
@@ -94,20 +94,20 @@ async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int
     async with FaultInjector(cluster) as injector, _signals_cancel():
         try:
             injection = await injector.begin(fault, ttl_s=ttl_s, seed=seed, before=guard.watch)
-            is_over = injection.ended_ns is not None
-            if not is_over and (hold or not injection.ends_itself):
+            has_ended = injection.ended_ns is not None
+            if not has_ended and (hold or not injection.ends_itself):
                 await _hold(injector, injection, json=json)
-                is_over = True
+                has_ended = True
         finally:
             if not injector.unended:
                 guard.release()
     if json:
         output.document(_as_json(injection))
-    elif is_over:
-        for line in _told(injection):
+    elif has_ended:
+        for line in _ended_lines(injection):
             output.line(line)
     else:
-        output.line(_began(injection))
+        output.line(_started_line(injection))
 
 
 async def _hold(injector: "FaultInjector", injection: "Injection", *, json: bool) -> None:
@@ -127,16 +127,16 @@ async def _signals_cancel() -> AsyncIterator[None]:
     """Makes SIGTERM and SIGHUP cancel the command in the same way as Ctrl-C."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
-    for number in ENDING:
+    for number in STOP_SIGNALS:
         loop.add_signal_handler(number, task.cancel)
     try:
         yield
     finally:
-        for number in ENDING:
+        for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
 
 
-def _began(injection: "Injection") -> str:
+def _started_line(injection: "Injection") -> str:
     words = f"{injection.text}: active for {format_duration(injection.ttl_s * 1000, 'parseable')}"
     if isinstance(injection.fault, LinkFault):
         words += f" on {', '.join(injection.links)}. Run `quorate chaos heal {injection.id}` to end it."
@@ -146,7 +146,7 @@ def _began(injection: "Injection") -> str:
     return f"{words}. The node ends the fault automatically. Run `quorate chaos heal` to end all faults now."
 
 
-def _told(injection: "Injection") -> list[str]:
+def _ended_lines(injection: "Injection") -> list[str]:
     touched = ", ".join(f"{what} {count:,}" for what, count in injection.touched.items()) or "nothing"
     return [f"{injection.text}: ended. Affected: {touched}.", *injection.notes]
 

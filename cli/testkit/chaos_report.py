@@ -51,8 +51,8 @@ def report(
     try:
         run = read(record)
     except (BadRecord, OSError) as error:
-        said = error.message if isinstance(error, BadRecord) else f"cannot read {record}: {error.strerror or error}"
-        output.error_line(f"error: {said}")
+        message = error.message if isinstance(error, BadRecord) else f"cannot read {record}: {error.strerror or error}"
+        output.error_line(f"error: {message}")
         raise ExitWith(Exit.UNREADABLE) from None
     try:
         write_report(run, page)

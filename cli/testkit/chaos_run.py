@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 ENGINE_DEFAULT = "raft"
 SEED_BITS = 31
-CHECK_S = 120.0
+CHECK_TIMEOUT_S = 120.0
 
 
 def run(
@@ -72,7 +72,7 @@ def run(
     ] = None,
     check_limit: Annotated[
         float, typer.Option("--check-limit", metavar="SECONDS", min=1, help="The time limit of each checker.")
-    ] = CHECK_S,
+    ] = CHECK_TIMEOUT_S,
     json: JsonOption = False,
 ) -> None:
     """Inject faults into a cluster under load, heal it, and check the responses that its clients received.

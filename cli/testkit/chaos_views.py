@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from quorate.testkit.chaos.faults.injector import ClusterView, NodeView
     from quorate.testkit.chaos.faults.links import LinkView
 
-DISK_WORDS = {"stall": "stalled", "skip_sync": "lying", "fail_write": "full", "fail_sync": "failing", "free_bytes": "nearly full"}
+DISK_FAULT_LABELS = {"stall": "stalled", "skip_sync": "lying", "fail_write": "full", "fail_sync": "failing", "free_bytes": "nearly full"}
 CLIENT = "client"
 PPM_PER_PERCENT = 10_000
 OPEN = "open"
 SHARES = {"drop_ppm": "drop", "duplicate_ppm": "double", "reorder_ppm": "reorder", "corrupt_ppm": "corrupt", "tear_ppm": "tear"}
-WORDS = {
+LINK_FAULT_LABELS = {
     "cut": "cut",
     "refuse": "refuse",
     "black_hole": "black hole",
@@ -33,24 +33,26 @@ WORDS = {
 NODE_COLUMNS = (Column("NODE"), Column("PROCESS"), Column("ROLE"), Column("TERM", number=True), Column("DISK"), Column("CLOCK"))
 
 
-def link_words(link: "LinkView") -> str:
+def describe_link(link: "LinkView") -> str:
     """Returns a short description of a link's behaviour, such as "open", "cut" or "50ms±30ms pareto, drop 10%"."""
     if link.state == "toxic":
         return "toxics"
-    said = [words for name, words in WORDS.items() if link.fault.get(name)]
+    labels = [words for name, words in LINK_FAULT_LABELS.items() if link.fault.get(name)]
     delay, jitter = _number(link.fault, "delay_ns"), _number(link.fault, "jitter_ns")
     if link.fault.get("jitter") == "uniform" and jitter:
         delay, jitter = delay + jitter / 2, jitter / 2
     if jitter:
-        said.append(f"{format_number(delay / NS_PER_MS)}±{format_number(jitter / NS_PER_MS)}ms {link.fault.get('jitter')}")
+        labels.append(f"{format_number(delay / NS_PER_MS)}±{format_number(jitter / NS_PER_MS)}ms {link.fault.get('jitter')}")
     elif delay:
-        said.append(f"{format_number(delay / NS_PER_MS)}ms")
-    said += [f"{words} {format_number(share / PPM_PER_PERCENT)}%" for name, words in SHARES.items() if (share := _number(link.fault, name))]
+        labels.append(f"{format_number(delay / NS_PER_MS)}ms")
+    labels += [
+        f"{words} {format_number(share / PPM_PER_PERCENT)}%" for name, words in SHARES.items() if (share := _number(link.fault, name))
+    ]
     if rate := _number(link.fault, "bytes_per_s"):
-        said.append(format_size(int(rate), "parseable") + "/s")
+        labels.append(format_size(int(rate), "parseable") + "/s")
     if "reset_after_ns" in link.fault:
-        said.append("reset")
-    return ", ".join(said) or (OPEN if link.state == OPEN else link.state)
+        labels.append("reset")
+    return ", ".join(labels) or (OPEN if link.state == OPEN else link.state)
 
 
 def _number(fault: Mapping[str, object], name: str) -> float:
@@ -81,7 +83,7 @@ def show(view: "ClusterView") -> None:
 
 def _cell(links: Mapping[str, "LinkView"], source: str, destination: str) -> str:
     link = links.get(f"{source}>{destination}")
-    return "" if link is None else link_words(link)
+    return "" if link is None else describe_link(link)
 
 
 def _is_faulty_for_clients(link: "LinkView") -> bool:
@@ -92,20 +94,20 @@ def _node_row(name: str, node: "NodeView") -> list[str]:
     group = node.status.groups.get(DEFAULT_GROUP) if node.status is not None else None
     role, term = (group.role, str(group.term)) if group is not None else ("", "")
     process = node.process if node.status is not None or node.process != "running" else "silent"
-    return [name, process, role, term, _disk_words(node.devices), _clock_words(node.devices)]
+    return [name, process, role, term, _describe_disk(node.devices), _describe_clock(node.devices)]
 
 
-def _disk_words(devices: "DeviceState | None") -> str:
+def _describe_disk(devices: "DeviceState | None") -> str:
     if devices is None or not devices.disk:
         return ""
-    disk, said = devices.disk, []
+    disk, labels = devices.disk, []
     if delay_ms := disk.get("sync_delay_ms"):
-        said.append(f"slow by {delay_ms}ms")
-    said += [words for name, words in DISK_WORDS.items() if disk.get(name) is not None and disk.get(name) is not False]
-    return f"{', '.join(said)}{_left(devices.disk_ends_in_ms)}"
+        labels.append(f"slow by {delay_ms}ms")
+    labels += [words for name, words in DISK_FAULT_LABELS.items() if disk.get(name) is not None and disk.get(name) is not False]
+    return f"{', '.join(labels)}{_left(devices.disk_ends_in_ms)}"
 
 
-def _clock_words(devices: "DeviceState | None") -> str:
+def _describe_clock(devices: "DeviceState | None") -> str:
     if devices is None or not (devices.clock_offset_ms or devices.clock_drift_ppm):
         return ""
     drift = f", {devices.clock_drift_ppm:+} ppm" if devices.clock_drift_ppm else ""
@@ -135,7 +137,7 @@ def as_json(view: "ClusterView") -> dict[str, Json]:
             "clock_ends_in_ms": devices.clock_ends_in_ms if devices else 0,
         }
     links: dict[str, Json] = {
-        name: {"does": link_words(link), "state": link.state, "mode": link.mode, "by": link.by, "counts": dict(link.counts)}
+        name: {"does": describe_link(link), "state": link.state, "mode": link.mode, "by": link.by, "counts": dict(link.counts)}
         for name, link in view.links.items()
     }
     return {

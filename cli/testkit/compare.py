@@ -174,7 +174,7 @@ def compare(
         results.facts["simulated"] = f"seeds 0 to {effort.seeds - 1} for elections, fewer for more expensive measurements"
         _simulate(steps(names, effort), workers, results)
     _live(plan, results)
-    _finish(results, _left_out(effort, plan, results, live_only=live_only), json, html)
+    _finish(results, _skipped_measurements(effort, plan, results, live_only=live_only), json, html)
 
 
 def _check(file: Path | None) -> None:
@@ -224,7 +224,7 @@ def _live(plan: "Plan | None", results: "Results") -> None:
         measure(results.engines, plan, results, show)
 
 
-def _left_out(effort: "Effort", plan: "Plan | None", results: "Results", *, live_only: bool) -> list[tuple[str, str]]:
+def _skipped_measurements(effort: "Effort", plan: "Plan | None", results: "Results", *, live_only: bool) -> list[tuple[str, str]]:
     """Returns a description of each measurement that the options exclude, with the reason."""
     from quorate.testkit.comparison.results import LAGS, TEXTBOOK, TEXTBOOK_LAG_MAX
 
@@ -246,12 +246,12 @@ def _left_out(effort: "Effort", plan: "Plan | None", results: "Results", *, live
 def _finish(results: "Results", left_out: list[tuple[str, str]], json: Path | None, html: Path | None) -> None:
     failed = bool(results.missing)
     results.missing += left_out
-    _tell(results, json, html)
+    _write_results(results, json, html)
     if failed:
         raise ExitWith(Exit.NO)
 
 
-def _tell(results: "Results", json: Path | None, html: Path | None) -> None:
+def _write_results(results: "Results", json: Path | None, html: Path | None) -> None:
     from quorate.testkit.comparison import table
 
     width = min(max(shutil.get_terminal_size((WIDTH_MAX, 0)).columns, WIDTH_MIN), WIDTH_MAX)

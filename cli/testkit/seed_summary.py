@@ -8,7 +8,7 @@ from textwrap import wrap
 
 from quorate.cli import output
 from quorate.cli.output import Column, Json
-from quorate.cli.testkit.seeds import Job, Outcome
+from quorate.cli.testkit.seeds import SeedJob, SeedOutcome
 from quorate.testkit.engine_simulator.coverage import PHASES, ROLES
 from quorate.testkit.fault_names import ENGINE_FAULTS, recorded
 from quorate.text import counted
@@ -20,23 +20,23 @@ LINE_WIDTH = 120
 
 
 @dataclass(slots=True)
-class Tally:
+class SeedTotals:
     """The accumulated results of the seeds that have been run."""
 
-    job: Job
+    job: SeedJob
     seeds: int = 0
     events: int = 0
-    failures: list[Outcome] = field(default_factory=list)
+    failures: list[SeedOutcome] = field(default_factory=list)
     coverage: dict[tuple[str, str, str], int] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: SeedOutcome) -> None:
         self.seeds += 1
         self.events += outcome.events
         if outcome.violation is not None:
             self.failures.append(outcome)
-        for place, count in outcome.coverage.items():
-            self.coverage[place] = self.coverage.get(place, 0) + count
+        for combination, count in outcome.coverage.items():
+            self.coverage[combination] = self.coverage.get(combination, 0) + count
         for name, count in outcome.counts.items():
             self.counts[name] = self.counts.get(name, 0) + count
 
@@ -52,7 +52,7 @@ class Tally:
 # --- Text output ---
 
 
-def marks() -> dict[str, str]:
+def phase_letters() -> dict[str, str]:
     """Assigns each phase the first letter of its name that no earlier phase uses."""
     taken: dict[str, str] = {}
     for phase in PHASES:
@@ -64,7 +64,7 @@ def coverage_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
     """Returns a table with a row per fault and a column per role. Each cell shows a letter for each phase reached, and a dot for the
     others.
     """
-    letters = marks()
+    letters = phase_letters()
     rows = []
     for fault in ENGINE_FAULTS:
         total = sum(count for (name, _, _), count in coverage.items() if name == fault)
@@ -78,15 +78,15 @@ def coverage_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
     ]
 
 
-def never_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
+def unreached_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
     """Summarizes the combinations that were never reached. Some are impossible, such as a transfer request to a node that is not the
     leader.
     """
     every = [(fault, role, phase) for fault in ENGINE_FAULTS for role in ROLES for phase in PHASES]
-    missing = sum(place not in coverage for place in every)
+    missing = sum(combination not in coverage for combination in every)
     lines = [f"Never reached: {missing:,} of {len(every):,} combinations."]
-    struck = {fault for fault, _, _ in coverage}
-    if quiet := [fault for fault in ENGINE_FAULTS if fault not in struck]:
+    injected = {fault for fault, _, _ in coverage}
+    if quiet := [fault for fault in ENGINE_FAULTS if fault not in injected]:
         lines += wrapped(f"Never injected: {', '.join(quiet)}.")
     return lines
 
@@ -99,7 +99,7 @@ def wrapped(text: str) -> list[str]:
     return wrap(text, LINE_WIDTH, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
 
 
-def failure_lines(tally: Tally) -> list[str]:
+def failure_lines(tally: SeedTotals) -> list[str]:
     failed = tally.failed()
     lines = []
     for seed, events, invariant, detail, command in failed[:FAILURES_SHOWN]:
@@ -109,7 +109,7 @@ def failure_lines(tally: Tally) -> list[str]:
     return lines
 
 
-def document(tally: Tally) -> dict[str, Json]:
+def document(tally: SeedTotals) -> dict[str, Json]:
     keys = ("seed", "events", "invariant", "detail", "replay")
     failures: list[Json] = [dict(zip(keys, failure)) for failure in tally.failed()]
     covered: list[Json] = [

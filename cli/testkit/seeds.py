@@ -12,7 +12,7 @@ from quorate.testkit.engine_simulator.engines import load
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class SeedJob:
     """Describes what to simulate, using only strings and numbers so that it can be sent to another process."""
 
     engine: str
@@ -27,7 +27,7 @@ class Job:
         [row] = [row for row in rows_of(self.engine) if row.name == self.ablation]
         return Subject(row.engine, row.node_class, row.disk_class, row.sessions)
 
-    def begin(self) -> "Callable[[int], Outcome]":
+    def begin(self) -> "Callable[[int], SeedOutcome]":
         return partial(run_seed, self, self.subject())
 
     def called(self, seed: int) -> str:
@@ -43,7 +43,7 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class SeedOutcome:
     """The result of one seed, reduced to what a report needs."""
 
     seed: int
@@ -54,16 +54,16 @@ class Outcome:
     counts: dict[str, int]
 
 
-def outcome(result: Result) -> Outcome:
+def outcome(result: Result) -> SeedOutcome:
     violation = None if result.violation is None else (result.violation.invariant, result.violation.detail)
-    return Outcome(result.seed, result.events, violation, result.coverage, {**result.sometimes, **result.counts})
+    return SeedOutcome(result.seed, result.events, violation, result.coverage, {**result.sometimes, **result.counts})
 
 
-def run_seed(job: Job, subject: Subject, seed: int) -> Outcome:
+def run_seed(job: SeedJob, subject: Subject, seed: int) -> SeedOutcome:
     return outcome(subject.run(replace(job.case, seed=seed)))
 
 
-def run_here(job: Job, seeds: Iterable[int]) -> Iterator[Outcome]:
+def run_in_process(job: SeedJob, seeds: Iterable[int]) -> Iterator[SeedOutcome]:
     """Runs the seeds sequentially in this process."""
     return map(job.begin(), seeds)
 

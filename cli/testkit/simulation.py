@@ -132,41 +132,45 @@ def sim(
     - `quorate sim --ablation VotesTwice --seeds 20 --shrink`
     """
     from quorate.cli.testkit import simulation_runs
-    from quorate.cli.testkit.seeds import Job
+    from quorate.cli.testkit.seeds import SeedJob
     from quorate.testkit.engine_simulator.case import Case
 
-    job = Job(known(engine), Case(seed or 0, steps, nodes, clients, None if only is None else numbers(only)), safeguard(engine, ablation))
+    job = SeedJob(
+        checked_engine(engine),
+        Case(seed or 0, steps, nodes, clients, None if only is None else numbers(only)),
+        checked_ablation(engine, ablation),
+    )
     many = {"--first-seed": first_seed, "--fresh": fresh or None, "--for": seconds, "--workers": workers}
     single = {"--only": only, "--trace": trace or None, "--whole-trace": whole_trace or None, "--trace-file": trace_file}
     if ablations:
         world = {"--nodes": nodes, "--clients": clients, "--ablation": ablation, "--seed": seed, "--shrink": shrink or None}
-        refuse(
+        reject_options(
             {**many, **single, **world}, "cannot be combined with --ablations; use --seeds to set how many seeds to try for each ablation"
         )
         from quorate.cli.testkit.ablation_table import run_table
 
         run_table(engine, seeds, json=json)
     elif seed is not None:
-        refuse({"--seeds": seeds, **many}, "applies to many seeds and cannot be combined with --seed")
-        simulation_runs.one(job, simulation_runs.ReportOptions(trace or whole_trace, whole_trace, trace_file, shrink, json))
+        reject_options({"--seeds": seeds, **many}, "applies to many seeds and cannot be combined with --seed")
+        simulation_runs.run_one(job, simulation_runs.ReportOptions(trace or whole_trace, whole_trace, trace_file, shrink, json))
     else:
-        refuse(single, "applies to a single seed and requires --seed")
+        reject_options(single, "applies to a single seed and requires --seed")
         if fresh and first_seed is not None:
             raise UsageError("--fresh chooses the first seed; omit --first-seed")
         first = simulation_runs.fresh_seed() if fresh else first_seed or 0
         if fresh:
             output.error_line(f"first seed: {first}")  # Print this immediately, so that an interrupted run can be repeated.
-        simulation_runs.many(job, first, seeds or (None if seconds else SEEDS), workers, seconds, small=shrink, json=json)
+        simulation_runs.run_many(job, first, seeds or (None if seconds else SEEDS), workers, seconds, small=shrink, json=json)
 
 
-def refuse(given: Mapping[str, object], why: str) -> None:
+def reject_options(given: Mapping[str, object], reason: str) -> None:
     """Raises UsageError if any of these options was given."""
     for option, value in given.items():
         if value is not None:
-            raise UsageError(f"{option} {why}")
+            raise UsageError(f"{option} {reason}")
 
 
-def known(engine: str) -> str:
+def checked_engine(engine: str) -> str:
     from quorate.testkit.engine_simulator.engines import UnknownEngine, check
 
     try:
@@ -175,7 +179,7 @@ def known(engine: str) -> str:
         raise UsageError(str(error)) from None
 
 
-def safeguard(engine: str, name: str | None) -> str | None:
+def checked_ablation(engine: str, name: str | None) -> str | None:
     """Returns `name` after checking that it is in the engine's ablation table."""
     if name is None:
         return None

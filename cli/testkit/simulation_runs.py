@@ -9,10 +9,10 @@ from pathlib import Path
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.output import Json, Show, progress
+from quorate.cli.output import Json, ProgressCallback, progress
 from quorate.cli.testkit import seed_summary
-from quorate.cli.testkit.seed_summary import Tally
-from quorate.cli.testkit.seeds import Job, Outcome, run_here, until
+from quorate.cli.testkit.seed_summary import SeedTotals
+from quorate.cli.testkit.seeds import SeedJob, SeedOutcome, run_in_process, until
 from quorate.clock import monotonic, unix_ms
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.testkit.engine_simulator.case import Case
@@ -52,66 +52,72 @@ def cores() -> int:
 
 
 @contextmanager
-def outcomes(job: Job, seeds: Iterable[int], workers: int) -> Iterator[Iterator[Outcome]]:
+def outcomes(job: SeedJob, seeds: Iterable[int], workers: int) -> Iterator[Iterator[SeedOutcome]]:
     """Provides an iterator over the outcomes of the seeds as they complete. With one worker, the seeds run in this process."""
     if workers == 1:
-        yield run_here(job, seeds)
+        yield run_in_process(job, seeds)
     else:
         with WorkerPool(job, workers) as pool:
             yield (outcome for _, outcome in pool.run(seeds))
 
 
-def many(job: Job, first: int, seeds: int | None, workers: int | None, seconds: float | None, *, small: bool, json: bool) -> None:
+def run_many(job: SeedJob, first: int, seeds: int | None, workers: int | None, seconds: float | None, *, small: bool, json: bool) -> None:
     """Runs consecutive seeds starting at `first`, and reports the results."""
     wanted: Iterable[int] = count(first) if seeds is None else range(first, first + seeds)
     workers = min(workers or cores(), seeds or workers or cores())
-    sums, began, problem, interrupted = Tally(job), monotonic(), None, False
+    totals, began, problem, interrupted = SeedTotals(job), monotonic(), None, False
     with progress(seconds or seeds or 1, silent=json) as show:
         try:
             with outcomes(job, wanted if seconds is None else until(seconds, wanted), workers) as found:
                 for outcome in found:
-                    sums.add(outcome)
-                    show_rate(show, sums, monotonic() - began, by_time=seconds is not None)
+                    totals.add(outcome)
+                    show_rate(show, totals, monotonic() - began, by_time=seconds is not None)
         except KeyboardInterrupt:
             interrupted = True
         except WorkerDied as died:
             problem = died
     took = monotonic() - began
-    report(sums, first, took, workers, interrupted=interrupted, json=json)
+    report(totals, first, took, workers, interrupted=interrupted, json=json)
     if problem is not None:
         raise problem
-    if small and sums.failures and not interrupted:
-        report_seed(job, min(failure.seed for failure in sums.failures), ReportOptions(False, False, None, True, json))
-    if sums.failures:
+    if small and totals.failures and not interrupted:
+        report_seed(job, min(failure.seed for failure in totals.failures), ReportOptions(False, False, None, True, json))
+    if totals.failures:
         raise ExitWith(Exit.NO)
     if interrupted:
         raise ExitWith(Exit.INTERRUPTED)
 
 
-def show_rate(show: Show, sums: Tally, took: float, *, by_time: bool) -> None:
-    rate = sums.events / took if took else 0.0
-    show(took if by_time else sums.seeds, f"{counted(sums.seeds, 'seed')}, {len(sums.failures)} failed; {rate:,.0f} events per second")
+def show_rate(show: ProgressCallback, totals: SeedTotals, took: float, *, by_time: bool) -> None:
+    rate = totals.events / took if took else 0.0
+    show(
+        took if by_time else totals.seeds, f"{counted(totals.seeds, 'seed')}, {len(totals.failures)} failed; {rate:,.0f} events per second"
+    )
 
 
-def report(sums: Tally, first: int, took: float, workers: int, *, interrupted: bool, json: bool) -> None:
-    rate = sums.events / took if took else 0.0
+def report(totals: SeedTotals, first: int, took: float, workers: int, *, interrupted: bool, json: bool) -> None:
+    rate = totals.events / took if took else 0.0
     if json:
         figures: dict[str, Json] = {"workers": workers, "seconds": round(took, 3), "events_per_s": round(rate)}
-        output.document({**seed_summary.document(sums), "first_seed": first, "interrupted": interrupted, **figures})
+        output.document({**seed_summary.document(totals), "first_seed": first, "interrupted": interrupted, **figures})
         return
-    for text in (*seed_summary.failure_lines(sums), *seed_summary.coverage_lines(sums.coverage), *seed_summary.never_lines(sums.coverage)):
+    for text in (
+        *seed_summary.failure_lines(totals),
+        *seed_summary.coverage_lines(totals.coverage),
+        *seed_summary.unreached_lines(totals.coverage),
+    ):
         output.line(text)
-    for text in seed_summary.count_lines(sums.counts):
+    for text in seed_summary.count_lines(totals.counts):
         output.line(text)
-    which = f"{counted(sums.seeds, 'seed')} from {first}" + (", then interrupted" if interrupted else "")
-    fate = f"{len(sums.failures):,} failed" if sums.failures else "all passed"
-    output.line(f"{sums.job.what()}: {which}: {fate}; {sums.events:,} events in {took:.1f} s, {rate:,.0f} per second")
+    which = f"{counted(totals.seeds, 'seed')} from {first}" + (", then interrupted" if interrupted else "")
+    summary = f"{len(totals.failures):,} failed" if totals.failures else "all passed"
+    output.line(f"{totals.job.what()}: {which}: {summary}; {totals.events:,} events in {took:.1f} s, {rate:,.0f} per second")
 
 
 # --- One seed ---
 
 
-def report_seed(job: Job, seed: int, report_options: ReportOptions) -> Result:
+def report_seed(job: SeedJob, seed: int, report_options: ReportOptions) -> Result:
     """Runs one seed, shrinks it if requested, and reports the result."""
     subject = job.subject()
     traced = report_options.trace or report_options.file is not None
@@ -121,7 +127,7 @@ def report_seed(job: Job, seed: int, report_options: ReportOptions) -> Result:
     if report_options.small and result.violation is not None:
         with progress(RUNS_MAX, silent=report_options.json) as show:
             small = shrink(case, subject.run, progress=lambda runs, best: show(runs, f"{runs} runs; smallest: {best.options()}"))
-        document["shrunk_from"] = facts(job, case, result)
+        document["shrunk_from"] = result_json(job, case, result)
         document["runs"], document["minimal"] = small.runs, small.minimal
         if not report_options.json:
             output.line(shrink_summary(result, small))
@@ -130,7 +136,7 @@ def report_seed(job: Job, seed: int, report_options: ReportOptions) -> Result:
         write(report_options.file, result)
     if report_options.json:
         lines: dict[str, Json] = {"trace": list(result.lines)} if report_options.trace else {}
-        output.document({**facts(job, case, result), **document, **lines})
+        output.document({**result_json(job, case, result), **document, **lines})
     else:
         if report_options.trace:
             print_trace(result, whole=report_options.whole)
@@ -140,13 +146,13 @@ def report_seed(job: Job, seed: int, report_options: ReportOptions) -> Result:
     return result
 
 
-def one(job: Job, report_options: ReportOptions) -> None:
+def run_one(job: SeedJob, report_options: ReportOptions) -> None:
     """Runs and reports the job's own seed. The exit code shows whether it passed."""
     if report_seed(job, job.case.seed, report_options).violation is not None:
         raise ExitWith(Exit.NO)
 
 
-def facts(job: Job, case: Case, result: Result) -> dict[str, Json]:
+def result_json(job: SeedJob, case: Case, result: Result) -> dict[str, Json]:
     violation = result.violation
     strikes: list[Json] = [
         {"number": strike.number, "at_ms": strike.at_ns / MILLISECOND, "fault": recorded(strike.fault), "hit": strike.hit}
@@ -177,8 +183,8 @@ def size(result: Result) -> str:
 
 
 def shrink_summary(before: Result, small: Shrunk) -> str:
-    fate = "nothing more can be removed" if small.minimal else "it may be possible to remove more"
-    lines = [f"seed {before.seed}: {size(before)}", f"shrunk in {counted(small.runs, 'run')}: {size(small.result)}; {fate}"]
+    summary = "nothing more can be removed" if small.minimal else "it may be possible to remove more"
+    lines = [f"seed {before.seed}: {size(before)}", f"shrunk in {counted(small.runs, 'run')}: {size(small.result)}; {summary}"]
     lines += [f"{strike.at_ns / MILLISECOND:>12.3f} ms  {strike.number} {strike.fault} {strike.hit}" for strike in small.result.strikes]
     return "\n".join(lines)
 
@@ -199,7 +205,7 @@ def print_trace(result: Result, *, whole: bool) -> None:
         output.line(text)
 
 
-def print_result(job: Job, case: Case, result: Result) -> None:
+def print_result(job: SeedJob, case: Case, result: Result) -> None:
     if result.violation is None:
         output.line(f"{job.what()}: seed {result.seed} passed: {size(result)}; fingerprint {result.fingerprint:016x}")
         return

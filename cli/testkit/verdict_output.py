@@ -84,11 +84,11 @@ def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str)
     cells = []
     for name, index, state in rows:
         each = finding.operations[index]
-        said = formatting.shorten(formatting.operation(each, with_key=each.key != finding.key), COLUMNS_MAX)
+        text = formatting.shorten(formatting.operation(each, with_key=each.key != finding.key), COLUMNS_MAX)
         cells.append(
             [
                 *([name] if with_names else []),
-                said,
+                text,
                 str(each.process),
                 str(each.line or ""),
                 *([visible(state)] if with_states else []),
@@ -100,5 +100,5 @@ def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str)
 def _hidden(number: int, noun: str, plural: str = "") -> None:
     """Prints the number of omitted items, if there are any."""
     if number > 0:
-        said = f"{number:,} {plural}" if plural and number > 1 else counted(number, noun)
-        output.line(f"... {said} not shown; --html and --json have more.")
+        text = f"{number:,} {plural}" if plural and number > 1 else counted(number, noun)
+        output.line(f"... {text} not shown; --html and --json have more.")

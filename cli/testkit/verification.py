@@ -108,8 +108,8 @@ def verify(
     codes: set[int] = set()
     for file in files:
         try:
-            with _busy(f"checking {_name(file)}"):
-                checked = _judge(file, model, level, budget, options)
+            with _spinner(f"checking {_name(file)}"):
+                checked = _check_file(file, model, level, budget, options)
         except (QuorateError, OSError) as error:
             output.error_line(f"error: {_message(file, error)}")
             codes.add(int(Exit.UNREADABLE))
@@ -157,7 +157,7 @@ def _name(file: str) -> str:
     return "standard input" if file == STDIN else file
 
 
-def _judge(file: str, model: str | None, level: str | None, budget: "Budget", options: list[str]) -> "Checked":
+def _check_file(file: str, model: str | None, level: str | None, budget: "Budget", options: list[str]) -> "Checked":
     """Checks one file and returns the verdict. Raises BadHistory, BadRequest or OSError."""
     from quorate.testkit.checkers.checks import CHECKS, check
     from quorate.testkit.checkers.histories.files import read, read_stream
@@ -178,7 +178,7 @@ def _message(file: str, error: QuorateError | OSError) -> str:
     return f"cannot read {_name(file)}: {error.strerror or error}"
 
 
-def _busy(words: str) -> AbstractContextManager[object]:
+def _spinner(words: str) -> AbstractContextManager[object]:
     """Shows a spinner while the check is running, if standard error is a terminal."""
     if not sys.stderr.isatty():
         return nullcontext()

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from quorate.clock import Timing, to_ms, unix_ms
 from quorate.errors import BadRequest, QuorateError
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Contender, LockHandle, LockRequest
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import Busy, LockLost
@@ -115,7 +115,7 @@ class Waiter(ABC):
     def _log_wait(self) -> None:
         if self.wanted.kind == "election" or self.wanted.is_idle:
             return  # Long waits are normal for these contenders.
-        program_logger().warning("still waiting for a lock", reason=str(self.failure_error()))
+        application_logger().warning("still waiting for a lock", reason=str(self.failure_error()))
 
     def description(self) -> str:
         """Returns the JSON description that other processes see. `contender_of` decodes it."""

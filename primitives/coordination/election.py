@@ -12,7 +12,7 @@ from types import TracebackType
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.errors import BadRequest, Forbidden, QuorateError
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockRequest
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.blocks import BlockCancellation
@@ -154,7 +154,7 @@ class Election:
             except LockLost:
                 continue  # Only the position in the queue was lost, so the candidate joins again.
             except QuorateError as error:
-                program_logger().warning("cannot campaign for leadership", name=self._wanted.name, reason=str(error))
+                application_logger().warning("cannot campaign for leadership", name=self._wanted.name, reason=str(error))
                 await asyncio.sleep(BACKOFF_S)
 
     async def _lead(self, term: LeaderTerm, function: LeaderFunction) -> None:
@@ -177,7 +177,7 @@ class Election:
             reason = str(term.loss()) if term.lost.is_set() else ""
             self._events.publish(LeadershipEnded(term.name, token, reason))
             if reason:
-                program_logger().warning("leadership lost", reason=reason)
+                application_logger().warning("leadership lost", reason=reason)
             if error is not None and not ended_by_loss:
                 raise error  # The error propagates even if the exit of the block has cancelled the release.
 

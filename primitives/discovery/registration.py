@@ -18,7 +18,7 @@ from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.kv_api import commands
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession, WriteBatch
@@ -162,7 +162,7 @@ class Registration(RenamedMembers):
                 failed_count = 0
             except QuorateError as error:
                 if not failed_count:
-                    program_logger().warning(
+                    application_logger().warning(
                         "cannot register the instance", service=self.name, address=self.instance.address, reason=str(error)
                     )
                 self._is_outdated.set()
@@ -176,7 +176,7 @@ class Registration(RenamedMembers):
             is_healthy = failed_count < (FAILURES_MAX if self.is_healthy else 1)
             if is_healthy != self.is_healthy:
                 self.is_healthy = is_healthy
-                log = program_logger().info if is_healthy else program_logger().warning
+                log = application_logger().info if is_healthy else application_logger().warning
                 log("instance is " + ("healthy" if is_healthy else "unhealthy"), service=self.name, address=self.instance.address)
                 self._is_outdated.set()
             await sleep(self._store.timing, self._check_every_ms if is_healthy else min(self._check_every_ms, UNHEALTHY_MS))
@@ -215,7 +215,7 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
                 answer = check()
                 return (await answer if isawaitable(answer) else answer) is not False
         except Exception as error:
-            program_logger().debug("health check failed", reason=repr(error))
+            application_logger().debug("health check failed", reason=repr(error))
             return False
 
     return succeeds

@@ -14,7 +14,7 @@ from types import TracebackType
 from quorate.clock import Cancellable, LoopTiming, Timing
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.primitives.events import Events
 from quorate.primitives.gossip.collections import GossipCounter, GossipMap, GossipSet
 from quorate.primitives.gossip.format import decode, encode, is_reachable, tags_bytes
@@ -200,7 +200,7 @@ class Gossip:
             await self._network.close()
             raise
         if self._keyring is None and not ip_address(split_address(address)[0]).is_loopback:
-            program_logger().warning("gossip is not encrypted or authenticated", address=address, remedy="give all members a key_file")
+            application_logger().warning("gossip is not encrypted or authenticated", address=address, remedy="give all members a key_file")
         self._node = GossipNode(self.name, address, rng=self._rng, tags=self._tags, join=self._join, options=self._options)
         self._tick()
         return self
@@ -252,7 +252,7 @@ class Gossip:
             packet = decode(data)
         except ValueError as error:
             self.malformed_count += 1
-            program_logger().debug("malformed gossip packet", sender=sender, reason=str(error))
+            application_logger().debug("malformed gossip packet", sender=sender, reason=str(error))
             return
         self._node.receive(sender, packet, is_stream=is_stream)
         self._apply_effects()
@@ -261,12 +261,12 @@ class Gossip:
         self.refused_count += 1
         if (now_ms := self._clock.now_ms()) >= self._warning_due_ms:
             self._warning_due_ms = now_ms + WARNING_MS
-            program_logger().warning("gossip packet refused", sender=sender, reason=reason, count=self.refused_count)
+            application_logger().warning("gossip packet refused", sender=sender, reason=reason, count=self.refused_count)
 
     def _apply_effects(self) -> None:
         effects = self._started.take()
         for event in effects.events:
-            log = program_logger().warning if isinstance(event, NameTaken) else program_logger().info
+            log = application_logger().warning if isinstance(event, NameTaken) else application_logger().info
             log(LOG_MESSAGES[type(event)], name=event.peer.name, address=event.peer.address)
             self._events.publish(event)
         for send in effects.sends:

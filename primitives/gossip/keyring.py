@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest
 from quorate.inputs.files import TEXT_BYTES_MAX, expand_path, read_bytes, read_lines
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 
 MARK = b"\xc1"
 """The first byte of an encrypted packet. No msgpack value begins with this byte, so no unencrypted packet does."""
@@ -53,11 +53,11 @@ class Keyring:
             keys = _read_keys(self._path)
         except BadRequest as error:
             if error.message != self._problem:
-                program_logger().warning("cannot reload the gossip keys; keeping the current ones", reason=error.message)
+                application_logger().warning("cannot reload the gossip keys; keeping the current ones", reason=error.message)
             self._problem = error.message
             return
         if keys != self._keys:
-            program_logger().info("gossip keys reloaded", count=len(keys))
+            application_logger().info("gossip keys reloaded", count=len(keys))
         self._keys, self._problem = keys, ""
 
     def encrypt(self, data: bytes) -> bytes:

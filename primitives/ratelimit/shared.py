@@ -15,7 +15,7 @@ from quorate.clock import sleep
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.forks import call_in_forked_child
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.store import ClientStore
@@ -290,7 +290,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
 
     def _on_outage(self, monitor: OutageMonitor, error: QuorateError) -> None:
         if not self._is_disconnected:
-            program_logger().warning(
+            application_logger().warning(
                 "rate limiter disconnected from the cluster", name=self.name, reason=str(error), parts=self._share.parts
             )
             self._events.publish(LimiterDisconnected(str(error), self._share.parts))
@@ -298,13 +298,13 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
 
     def _on_response(self, monitor: OutageMonitor) -> None:
         if self._outages.pop(monitor, None) is not None and not self._is_disconnected:
-            program_logger().info("rate limiter reconnected to the cluster", name=self.name)
+            application_logger().info("rate limiter reconnected to the cluster", name=self.name)
             self._events.publish(LimiterReconnected())
 
     def _refuse_for_capacity(self, error: QuorateError) -> RateLimitDecision:
         if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
             self._warning_due_ms = now_ms + WARNING_MS
-            program_logger().warning(
+            application_logger().warning(
                 "rate limiter is rejecting requests because the cluster has no capacity", name=self.name, reason=str(error)
             )
         return RateLimitDecision(False, 0, RETRY_MS / 1000, self.rate.period_s)

@@ -17,7 +17,7 @@ SECRET_BYTES_MAX = 64 << 10
 CHUNK_BYTES = 64 << 10
 
 # UTF-32 comes first, because its little-endian byte order mark begins with the UTF-16 one.
-_MARKS = {
+_BOM_ENCODINGS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
@@ -25,8 +25,8 @@ _MARKS = {
 }
 _ZERO_PATTERNS = {"x000": "utf-32-le", "000x": "utf-32-be", "x0x0": "utf-16-le", "0x0x": "utf-16-be"}
 """Without a byte order mark, the zero bytes of the first ASCII characters identify the encoding (RFC 4627, section 3)."""
-_MARK = "\ufeff"
-_MARKS_AFTER_LINE_END = re.compile(f"\n{_MARK}+")
+_BOM = "\ufeff"
+_BOMS_AFTER_NEWLINE = re.compile(f"\n{_BOM}+")
 
 
 class InputTooLarge(ValueError):
@@ -76,7 +76,7 @@ def decode_text(data: bytes) -> str:
         text = data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as error:
         raise _undecodable(error, encoding, 1) from None
-    return _MARKS_AFTER_LINE_END.sub("\n", text.lstrip(_MARK))
+    return _BOMS_AFTER_NEWLINE.sub("\n", text.lstrip(_BOM))
 
 
 def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict") -> Iterator[str]:
@@ -97,12 +97,12 @@ def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict
             if (length := length + len(part)) > line_length_max:
                 raise InputTooLarge(f"line {number} is longer than the limit of {format_size(line_length_max, 'precise')}")
             if part.endswith("\n"):
-                yield "".join(parts).lstrip(_MARK)  # Concatenated files also have byte order marks on later lines.
+                yield "".join(parts).lstrip(_BOM)  # Concatenated files also have byte order marks on later lines.
                 number, length, parts = number + 1, 0, []
         if not chunk:
             break
         chunk = stream.read(CHUNK_BYTES)
-    if rest := "".join(parts).lstrip(_MARK):
+    if rest := "".join(parts).lstrip(_BOM):
         yield rest
 
 
@@ -115,5 +115,5 @@ def _undecodable(error: UnicodeDecodeError, encoding: str, first_line_number: in
 
 
 def _encoding_of(start: bytes) -> str:
-    marked = next((encoding for mark, encoding in _MARKS.items() if start.startswith(mark)), None)
+    marked = next((encoding for mark, encoding in _BOM_ENCODINGS.items() if start.startswith(mark)), None)
     return marked or _ZERO_PATTERNS.get("".join("x" if byte else "0" for byte in start[:4]), "utf-8")

@@ -11,7 +11,7 @@ import yaml
 from quorate.cluster.config.setting_values import WrittenFloat
 from quorate.errors import QuorateError
 from quorate.inputs import values
-from quorate.units import Ambiguous, parse_number, parse_whole_number
+from quorate.units import AmbiguousValue, parse_number, parse_whole_number
 
 T = TypeVar("T")
 SIZE_MAX = 1 << 20
@@ -84,7 +84,7 @@ class Place:
         try:
             if low <= (found := parse_number(self.plain())) <= high:
                 return found
-        except Ambiguous as error:
+        except AmbiguousValue as error:
             raise self.wrong(str(error)) from None
         except ValueError:
             pass
@@ -94,7 +94,7 @@ class Place:
         self.number(low, high)
         try:
             return parse_whole_number(self.plain())
-        except Ambiguous as error:
+        except AmbiguousValue as error:
             raise self.wrong(str(error)) from None
         except ValueError:
             raise self.wrong(f"a whole number from {low} to {high}, not {self._shown}") from None

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from quorate.cluster.client import Subscription
 from quorate.errors import QuorateError
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.tasks import cancel_all
@@ -81,4 +81,4 @@ class Answering:
             has_committed = await database.settle(BranchId(self._coordinator, gid_of(id), database.name))
             await self._topics.write(Decide(id, has_committed))
         except Exception as error:
-            program_logger().warning("messages wait for a transaction that cannot be looked up yet", gid=gid_of(id), reason=str(error))
+            application_logger().warning("messages wait for a transaction that cannot be looked up yet", gid=gid_of(id), reason=str(error))

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from types import TracebackType
 
 from quorate.errors import BadRequest
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Participation, Status, current, described
 from quorate.transactions.commands import Taken
@@ -56,7 +56,7 @@ class JoinedTransaction(Participation):
     async def abandon(self) -> None:
         await super().abandon()
         for leftover in self.leftovers():
-            program_logger().error("a rollback is incomplete", gid=self.gid, difference=leftover)
+            application_logger().error("a rollback is incomplete", gid=self.gid, difference=leftover)
 
     async def vote(self) -> str:
         """Prepares this service's branches, and returns the value for the `Quorate-Transaction` header of the response.
@@ -73,7 +73,7 @@ class JoinedTransaction(Participation):
                 except Exception as error:
                     self.fail(error)
                     # The header says only that the service failed, and no exception reaches the application.
-                    program_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=described(error))
+                    application_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=described(error))
             if self.failure is not None:
                 await self.abandon()
                 self._answer = f"{self.gid}; failed=1"

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 from msgpack import unpackb
 
 from quorate.errors import BadRequest, Unavailable
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, UndoingResource
 
@@ -87,7 +87,7 @@ class Participants:
             try:
                 await self.open(resource, coordinator)
             except Unavailable as error:
-                program_logger().warning("a database cannot be reached yet", database=resource.name, reason=str(error))
+                application_logger().warning("a database cannot be reached yet", database=resource.name, reason=str(error))
 
     async def start_services(self) -> None:
         for service in self.services:

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from functools import cache
 from types import FrameType
 
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.log import settled
 
@@ -123,7 +123,7 @@ def warn_if_response_was_sent() -> None:
 
 @cache
 def _warn_once() -> None:
-    program_logger().warning(
+    application_logger().warning(
         "a transaction in a FastAPI dependency commits after the response has been sent, so a client can get 200 for a write that is "
         "rolled back; add the middleware: app.add_middleware(Join, coordinator=tx)"
     )

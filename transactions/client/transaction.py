@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import TypeVar, cast
 
 from quorate.errors import BadRequest, QuorateError, Uncertain
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Part, Participation, PartStatus, Status, cannot_follow, current, described
 from quorate.transactions.client.responses import (
@@ -290,7 +290,7 @@ class Transaction(Participation):
                 await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_S)
             except QuorateError as error:
                 # Nobody else can ask for a commit, so the log will say the same, at the deadline at the latest.
-                program_logger().warning("the coordinator was not told of a rollback", gid=self.gid, reason=str(error))
+                application_logger().warning("the coordinator was not told of a rollback", gid=self.gid, reason=str(error))
         await self._finish(commit=False)
 
     async def _finish(self, *, commit: bool) -> None:
@@ -315,7 +315,7 @@ class Transaction(Participation):
         self._become(Status.ENDED)
         if self.outcome is Outcome.MIXED:
             # The application may be handling an exception of its own, and never look at the outcome.
-            program_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self.differences))
+            application_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self.differences))
 
     async def _verdict(self, decision: Outcome) -> Verdict:
         """Judges the branches of this process and, after a rollback, those of the services that joined."""
@@ -338,7 +338,7 @@ class Transaction(Participation):
         try:
             state, note = await self.participants.finish(self.log.id, self.gid, branch, commit=commit)
         except Exception as error:
-            program_logger().warning(
+            application_logger().warning(
                 "a branch could not be finished yet; it is tried again", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
             )
             self._results[branch.id] = branch._replace(note=described(error))

@@ -8,7 +8,7 @@ from msgpack import unpackb
 
 from quorate.cluster.client import Subscription
 from quorate.errors import QuorateError
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, Mode, capability
@@ -86,7 +86,7 @@ class Worker:
             try:
                 state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit)
             except Exception as error:
-                program_logger().warning("a branch cannot be finished yet", gid=gid, branch=branch.id, reason=str(error))
+                application_logger().warning("a branch cannot be finished yet", gid=gid, branch=branch.id, reason=str(error))
                 await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error}")
             else:
                 if branch.mode == Mode.AT and not commit:

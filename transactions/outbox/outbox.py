@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, Unavailable
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.transactions.client.participants import Service
 from quorate.transactions.outbox.administration import Administration, Survey
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, encode, encode_headers
@@ -102,7 +102,7 @@ class Outbox(Service):
         try:
             await self._create()
         except Unavailable as error:
-            program_logger().warning("a database cannot be reached yet", database=self._connections.name, reason=str(error))
+            application_logger().warning("a database cannot be reached yet", database=self._connections.name, reason=str(error))
         if self._publisher is not None:
             self._destination = Destination(self._publisher)  # Its semaphore belongs to one event loop too.
             self._relay = Relay(self._connections.name, self._store, self._destination, self._settings)

@@ -15,7 +15,7 @@ from random import Random
 
 from quorate.backoff import Backoff
 from quorate.errors import QuorateError
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.transactions.outbox.evidence import Batch, Cause, Evidence, is_network_error
 from quorate.transactions.outbox.publisher import Destination, is_outage
 from quorate.transactions.outbox.store import Choice, Claimed, Returned, Store
@@ -228,7 +228,9 @@ class Relay:
     def _return(self, *returned: Returned) -> None:
         for each in returned:
             if each.is_dead:
-                program_logger().warning("a message is given up", database=self._name, reason=each.error, message=each.claimed.message.id)
+                application_logger().warning(
+                    "a message is given up", database=self._name, reason=each.error, message=each.claimed.message.id
+                )
         self._returned.extend(returned)
         self._has_results.set()
 
@@ -270,7 +272,7 @@ class Relay:
         return True
 
     def _complain(self, what: str, error: BaseException, **details: str) -> None:
-        program_logger().warning(what, database=self._name, reason=f"{type(error).__name__}: {error}", **details)
+        application_logger().warning(what, database=self._name, reason=f"{type(error).__name__}: {error}", **details)
 
 
 def _chains(claimed: Collection[Claimed]) -> Collection[list[Claimed]]:

@@ -87,7 +87,7 @@ def run(
     if config.logging.file is not None:
         check_log_file(config)
         hangup.log_to(config.logging.file)
-    logs.set_up(config.node, form=config.logging.format, level=config.logging.level)
+    logs.configure(config.node, form=config.logging.format, level=config.logging.level)
     raise_limit()
     conserve_address_space()
     for what in unknown_variables():

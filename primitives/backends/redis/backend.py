@@ -16,7 +16,7 @@ from weakref import WeakSet
 from quorate.clock import Cancellable, LoopTiming, sleep, to_ms, unix_ms
 from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
@@ -74,7 +74,7 @@ class SharedPoolState:
     def warn_about_channels(self, reason: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            program_logger().warning(
+            application_logger().warning(
                 f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock handovers",
                 server=self._server,
                 fix=f"ACL SETUSER <user> &{PREFIX}:* +publish +subscribe",

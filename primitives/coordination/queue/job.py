@@ -10,7 +10,7 @@ from quorate._renamed import RenamedMembers
 from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import QuorateError
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.primitives.backends.keys.store import KeyStore
 from quorate.primitives.blocks import BlockCancellation, time_limit
 from quorate.primitives.coordination.queue.claim import Claim
@@ -164,7 +164,7 @@ class Job(RenamedMembers):
             return
         letter = DeadLetter(self._token, self.value, self._failure_count, error, now_ms(timing))
         if await claim.end([*queue._layout.removal(claim.job), queue._dead_letters.insertion(letter)]):
-            program_logger().warning("a job became a dead letter", queue=queue.name, number=letter.number, error=error)
+            application_logger().warning("a job became a dead letter", queue=queue.name, number=letter.number, error=error)
 
     async def _wait_briefly(self, recording: "asyncio.Task[None]") -> None:
         with suppress(Busy):

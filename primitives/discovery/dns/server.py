@@ -28,7 +28,7 @@ from quorate.clock import LoopTiming, Timing, sleep
 from quorate.cluster.client import Client
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.discovery.directory import directory_of
@@ -226,7 +226,7 @@ class DnsServer:
                 is_confirmed = True
             except QuorateError as error:
                 if is_confirmed:  # The warning is logged once for each outage.
-                    program_logger().warning("cannot confirm DNS records with the cluster", reason=str(error))
+                    application_logger().warning("cannot confirm DNS records with the cluster", reason=str(error))
                 is_confirmed = False
 
     async def _confirm(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from quorate.cli.testkit import seed_summary, simulation
-from quorate.cli.testkit.seeds import Job, until
+from quorate.cli.testkit.seeds import SeedJob, until
 from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.campaign import EVENTS
 from quorate.testkit.engine_simulator.case import Case
@@ -19,7 +19,7 @@ from quorate.testkit.fault_names import ENGINE_FAULTS, recorded
 from quorate.testkit.worker_pool import WorkerDied, WorkerPool
 from tests.support.cli.command import Command
 
-SHORT = Job("raft", Case(0, 200))
+SHORT = SeedJob("raft", Case(0, 200))
 
 
 # --- many seeds ---
@@ -56,7 +56,7 @@ def test_the_coverage_names_every_combination_and_how_often_it_was_reached(quora
 
 
 def test_a_cell_shows_the_phases_that_were_reached() -> None:
-    letters = seed_summary.marks()
+    letters = seed_summary.phase_letters()
     [_, head, *rows] = seed_summary.coverage_lines({("kill", "leader", PHASES[0]): 2, ("kill", "leader", PHASES[-1]): 3})
 
     assert len(PHASES) == len(set(letters.values()))
@@ -101,7 +101,7 @@ def test_a_worker_that_dies_is_an_error_that_names_its_seed() -> None:
 
 
 def test_an_exception_in_a_worker_is_told_with_its_seed() -> None:
-    with WorkerPool(Job("raft", Case(0, None)), 1) as pool, pytest.raises(RuntimeError, match=r"broke on seed 4:\nTraceback"):
+    with WorkerPool(SeedJob("raft", Case(0, None)), 1) as pool, pytest.raises(RuntimeError, match=r"broke on seed 4:\nTraceback"):
         list(pool.run([4]))
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.testkit.chaos_views import as_json, event_line, link_words, show
+from quorate.cli.testkit.chaos_views import as_json, describe_link, event_line, show
 from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.local import LocalCluster
 from quorate.testkit.chaos.faults.devices import DeviceState
@@ -116,7 +116,7 @@ def link(**fault: object) -> LinkView:
     ],
 )
 def test_what_a_link_does_in_words(said: LinkView, words: str) -> None:
-    assert words == link_words(said)
+    assert words == describe_link(said)
 
 
 def seen() -> ClusterView:

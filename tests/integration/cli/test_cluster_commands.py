@@ -114,7 +114,7 @@ def test_a_replacement_that_failed_between_its_two_changes_says_what_to_run(
     served.do(lambda: cluster["n1"].handlers.update(reconfigure=reconfigure))
     served.do(lambda: cluster["n2"].handlers.update(identity=lambda connection, id: connection.reply(id, {"node": "n2", "storage": "new"})))
 
-    monkeypatch.setattr("quorate.cli.cluster.every_group.LOOK_S", PATIENCE_S if knows else 0.1)
+    monkeypatch.setattr("quorate.cli.cluster.every_group.PROGRESS_CHECK_TIMEOUT_S", PATIENCE_S if knows else 0.1)
     ran = typed("member", "replace", "n2")
 
     add = f"`quorate member add n2 --client {before['client_address']}`"

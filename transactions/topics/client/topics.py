@@ -16,7 +16,7 @@ from quorate.cluster.client import Client, Subscription
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
-from quorate.logs import program_logger
+from quorate.logs import application_logger
 from quorate.protocols.shared.sessions import Status
 from quorate.transactions.encoding import Forgotten, R, Request
 from quorate.transactions.records import State, pack
@@ -128,7 +128,7 @@ class Consuming:
 
     async def set_aside(self, sequence: int, failure_count: int, reason: str) -> None:
         """Makes a message a dead letter at once, by reporting all its remaining failures together."""
-        program_logger().warning("a message is set aside", topic=self.topic, group=self.group, number=sequence, reason=reason)
+        application_logger().warning("a message is set aside", topic=self.topic, group=self.group, number=sequence, reason=reason)
         for before in range(failure_count, max(FAILURES_MAX, failure_count + 1)):
             await self.topics.answer(self, Failure(sequence, before, -1, reason))
 
