@@ -1,1 +1,1 @@
-"""Tools that test a cluster and the programs on it: simulators, a fault proxy, chaos runs, history checkers and comparisons."""
+"""Tools for testing a cluster and the applications that use it: simulators, a fault proxy, chaos runs, history checkers and comparisons."""

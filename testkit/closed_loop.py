@@ -1,8 +1,8 @@
-"""The closed-loop load driver of all benchmarks, comparisons and chaos runs.
+"""The closed-loop load driver for all benchmarks, comparisons and chaos runs.
 
-Each loop sends its next request only after the previous one has ended, so the number of loops bounds the requests in flight, and an outage
-builds up no backlog. This module imports only the standard library: the load generators of scripts/bench also use it beside the clients of
-other systems and of other checkouts.
+Each loop sends its next request only after the previous one has completed. The number of loops therefore bounds the requests in flight, and
+no backlog builds up during an outage. This module imports only the standard library, because the load generators of scripts/bench also use
+it with the clients of other systems and other checkouts.
 """
 
 import asyncio
@@ -15,15 +15,15 @@ from random import Random
 from time import perf_counter
 
 ERROR_PAUSE_S = 0.01
-"""The default pause after a failed request, which keeps a loop from spinning while its server is down."""
+"""The default delay after a failed request, which keeps a loop from spinning while its server is down."""
 
 Loop = Coroutine[object, object, object]
 Requests = Iterable[Awaitable[object]]
-"""Creates each request when a loop asks for it, as `iter(function, None)` or a generator does. Loops may share one iterator."""
+"""An iterable that creates each request on demand, such as `iter(function, None)` or a generator. Loops may share one iterator."""
 
 
 class Spans:
-    """When successful requests began and ended, by `perf_counter`. Unlike tuples, plain floats cause no garbage collections."""
+    """The start and end times of successful requests, from `perf_counter`. Unlike tuples, plain floats trigger no garbage collections."""
 
     def __init__(self) -> None:
         self.begun: list[float] = []
@@ -34,14 +34,16 @@ class Spans:
 
 
 class Driver:
-    """Runs loops and records their requests. An error of the `tolerated` classes is counted; any other ends its loop and propagates."""
+    """Runs loops and records their requests. Errors of the `tolerated` classes are counted. Any other error ends its loop and
+    propagates.
+    """
 
     def __init__(self, *tolerated: type[Exception], error_pause_s: float = ERROR_PAUSE_S) -> None:
         self.stopping = asyncio.Event()
         self.recorded: list[Iterable[tuple[float, float]]] = []
-        """The spans of each loop. A loop that times its requests itself adds its own list."""
+        """The spans of each loop. A loop that does its own timing appends its own list."""
         self.errors: Counter[str] = Counter()
-        """Counts by the error's `code`, or by its class name if it has none."""
+        """The number of errors by `code`, or by class name for errors that have no code."""
         self.first_error: Exception | None = None
         self.measured_from, self.measured_until = 0.0, inf
         self._tolerated = tolerated
@@ -49,7 +51,10 @@ class Driver:
         self._tasks: list[asyncio.Task[object]] = []
 
     async def repeat(self, requests: Requests, spans: Spans | None = None, on_error: Callable[[Exception], None] | None = None) -> None:
-        """One loop: awaits the requests in turn until they run out or the driver stops. Its overhead is part of every measured figure."""
+        """Runs one loop, which awaits the requests in turn until they run out or the driver stops.
+
+        The overhead of this method is included in every measurement.
+        """
         spans = spans or Spans()
         self.recorded.append(spans)
         note_begun, note_ended, is_stopping = spans.begun.append, spans.ended.append, self.stopping.is_set
@@ -70,7 +75,7 @@ class Driver:
                 return
 
     async def paced(self, interval_s: float, rng: Random) -> AsyncIterator[None]:
-        """Yields once for each request of a loop, at random intervals of `interval_s` on average, until the driver stops."""
+        """Yields once per request, at random intervals that average `interval_s`, until the driver stops."""
         loop = asyncio.get_running_loop()
         at_s = loop.time() + interval_s * rng.random()
         while not self.stopping.is_set():
@@ -89,7 +94,7 @@ class Driver:
         self._tasks += map(asyncio.create_task, loops)
 
     def check(self) -> None:
-        """Raises the error that has ended a loop, if there is one."""
+        """Raises the error that ended a loop, if there is one."""
         for task in self._tasks:
             if task.done() and not task.cancelled():
                 task.result()
@@ -117,9 +122,9 @@ class Driver:
             await self.stop(timeout_s=0)
 
     async def measure(self, loops: Iterable[Loop], seconds: float | None, *, warm_s: float = 0.0, drain: bool = False) -> None:
-        """Runs the loops for `warm_s`, and then for a measured time of `seconds` or until their requests run out.
+        """Runs the loops for a warm-up of `warm_s`, and then measures them for `seconds` or until their requests run out.
 
-        With `drain`, the measured time also includes the requests that are still in flight at its end.
+        With `drain`, the measurement also waits for the requests that are still in flight at its end.
         """
         async with self.running(loops):
             if warm_s:
@@ -141,20 +146,20 @@ class Driver:
         return self.measured_until - self.measured_from
 
     def spans(self) -> Iterator[tuple[float, float]]:
-        """Yields when each successful request began and ended, also outside the measured time."""
+        """Yields the start and end time of every successful request, including those outside the measurement period."""
         return chain.from_iterable(self.recorded)
 
     def latencies_ms(self) -> list[float]:
-        """Returns the sorted latencies of the successful requests that ended in the measured time."""
+        """Returns the sorted latencies of the successful requests that ended during the measurement period."""
         return sorted((ended - begun) * 1000 for begun, ended in self.spans() if self.measured_from <= ended <= self.measured_until)
 
     def rate(self) -> float:
-        """Returns the successful requests per second of the measured time."""
+        """Returns the number of successful requests per second during the measurement period."""
         return sum(self.measured_from <= ended <= self.measured_until for _, ended in self.spans()) / self.measured_s
 
 
 async def measure(requests: Requests, in_flight: int, seconds: float | None = None, *, warm_s: float = 0.0, drain: bool = False) -> Driver:
-    """Measures `in_flight` loops that share `requests` and tolerate no error. `Driver.measure` explains the other arguments."""
+    """Measures `in_flight` loops that share `requests` and tolerate no errors. See `Driver.measure` for the other arguments."""
     driver = Driver()
     await driver.measure((driver.repeat(requests) for _ in range(in_flight)), seconds, warm_s=warm_s, drain=drain)
     return driver

@@ -1,4 +1,4 @@
-"""The harness of the demonstration programs in scripts/: a temporary cluster, the command line, tables and exit codes."""
+"""Support for the demonstration programs in scripts/: a temporary cluster, argument parsing, tables and exit codes."""
 
 import argparse
 import asyncio
@@ -26,7 +26,7 @@ def temporary_cluster(**options: Any) -> Iterator[LocalCluster]:
 
 
 def argument_parser(description: str | None, **defaults: float) -> argparse.ArgumentParser:
-    """Returns a parser with one option for each keyword, which has the type of its default."""
+    """Returns a parser with one option for each keyword argument. Each option has the type of its default."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, default in defaults.items():
         parser.add_argument(f"--{name}", type=type(default), default=default, help=f"default: {default}")
@@ -34,7 +34,7 @@ def argument_parser(description: str | None, **defaults: float) -> argparse.Argu
 
 
 def run(program: Coroutine[object, object, T], *, error_exit_code: int = 1) -> T:
-    """Returns the program's result. After Ctrl-C or a QuorateError the process exits without a traceback."""
+    """Runs the program and returns its result. On Ctrl-C or a QuorateError, the process exits without a traceback."""
     try:
         return asyncio.run(program)
     except KeyboardInterrupt:

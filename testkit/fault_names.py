@@ -1,6 +1,6 @@
-"""The names of faults, shared by chaos runs, the fault proxy and both simulators. The module is pure, so that the simulators can use it.
+"""The fault names that chaos runs, the fault proxy and both simulators share. This module does no I/O, so the simulators can import it.
 
-A name is a verb of `quorate chaos`. Where a simulator has several variants of one verb, further words follow it, as in "kill all".
+Each name is a verb of `quorate chaos`. If a simulator has several variants of a verb, further words follow it, as in "kill all".
 """
 
 VERBS = (
@@ -13,7 +13,7 @@ VERBS = (
 )
 """The faults of `quorate chaos`."""
 
-# A seed draws weights and faults by their position in these lists, so any change of their order changes the run of every seed.
+# A seed selects weights and faults by their position in these lists, so reordering them changes the run of every seed.
 _PARTITIONS = ("isolate", "isolate leader", "partition", "one-way", "bridge", "ring", "minority", "flapping", "swizzle")
 ENGINE_FAULTS = (
     *("kill", "kill soon", "kill at step", "kill repeatedly", "kill all", "pause"),
@@ -22,13 +22,13 @@ ENGINE_FAULTS = (
     *("slow-disk", "stall-disk", "fail-disk", "full-disk", "flip-bit", "wipe-disk"),
     *("clock drift", "clock", "transfer", "learner", "promote", "remove"),
 )
-"""What the engine simulator injects. `mix` is jitter, drop, duplicate and reorder at once; `promote` makes a learner a voter."""
+"""The faults that the engine simulator injects. `mix` combines jitter, drop, duplicate and reorder. `promote` makes a learner a voter."""
 NODE_FAULTS = (
     *("kill", "kill soon", "kill all", "pause"),
     *_PARTITIONS,
     *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
 )
-"""What the whole-node simulator injects. `snapshot` makes a node truncate its log, so that nodes that lag need the snapshot."""
+"""The faults that the whole-node simulator injects. `snapshot` makes a node compact its log, so that lagging nodes need the snapshot."""
 
 _RECORDED_AS = {
     "crash": "kill",
@@ -54,19 +54,19 @@ ALIASES = {
     "failing-disk": "fail-disk",
     "bit-flip": "flip-bit",
     "lose": "kill --lose-unsynced",
-    "tear": "kill --torn-tail",  # Only in scenarios of the engine simulator, which has no frames to tear.
+    "tear": "kill --torn-tail",  # This alias applies only to scenarios of the engine simulator, which has no frames to tear.
 }
-"""The other accepted names, each with the name that it stands for. Any name may also be written with `_` in place of `-`."""
+"""Maps each accepted alias to its canonical name. Any name may also be written with `_` in place of `-`."""
 
 _SPELLINGS = {name: name.replace("-", "_") for name in VERBS} | {name: alias.replace("-", "_") for alias, name in _RECORDED_AS.items()}
 
 
 def resolve(word: str) -> str:
-    """Returns the name that an alias stands for. Any other word is returned with `-` in place of `_`."""
+    """Returns the canonical name for an alias. Any other word is returned with `_` replaced by `-`."""
     word = word.replace("_", "-")
     return ALIASES.get(word, word)
 
 
 def recorded(name: str) -> str:
-    """Returns the spelling that JSON output and trace hashes use for a simulated fault in every release. Other names are unchanged."""
+    """Returns the stable spelling of a simulated fault for JSON output and trace hashes. Other names are returned unchanged."""
     return _SPELLINGS.get(name, name)

@@ -1,4 +1,4 @@
-"""Describes what a benchmark, comparison or chaos run was made on: the machine, the versions and the commit."""
+"""Describes the environment of a benchmark, comparison or chaos run: the machine, the package versions and the commit."""
 
 import os
 import platform
@@ -12,11 +12,11 @@ GIT_S = 10.0
 
 
 def facts() -> dict[str, str]:
-    """Returns the facts that the results of a comparison begin with."""
+    """Returns the description of the environment that is included in the results of a comparison."""
     return {
         "date": timestamp(),
         "machine": f"{os.cpu_count()} x {processor()}, kernel {platform.release()}",
-        "load average": f"{os.getloadavg()[0]:.2f} when it began",
+        "load average": f"{os.getloadavg()[0]:.2f} at the start",
         "Python": platform.python_version(),
         "packages": ", ".join(f"{name} {_version(name)}" for name in PACKAGES),
         "commit": commit() or "not a checkout",
@@ -39,11 +39,11 @@ def _version(name: str) -> str:
     try:
         return version(name)
     except PackageNotFoundError:
-        return "of this folder"
+        return "(not installed)"
 
 
 def commit(dirty_suffix: str = "-dirty") -> str | None:
-    """Returns the commit of the checkout that this code runs from, with the suffix if files have changed, or None outside a checkout."""
+    """Returns the commit of the checkout that this code runs from, or None outside a checkout. Local changes add `dirty_suffix`."""
     command = ["git", "describe", "--always", "--exclude=*", f"--dirty={dirty_suffix}", "--abbrev=12"]
     try:
         done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=GIT_S, check=True)

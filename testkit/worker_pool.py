@@ -1,7 +1,7 @@
-"""Worker processes that are given one task at a time.
+"""A pool of worker processes, each of which runs one task at a time.
 
-The rule it keeps: a worker never outlives this process, however it ends: it waits on a pipe whose other end is only here. A worker
-that dies is an error that names the task it was given. Which worker does which task changes nothing: what comes of it is its own.
+A worker never outlives its parent, however the parent exits, because it waits on a pipe whose other end only the parent holds. If a worker
+dies, the error names its task. Tasks are independent, so a result does not depend on which worker produces it.
 """
 
 import signal
@@ -18,11 +18,11 @@ from typing import Generic, Protocol, Self, TypeVar
 from quorate.errors import QuorateError
 
 STOP_S = 5.0
-"""A worker that was told to stop is in Python code and stops at once; one that does not is killed after this."""
+"""The time after which a terminated worker is killed. A worker is normally in Python code and exits immediately."""
 
 
 class WorkerDied(QuorateError):
-    """A worker process ended before it had done its task."""
+    """A worker process exited before it completed its task."""
 
     definite = False
 
@@ -34,24 +34,24 @@ Given = TypeVar("Given", covariant=True)
 
 
 class Work(Protocol[Taken, Given]):
-    """What a worker does. It is sent to another process, and so are tasks and answers."""
+    """The work that a worker performs. This object, the tasks and the results are all sent between processes."""
 
     def begin(self) -> Callable[[Taken], Given]:
-        """In the worker, once: what does a task."""
+        """Called once in each worker. Returns the function that runs a task."""
 
     def called(self, task: Taken) -> str:
-        """The task in an error: "seed 7"."""
+        """Returns a description of the task for error messages, such as "seed 7"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The work itself broke: a traceback."""
+    """The traceback of a task that raised an exception."""
 
     text: str
 
 
 class WorkerPool(Generic[Task, Answer]):
-    """So many workers, in a `with`."""
+    """A context manager that runs `count` worker processes."""
 
     def __init__(self, work: Work[Task, Answer], count: int) -> None:
         self._work = work
@@ -63,8 +63,9 @@ class WorkerPool(Generic[Task, Answer]):
         return list(self._workers.values())
 
     def __enter__(self) -> Self:
-        # Ctrl-C reaches every process of the terminal. The workers inherit that it is blocked, and leave it to us; we see it afterwards.
-        ensure_running()  # multiprocessing's own helper process; its start would unblock the signal again
+        # Ctrl-C reaches every process in the terminal. The workers inherit the blocked SIGINT, so only this process handles it, once it has
+        # unblocked the signal.
+        ensure_running()  # start multiprocessing's resource tracker first, because starting it unblocks the signal
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             self._start()
@@ -97,7 +98,7 @@ class WorkerPool(Generic[Task, Answer]):
                 process.join()
 
     def run(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, Answer]]:
-        """What came of the tasks, as it comes. Ends when all tasks that were taken are done."""
+        """Yields each task with its result, in order of completion, until all tasks that were taken from `tasks` are done."""
         left = iter(tasks)
         given: dict[Connection, Task] = {}
         for channel in self._workers:
@@ -111,7 +112,7 @@ class WorkerPool(Generic[Task, Answer]):
                     self._died(channel, given)
                 task = given[channel]
                 if isinstance(answer, Failed):
-                    raise RuntimeError(f"the simulator itself broke on {self._work.called(task)}:\n{answer.text}")
+                    raise RuntimeError(f"the simulator crashed on {self._work.called(task)}:\n{answer.text}")
                 self._give(channel, left, given)
                 yield task, answer
 
@@ -132,7 +133,7 @@ class WorkerPool(Generic[Task, Answer]):
 
 
 def serve(channel: Connection, work: Work[Task, Answer]) -> None:
-    """A worker: do the tasks that come, until whoever gives them is gone."""
+    """The main loop of a worker. It runs tasks until the parent closes the pipe."""
     do = work.begin()
     try:
         while True:

@@ -1,8 +1,9 @@
 """Claims about the engines, and the rules by which the measurements of a run confirm or refute them.
 
-Most claims have the form "A is lower than B". Such a claim is confirmed if A's whole interval (see measurements) lies below B's, refuted if
-it lies above or if both are the same single value, and otherwise not decided. Measurements are rounded to the digits that the table shows
-before they are compared. A claim without measurements is listed with the reason.
+Most claims have the form "A is lower than B". Such a claim is confirmed if A's entire confidence interval lies below B's. It is refuted if
+the interval lies above B's, or if both are the same single value. Otherwise it is not decided.
+
+Measurements are rounded to the precision of the table before they are compared. A claim without measurements is listed with the reason.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,13 +28,13 @@ from quorate.testkit.engine_simulator.measuring.partitions import NOBODY, SHAPES
 
 STRONG = ("zab", "kraft", "multipaxos")
 RATIO_AIM = 0.8
-"""Of Raft's writes per second."""
+"""The target throughput of each engine, as a fraction of Raft's."""
 BUSY = (64, 256)
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """ "`lower` has less of the row `key` than `higher`", under a condition."""
+    """The claim that, in one case, the engine `lower` has a lower value in the row `key` than the engine `higher`."""
 
     note: str
     case: str
@@ -42,12 +43,12 @@ class Comparison:
     higher: str
     unit: str
     what: str
-    """What was measured, for the evidence."""
+    """A description of the measured quantity, for the evidence text."""
     digits: int = 0
 
 
 def below(lower: Measurement, higher: Measurement) -> Verdict:
-    """Whether the first is lower."""
+    """Returns the verdict on the claim that `lower` is lower than `higher`."""
     if any(not each.exact and len(each.samples) < SAMPLES_MIN for each in (lower, higher)):
         return Verdict.NOT_DECIDED
     (lower_least, lower_most), (higher_least, higher_most) = lower.interval, higher.interval
@@ -58,57 +59,63 @@ def below(lower: Measurement, higher: Measurement) -> Verdict:
     return Verdict.NOT_DECIDED
 
 
-ELECTS_FASTER = "Raft, first come first served with random timeouts, elects faster than ZAB"
-FEWER_VOTES = "Raft's vote, first come first served, takes fewer messages than ZAB's vote by priority with its re-broadcast"
-ASKS_ONCE = "A vote by priority takes one round, where first come first served may take several"
-SERVES_FIRST = "Raft serves before it repairs its followers; ZAB aligns first, so its first write is later"
-ALIGNS_FIRST = "ZAB's alignment brings a follower that lags to the leader's log sooner than Raft's repair"
-CHEAPER_WRITES = "A write costs less with AppendEntries for everything (textbook Raft) than with commit notices of their own"
-CHEAPER_IDLE = "An idle cluster pays less for heartbeats that are AppendEntries (textbook Raft) than for messages of their own"
-NEVER_WAITS = "Our Raft's own heartbeats do not wait behind the disk; AppendEntries do, and reads with them"
-PROMISE_ONCE = "Multi-Paxos promises once and accepts many times; basic Paxos pays two phases for each value"
-SHORTER_PATH = "Fast Paxos commits in fewer message delays, since any node's proposal goes straight to the acceptors"
-GOES_ON = "A partition that leaves some node a majority does not stop the cluster"
-MAJORITY = "A write is acknowledged when the disks of a majority hold it, whatever is cut"
-PULL_COSTS = "Pull (KRaft) costs more messages a write than push (Raft)"
+ELECTS_FASTER = "Raft's first-come, first-served voting with randomized timeouts elects a leader faster than ZAB"
+FEWER_VOTES = "Raft's first-come, first-served voting takes fewer messages than ZAB's priority voting, which rebroadcasts votes"
+ASKS_ONCE = "Priority voting takes one round, while first-come, first-served voting may take several"
+SERVES_FIRST = "Raft serves its first write sooner than ZAB, which aligns its followers' logs before it serves"
+ALIGNS_FIRST = "ZAB's log alignment brings a lagging follower up to date sooner than Raft's log repair"
+CHEAPER_WRITES = "A write costs less with AppendEntries for everything (textbook Raft) than with separate commit notices"
+CHEAPER_IDLE = "An idle cluster sends less with AppendEntries as heartbeats (textbook Raft) than with separate heartbeat messages"
+NEVER_WAITS = "Separate heartbeats (Quorate's Raft) do not wait for the disk, while AppendEntries and the reads that depend on it do"
+PROMISE_ONCE = "Multi-Paxos runs phase 1 once for many values, while basic Paxos runs both phases for each value"
+SHORTER_PATH = "Fast Paxos commits in fewer message delays, because any node sends its proposals directly to the acceptors"
+GOES_ON = "The cluster stays available in a partition in which some node can still reach a majority"
+MAJORITY = "In any partition, a write is acknowledged only after it is durable on a majority"
+PULL_COSTS = "Pull replication (KRaft) takes more messages per write than push replication (Raft)"
 
 
 def comparisons() -> Iterator[Comparison]:
-    """In the order of the page."""
+    """Yields all comparisons in page order."""
     for case, words in CRASHES.items():
-        yield Comparison(ELECTS_FASTER, words, f"election.{case}.ms", "raft", "zab", "ms", "from the crash until somebody leads")
+        yield Comparison(ELECTS_FASTER, words, f"election.{case}.ms", "raft", "zab", "ms", "from the crash until a leader is elected")
     for case, words in CRASHES.items():
-        yield Comparison(FEWER_VOTES, words, f"election.{case}.messages", "raft", "zab", "messages", "until somebody leads")
+        yield Comparison(FEWER_VOTES, words, f"election.{case}.messages", "raft", "zab", "messages", "until a leader is elected")
     for nodes in LAG_NODES:
         for lag in LAGS:
-            needed = "whom a quorum needs" if nodes == LAG_NODES[0] else "without whom there is a quorum"
-            behind = f"{nodes} nodes, " + (f"a follower {lag:,} writes behind, {needed}" if lag else "nobody behind")
-            yield Comparison(SERVES_FIRST, behind, f"lag.{nodes}.{lag}.served", "raft", "zab", "ms", "from leading to the first write", 1)
+            needed = "needed for a quorum" if nodes == LAG_NODES[0] else "not needed for a quorum"
+            behind = f"{nodes} nodes, " + (f"a follower {lag:,} writes behind, {needed}" if lag else "no lagging follower")
+            yield Comparison(
+                SERVES_FIRST, behind, f"lag.{nodes}.{lag}.served", "raft", "zab", "ms", "from the election to the first write", 1
+            )
     for nodes in LAG_NODES:
         for lag in LAGS[1:]:
             behind = f"{nodes} nodes, {lag:,} writes behind"
-            key, what = f"lag.{nodes}.{lag}.aligned", "from the election until it has all"
-            yield Comparison(ALIGNS_FIRST, f"{behind}, against conflict hints", key, "zab", "raft", "ms", what, 1)
+            key, what = f"lag.{nodes}.{lag}.aligned", "from the election until the follower has caught up"
+            yield Comparison(ALIGNS_FIRST, f"{behind}, compared with conflict hints", key, "zab", "raft", "ms", what, 1)
             if lag <= TEXTBOOK_LAG_MAX:
-                yield Comparison(ALIGNS_FIRST, f"{behind}, against gradual back-off", key, "zab", TEXTBOOK, "ms", what, 1)
-    for other, against in (("zab", "against ZAB's COMMIT"), ("raft", "against our Raft's Commit")):
-        yield Comparison(CHEAPER_WRITES, f"messages of a lone write, {against}", "write.messages", TEXTBOOK, other, "messages", "a write")
-        yield Comparison(CHEAPER_WRITES, f"bytes of a lone write, {against}", "write.bytes", TEXTBOOK, other, "bytes", "a write")
+                yield Comparison(
+                    ALIGNS_FIRST, f"{behind}, compared with backtracking one entry at a time", key, "zab", TEXTBOOK, "ms", what, 1
+                )
+    for other, against in (("zab", "compared with ZAB's COMMIT"), ("raft", "compared with the Commit of Quorate's Raft")):
         yield Comparison(
-            CHEAPER_WRITES, f"messages, 64 in flight, {against}", "batch.messages.64", TEXTBOOK, other, "messages", "a write", 3
+            CHEAPER_WRITES, f"messages for a single write, {against}", "write.messages", TEXTBOOK, other, "messages", "per write"
         )
-    for other, against in (("zab", "against ZAB's PING"), ("raft", "against our Raft's Heartbeat")):
-        yield Comparison(CHEAPER_IDLE, f"messages, {against}", "idle.messages", TEXTBOOK, other, "messages", "a second", 1)
-        yield Comparison(CHEAPER_IDLE, f"bytes, {against}", "idle.bytes", TEXTBOOK, other, "bytes", "a second")
-    yield Comparison(NEVER_WAITS, "a read right after a write", "read.beside", "raft", TEXTBOOK, "fsyncs", "before the answer")
-    yield Comparison(PULL_COSTS, "messages of a lone write", "write.messages", "raft", "kraft", "messages", "a write")
-    yield Comparison(PULL_COSTS, "messages, 64 in flight", "batch.messages.64", "raft", "kraft", "messages", "a write", 3)
+        yield Comparison(CHEAPER_WRITES, f"bytes for a single write, {against}", "write.bytes", TEXTBOOK, other, "bytes", "per write")
+        yield Comparison(
+            CHEAPER_WRITES, f"messages, 64 in flight, {against}", "batch.messages.64", TEXTBOOK, other, "messages", "per write", 3
+        )
+    for other, against in (("zab", "compared with ZAB's PING"), ("raft", "compared with the Heartbeat of Quorate's Raft")):
+        yield Comparison(CHEAPER_IDLE, f"messages, {against}", "idle.messages", TEXTBOOK, other, "messages", "per second", 1)
+        yield Comparison(CHEAPER_IDLE, f"bytes, {against}", "idle.bytes", TEXTBOOK, other, "bytes", "per second")
+    yield Comparison(NEVER_WAITS, "a read right after a write", "read.beside", "raft", TEXTBOOK, "fsyncs", "before the response")
+    yield Comparison(PULL_COSTS, "messages for a single write", "write.messages", "raft", "kraft", "messages", "per write")
+    yield Comparison(PULL_COSTS, "messages, 64 in flight", "batch.messages.64", "raft", "kraft", "messages", "per write", 3)
     for key, what in (("write.messages", "messages"), ("write.delays", "message delays"), ("write.fsyncs", "fsyncs")):
-        yield Comparison(PROMISE_ONCE, what, key, "multipaxos", PAXOS, what, "a value")
+        yield Comparison(PROMISE_ONCE, what, key, "multipaxos", PAXOS, what, "per value")
     yield Comparison(SHORTER_PATH, "proposed at the leader", "write.delays", "fastpaxos", "raft", "message delays", "to commit")
     yield Comparison(SHORTER_PATH, "proposed at another node", "write.delays.other", "fastpaxos", "raft", "message delays", "to commit")
     yield Comparison(
-        SHORTER_PATH, "two proposed at once, at two nodes", "both.delays", "fastpaxos", "raft", "message delays", "to commit both"
+        SHORTER_PATH, "two concurrent proposals at different nodes", "both.delays", "fastpaxos", "raft", "message delays", "to commit both"
     )
 
 
@@ -126,7 +133,10 @@ def _compare(results: Results, comparison: Comparison) -> Claim | None:
 
 
 def _attempts(results: Results) -> Iterator[Claim]:
-    """A single second attempt proves that there can be one. That none was seen is no proof, so the evidence gives the number of seeds."""
+    """Yields the verdicts on the number of election attempts.
+
+    One repeated attempt proves that repeats can happen. Seeing none proves nothing, so the evidence states the number of seeds.
+    """
     for case, words in CRASHES.items():
         first, priority = (results.measurement(f"election.{case}.attempts", name) for name in ("raft", "zab"))
         if first is None or priority is None:
@@ -134,45 +144,47 @@ def _attempts(results: Results) -> Iterator[Claim]:
         several, again = (sum(attempts > 1 for attempts in figure.samples) for figure in (first, priority))
         verdict = Verdict.REFUTED if again and again >= several else Verdict.CONFIRMED if several and not again else Verdict.NOT_DECIDED
         seeds = counted(first.samples, "seed")
-        yield Claim(ASKS_ONCE, words, verdict, f"votes were asked for more than once in {several} (raft) and {again} (zab) of {seeds}")
+        yield Claim(ASKS_ONCE, words, verdict, f"the election took more than one attempt in {several} (raft) and {again} (zab) of {seeds}")
 
 
 def _goes_on(results: Results) -> Iterator[Claim]:
-    """In every measured partition some node still reaches a majority, so each engine has to go on."""
+    """Yields the verdicts on availability. In every measured partition some node still reaches a majority, so progress is possible."""
     for engine in results.engines:
         shapes = {shape.name: cell for shape in SHAPES if (cell := results.get(f"cut.{shape_key(shape.name)}.leader", engine)) is not None}
         if shapes:
             stopped = [name for name, leader in shapes.items() if NOBODY in str(leader)]
-            evidence = f"in the end nobody could write with: {'; '.join(stopped)}" if stopped else f"goes on in all of {len(shapes)} shapes"
+            evidence = f"writes stopped in: {'; '.join(stopped)}" if stopped else f"available in all {len(shapes)} partition shapes"
             yield Claim(GOES_ON, engine, Verdict.REFUTED if stopped else Verdict.CONFIRMED, evidence)
 
 
 def _majority(results: Results) -> Iterator[Claim]:
-    """Measured while the leader is cut off: what it acknowledges then is lost with its disk."""
+    """Yields the verdicts on durability while the leader is cut off. A write that the leader acknowledges then is lost if its
+    disk fails.
+    """
     for engine in results.engines:
         disks = results.measurement("cut.disks", engine)
         if disks is not None:
             verdict = Verdict.CONFIRMED if disks.least >= majority(ALONE.nodes) else Verdict.REFUTED
-            evidence = f"at least {number(disks.least, 0)} of {ALONE.nodes} disks, while {ALONE.about}"
+            evidence = f"at least {number(disks.least, 0)} of {ALONE.nodes} disks while {ALONE.about}"
             yield Claim(MAJORITY, engine, verdict, evidence)
 
 
 def _rates(results: Results) -> Iterator[Claim]:
-    """Whether the engines reach RATIO_AIM on live nodes."""
+    """Yields the verdicts on whether each engine reaches RATIO_TARGET on live nodes."""
     for name in STRONG:
         for in_flight in BUSY:
             ratio = results.measurement(f"live.ratio.{in_flight}", name)
             if ratio is not None:
                 yield Claim(
-                    f"{name} reaches at least {RATIO_AIM:.0%} of Raft's writes a second",
+                    f"{name} reaches at least {RATIO_AIM:.0%} of Raft's write throughput",
                     f"live, {in_flight} in flight",
                     _reaches(ratio),
-                    f"{in_words(ratio, '', 2)} of Raft's rate, round by round; {counted(ratio.samples, 'round')}",
+                    f"{in_words(ratio, '', 2)} of Raft's throughput in the same round; {counted(ratio.samples, 'round')}",
                 )
 
 
 def _reaches(ratio: Measurement) -> Verdict:
-    """At least RATIO_AIM; exactly that is enough."""
+    """Returns the verdict on the claim that `ratio` is greater than or equal to RATIO_TARGET."""
     short = below(ratio, exact(RATIO_AIM))
     if short is not Verdict.NOT_DECIDED or len(ratio.samples) < SAMPLES_MIN:
         return {Verdict.CONFIRMED: Verdict.REFUTED, Verdict.REFUTED: Verdict.CONFIRMED}.get(short, short)
@@ -187,7 +199,7 @@ def _live_election(results: Results) -> Iterator[Claim]:
 
 
 def evaluate(results: Results) -> tuple[list[Claim], list[tuple[str, str]]]:
-    """(claims with their verdicts, claims without measurements with the reason)."""
+    """Returns the claims with their verdicts, and the unmeasured claims with the reason for each."""
     claims: list[Claim] = []
     unmeasured: dict[tuple[str, str], list[str]] = {}
     asked = {row.key for section in results.about for row in section.rows}
@@ -212,10 +224,10 @@ def _why(results: Results, comparison: Comparison) -> str:
     absent = [name for name in (comparison.lower, comparison.higher) if name not in results.columns()]
     if absent:
         return f"{' and '.join(absent)} did not run"
-    return "its figures were not measured in this run"
+    return "the required values were not measured in this run"
 
 
 def count_verdicts(claims: list[Claim]) -> str:
-    """How many claims have each verdict."""
+    """Returns a summary of the number of claims with each verdict."""
     counts = {verdict: sum(claim.verdict is verdict for claim in claims) for verdict in Verdict}
     return ", ".join(f"{number(count, 0)} {verdict.value}" for verdict, count in counts.items() if count)

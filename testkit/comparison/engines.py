@@ -1,4 +1,4 @@
-"""The engines that can be compared, those that both the simulator and nodes run, with a node's default options."""
+"""The engines that can be compared, which are those that run both in the simulator and on nodes, with a node's default options."""
 
 import zlib
 from dataclasses import dataclass
@@ -23,38 +23,38 @@ REFERENCE = "raft"
 
 
 class UnknownEngine(QuorateError):
-    """There is no engine of that name; the message lists those that there are."""
+    """The engine name is unknown. The message lists the valid names."""
 
 
 def check(names: list[str]) -> tuple[str, ...]:
-    """The names, each once and in the order of `known`."""
+    """Validates the names and returns them without duplicates, in the order of ENGINES."""
     there = ENGINES
     for name in names:
         if name not in there:
-            raise UnknownEngine(f"there is no engine {name!r}; there are {', '.join(there)}")
+            raise UnknownEngine(f"unknown engine {name!r}; the engines are {', '.join(there)}")
     return tuple(name for name in there if name in names)
 
 
 def elects(name: str) -> bool:
-    """Whether another node takes over by itself when the leader dies; otherwise an operator promotes one."""
+    """Returns whether the engine fails over automatically. Otherwise an operator must promote a new leader."""
     return not _engine(name).manual_failover
 
 
 @dataclass(frozen=True, slots=True)
 class SimulatedEngine:
-    """One engine in the simulator."""
+    """An engine and its options in the simulator."""
 
     engine: Engine
     options: object
 
 
 def subject(name: str) -> SimulatedEngine:
-    """Textbook Raft has the options of ours."""
+    """Returns the named engine with a node's default options. Textbook Raft uses the options of Quorate's Raft."""
     return SimulatedEngine(_engine(name), options_of(defaults(REFERENCE if name == TEXTBOOK_RAFT.name else name)))
 
 
 def electorate(name: str, seed: int, *, nodes: int) -> Electorate:
-    """Simulated nodes that elect their leader with this engine, or with one of ALGORITHMS, which have no log."""
+    """Returns a simulated cluster that elects its leader with the named engine, or with one of the ALGORITHMS that have no log."""
     if name in ALGORITHMS:
         return advisory_electorate(name, seed, nodes=nodes)
     one = subject(name)
@@ -66,27 +66,27 @@ def _engine(name: str) -> Engine:
 
 
 def defaults(name: str) -> NodeConfig:
-    """The default settings of a node, independent of this process's environment."""
+    """Returns the default settings of a node, regardless of this process's environment."""
     return NodeConfig.model_construct(engine=name, timing=TimingConfig(), log=LogConfig())
 
 
 def timing() -> str:
-    """The default timing that all engines share, as a sentence."""
+    """Describes the default timing that all engines share."""
     its = TimingConfig()
     return (
-        f"tick {TICK_MS} ms, heartbeat {its.heartbeat_ms} ms, election timeout {its.election_timeout_ms} ms, lease {its.lease_ms} ms: "
-        "a node's defaults, on every engine"
+        f"tick {TICK_MS} ms, heartbeat {its.heartbeat_ms} ms, election timeout {its.election_timeout_ms} ms, lease "
+        f"{its.lease_ms} ms (the node defaults, for all engines)"
     )
 
 
 def wire_bytes(message: Message) -> int:
-    """The frame that a node puts on a peer's connection for this message: its payload, with checksum and group."""
+    """Returns the size of the frame that a node sends for `message`, including the checksum and the group name."""
     payload = encode(message)
     return len(pack((NOTIFICATION, "m", (DEFAULT_GROUP, zlib.crc32(payload), payload))))
 
 
 def paxos_bytes(message: Said) -> int:
-    """The same for a message of single-decree Paxos, which has no tag of its own: a node never sends one."""
+    """Returns the frame size of a single-decree Paxos message. Such messages have no tag, because nodes never send them."""
     row = [getattr(message, name) for name in message.__dataclass_fields__]
     payload = msgpack.packb([0, *row])
     return len(pack((NOTIFICATION, "m", (DEFAULT_GROUP, zlib.crc32(payload), payload))))

@@ -1,7 +1,7 @@
-"""Measurements on real nodes: three processes for each engine, and the real client in this process.
+"""Measurements on live nodes: three processes per engine, with the real client running in this process.
 
-Each round measures one load on every engine before the next load, and ratios are computed within a round, so that noise affects all engines
-alike. An engine that fails is left out from then on, and the results say why.
+Each round measures one load level on every engine before moving to the next level. Ratios are computed within a round, so that noise
+affects all engines equally. An engine that fails is excluded from then on, and the results give the reason.
 """
 
 import re
@@ -28,12 +28,12 @@ from quorate.testkit.comparison.simulated import MANUAL_FAILOVER
 from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT
 
 WRITERS = 4
-"""Operations in flight while the leader is killed."""
+"""The number of operations in flight while the leader is killed."""
 BEFORE_KILL_S = 0.5
 AFTER_KILL_S = 2.0
-"""Two election timeouts. An engine that has not recovered by then counts with this time."""
+"""Two election timeouts. If an engine has not recovered by then, this value is recorded as its failover time."""
 FAILOVER_S = BEFORE_KILL_S + AFTER_KILL_S + 2.0
-"""Including the restart of the node that was killed."""
+"""The estimated duration of a failover trial, including the restart of the killed node."""
 START_S = 3.0
 HTTP_S = 5.0
 COUNTERS = {
@@ -48,23 +48,23 @@ Show = Callable[[float, str], None]
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How much is measured."""
+    """The duration and the number of the live measurements."""
 
     seconds: float
-    """For each load on each engine."""
+    """The duration of each load level on each engine."""
     rounds: int
     trials: int
     workload: type[Workload] | None = None
-    """In place of writes."""
+    """A workload to run instead of plain writes."""
 
     def takes_s(self, engines: int) -> float:
-        """An estimate."""
+        """Returns the estimated duration of the plan."""
         rounds = self.rounds * len(IN_FLIGHT) * (WARM_S + self.seconds)
         return engines * (START_S + rounds + self.trials * FAILOVER_S)
 
 
 def counters(cluster: LocalCluster) -> dict[str, float]:
-    """Summed over all nodes."""
+    """Returns the value of each of the COUNTERS, summed over all nodes."""
     sums = dict.fromkeys(COUNTERS, 0.0)
     for name in cluster.names:
         with urllib.request.urlopen(f"http://{cluster.http_address(name)}/metrics", timeout=HTTP_S) as answer:
@@ -75,14 +75,14 @@ def counters(cluster: LocalCluster) -> dict[str, float]:
 
 
 def figures(load: Driver, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
-    """The figures of one load. The counters `before` and `after` include the warm-up, so its operations share the cost."""
+    """Returns the results of one load level. The counters include the warm-up, so costs are divided by all operations, including those."""
     latencies_ms, operations = load.latencies_ms(), sum(1 for _ in load.spans())
     costs = {key: (after[key] - before[key]) / operations for key in before}
     return {"rate": load.rate(), "p50": quantile(latencies_ms, 0.5), "p99": quantile(latencies_ms, 0.99), **costs}
 
 
 class LiveMeasurement:
-    """The clusters that run, and what was measured on each."""
+    """The running clusters and the samples that were measured on each."""
 
     def __init__(self, engines: tuple[str, ...], plan: Plan, results: Results, show: Show) -> None:
         self._plan = plan
@@ -91,10 +91,10 @@ class LiveMeasurement:
         self._engines = engines
         self._clusters: dict[str, LocalCluster] = {}
         self._samples: dict[tuple[str, str], list[float]] = {}
-        """By row and engine."""
+        """The samples, by row and engine."""
         self._done_s = 0.0
         self._rows = "live" if plan.workload is None else "workload"
-        """The section of the results that the figures belong to."""
+        """The key prefix of the result rows."""
 
     def run(self) -> None:
         with ExitStack() as stack:
@@ -111,7 +111,7 @@ class LiveMeasurement:
                 self._round(round_)
             for trial in range(self._plan.trials):
                 for engine in list(self._clusters):
-                    self._step(f"trial {trial + 1}: the leader of {engine} is killed", FAILOVER_S)
+                    self._step(f"trial {trial + 1}: killing the leader of {engine}", FAILOVER_S)
                     if elects(engine):
                         with self._leave_out_on_error(engine):
                             self._fail_over(engine)
@@ -119,19 +119,19 @@ class LiveMeasurement:
 
     @contextmanager
     def _leave_out_on_error(self, engine: str) -> Iterator[None]:
-        """After an error, the engine is left out and the results say why."""
+        """Excludes the engine from further measurements if the block fails, and records the reason in the results."""
         try:
             yield
         except (QuorateError, OSError) as error:
             self._clusters.pop(engine, None)
-            self._results.missing.append((f"{engine} on live nodes, from then on", str(error)))
+            self._results.missing.append((f"remaining live measurements of {engine}", str(error)))
 
     def _step(self, words: str, takes_s: float) -> None:
         self._show(self._done_s, words)
         self._done_s += takes_s
 
     def _round(self, round_: int) -> None:
-        """Every load on every engine; each round starts with another engine."""
+        """Measures every load level on every engine. Each round starts with a different engine."""
         for in_flight in IN_FLIGHT:
             engines = list(self._clusters)
             turn = round_ % max(len(engines), 1)
@@ -146,7 +146,7 @@ class LiveMeasurement:
         load = self._load(cluster, in_flight, seconds)
         after = counters(cluster)
         if not load.rate():
-            raise QuorateError(f"not one operation in {seconds:g} s with {in_flight} in flight")
+            raise QuorateError(f"no operation succeeded in {seconds:g} s with {in_flight} in flight")
         for key, figure in figures(load, before, after).items():
             self._add_sample(f"{self._rows}.{key}.{in_flight}", engine, figure)
 
@@ -190,5 +190,5 @@ class LiveMeasurement:
 
 
 def measure(engines: tuple[str, ...], plan: Plan, results: Results, show: Show) -> None:
-    """Start a cluster of each engine, measure them in turns, and end them."""
+    """Starts a cluster for each engine, measures the clusters in turn, and stops them."""
     LiveMeasurement(engines, plan, results, show).run()

@@ -1,4 +1,4 @@
-"""The load on live nodes: writes of this package's own, or the workload of a service, each in closed loops."""
+"""Closed-loop load for live nodes: either plain writes or the workload of a service."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -17,14 +17,14 @@ from quorate.testkit.closed_loop import Driver
 VALUE = b"v" * 100
 KEYS = 10_000
 WARM_S = 0.3
-"""Until the client has its connections, the leader and a session, and batches have reached their size."""
+"""The warm-up time, in which the client connects, finds the leader and opens a session, and batches reach their steady size."""
 RETRY_S = 0.005
 UNLIMITED = 10**9
-"""Operations a second that a workload may begin: more than there will be."""
+"""A rate limit, in operations per second, that no workload reaches."""
 
 
 async def write(addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]) -> Driver:
-    """Measures the puts of one client. `meanwhile` runs in a thread during the measured time."""
+    """Measures the puts of one client. `meanwhile` runs in a thread during the measurement."""
     driver, rng = Driver(QuorateError, error_pause_s=RETRY_S), Random(0)
     async with connect(",".join(addresses.values()), credentials=Credentials()) as client:
         puts = iter(lambda: client.put(f"compare/{rng.randrange(KEYS):05}", VALUE), None)
@@ -41,7 +41,7 @@ async def _measure(driver: Driver, seconds: float, meanwhile: Callable[[], None]
 
 
 class _Clock:
-    """The time since it was made, as a workload takes it."""
+    """A workload clock that returns the time since its creation."""
 
     def __init__(self) -> None:
         self.began = perf_counter()
@@ -53,8 +53,7 @@ class _Clock:
 async def run_workload(
     kind: type[Workload], addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]
 ) -> Driver:
-    """The same for a workload with so many clients, of which each has one operation at a time. Its history is kept in memory and not
-    checked."""
+    """Measures a workload of `in_flight` clients, each with one operation at a time. The history is kept in memory and is not checked."""
     driver, clock = Driver(), _Clock()
     with Recorder(now_ns=clock.now_ns, model=kind.models[0]) as recorder:
         async with kind(Load(clients=in_flight, rate=UNLIMITED), addresses, recorder, clock, 0) as workload:

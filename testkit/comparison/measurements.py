@@ -1,8 +1,10 @@
-"""What was measured: samples, their median, and the confidence interval of the median.
+"""Samples, their median, and the confidence interval of the median.
 
-Two measurements differ only if their intervals do not touch. The interval comes from order statistics, without an assumption about the
-distribution: it contains the true median in at least 95 of 100 cases. Fewer than SAMPLES_SURE samples have no such interval, so their
-whole range is taken; fewer than SAMPLES_MIN decide nothing. A count that is the same in every run is exact.
+Two measurements count as different only if their intervals do not overlap. The interval is based on order statistics and assumes no
+particular distribution. It contains the true median with a probability of at least 95%.
+
+With fewer than SAMPLES_FOR_INTERVAL samples there is no such interval, so the full range is used. Fewer than SAMPLES_MIN samples decide
+nothing. A count that is the same in every run is exact.
 """
 
 from collections.abc import Iterable, Sequence
@@ -10,28 +12,28 @@ from dataclasses import dataclass
 from statistics import median
 
 UNSURE_TAILS = 40
-"""Each end of the interval is wrong in one of 40 cases, both together in one of 20."""
+"""The inverse of the error probability at each end of the interval. Both ends together give 1 in 20."""
 SAMPLES_SURE = 6
-"""With five samples even the whole range misses the median too often: 2 * 0.5**5 > 0.05."""
+"""The minimum for a 95% interval. With five samples, even the full range misses the median too often: 2 * 0.5**5 > 0.05."""
 SAMPLES_MIN = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One sample for each seed, round or trial, or one exact count."""
+    """One sample per seed, round or trial, or a single exact count."""
 
     samples: tuple[float, ...]
     exact: bool = False
 
     def __post_init__(self) -> None:
-        assert self.samples, "a measurement has at least one sample"
+        assert self.samples, "a measurement must have at least one sample"
 
     @property
     def median(self) -> float:
         return median(self.samples)
 
     def rounded(self, digits: int) -> "Measurement":
-        """As the table shows it."""
+        """Returns a copy whose samples are rounded to the precision of the table."""
         return Measurement(tuple(round(sample, digits) for sample in self.samples), self.exact)
 
     @property
@@ -48,7 +50,7 @@ class Measurement:
         ranked, count = sorted(self.samples), len(self.samples)
         left_out = -1
         heads, ways, fewer = 0, 1, 1
-        # Without k samples at either end, the interval misses the median as often as `count` coins show at most k heads or tails.
+        # With k samples dropped at each end, the interval misses the median as often as `count` coin tosses give at most k heads or tails.
         while fewer * UNSURE_TAILS <= 2**count:
             left_out = heads
             heads += 1
@@ -59,7 +61,7 @@ class Measurement:
 
 
 Cell = Measurement | str
-"""One cell of the table: a measurement, or words where there is no number."""
+"""One cell of the table: a measurement, or text if there is no number."""
 
 
 def exact(value: float) -> Measurement:
@@ -71,7 +73,7 @@ def of(values: Iterable[float]) -> Measurement:
 
 
 def ratios(above: Measurement, below: Measurement) -> Measurement:
-    """Sample by sample: for rounds in which both were measured one after the other."""
+    """Divides two measurements sample by sample. Corresponding samples must come from the same round."""
     return of(one / other for one, other in zip(above.samples, below.samples, strict=True))
 
 
@@ -80,7 +82,7 @@ def number(value: float, digits: int) -> str:
 
 
 def in_words(figure: Measurement, unit: str, digits: int) -> str:
-    """For a sentence: the median with its interval."""
+    """Formats the median and its confidence interval for use in a sentence."""
     value = number(figure.median, digits)
     words = f"{value} {unit}".rstrip()
     if figure.exact:

@@ -1,7 +1,6 @@
-"""The page: one HTML file that needs no network, with the table, the drawings and the claims with their evidence.
+"""The HTML report: a self-contained file with the tables, the plots, and the claims with their evidence.
 
-Every sentence about an engine is computed from the measurements of this run. What was not measured, and what the measurements do not
-decide, is on the page with the reason.
+Every statement about an engine is computed from the measurements of the run. Unmeasured and undecided claims are listed with the reason.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,17 +22,17 @@ PACKAGE = "quorate.testkit.comparison"
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """One drawing with its caption, and `keys` where only colours distinguish its lines."""
+    """One plot with its caption. `keys` is the legend of a plot whose lines differ only in colour."""
 
     caption: str
     drawn: Markup
     keys: Sequence[tuple[str, str]] = ()
-    """(class, engine)."""
+    """The (CSS class, engine) of each legend entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One section of the table with its drawings."""
+    """One section of the page, with its table and plots."""
 
     title: str
     about: str
@@ -51,7 +50,7 @@ class Group:
 
 
 def render(results: Results) -> str:
-    """The page about these results."""
+    """Returns the HTML page for the results."""
     claims, unmeasured = evaluate(results)
     groups = [Group(note, [claim for claim in claims if claim.note == note]) for note in dict.fromkeys(claim.note for claim in claims)]
     drawn: dict[str, list[Plot]] = {}
@@ -77,7 +76,7 @@ def render(results: Results) -> str:
 
 
 def draw(results: Results) -> Iterator[tuple[str, Plot]]:
-    """(the section's title, a drawing of it) for whatever was measured."""
+    """Yields (section title, plot) for everything that was measured."""
     yield from _writes(results)
     yield from _elections(results)
     yield from _lagging(results)
@@ -99,7 +98,7 @@ def _keys(results: Results, names: Sequence[str]) -> list[tuple[str, str]]:
 
 
 def _bars(results: Results, caption: str, keys: Sequence[tuple[str, str]], digits: int = 0, but: str = "") -> Iterator[Plot]:
-    """A drawing of these rows (key, words), if any was measured; without the column `but`."""
+    """Yields a bar chart of the rows `keys`, given as (key, label), if any of them was measured. The column `but` is omitted."""
     groups = [(words, figures) for key, words in keys if (figures := [each for each in _measurements(results, key) if each[0] != but])]
     if groups:
         yield Plot(caption, plots.bars(caption, results.columns(), groups, digits))
@@ -107,45 +106,45 @@ def _bars(results: Results, caption: str, keys: Sequence[tuple[str, str]], digit
 
 def _writes(results: Results) -> Iterator[tuple[str, Plot]]:
     for caption, key in (
-        ("Messages of a lone write", "write.messages"),
-        ("Message delays from propose to commit, at the leader", "write.delays"),
-        ("Bytes of a lone write", "write.bytes"),
+        ("Messages for a single write", "write.messages"),
+        ("Message delays from proposal to commit, at the leader", "write.delays"),
+        ("Bytes for a single write", "write.bytes"),
     ):
         for plot in _bars(results, caption, [(key, "")]):
-            yield "A write", plot
-    for plot in _bars(results, "Bytes a second of an idle cluster", [("idle.bytes", "")]):
-        yield "An idle cluster", plot
+            yield "Writes", plot
+    for plot in _bars(results, "Bytes per second in an idle cluster", [("idle.bytes", "")]):
+        yield "Idle cluster", plot
 
 
 def _elections(results: Results) -> Iterator[tuple[str, Plot]]:
     for case, words in CRASHES.items():
         samples = dict(_measurements(results, f"election.{case}.ms"))
         if samples:
-            caption = f"Until somebody leads: {words}"
+            caption = f"Time to elect a leader: {words}"
             drawn = plots.distribution(caption, results.columns(), samples, "ms")
-            yield "Election after a crash of the leader", Plot(caption, drawn, _keys(results, list(samples)))
+            yield "Election after a leader crash", Plot(caption, drawn, _keys(results, list(samples)))
     keys = [(f"election.{case}.messages", words) for case, words in CRASHES.items()]
-    for plot in _bars(results, "Messages until somebody leads", keys):
-        yield "Election after a crash of the leader", plot
+    for plot in _bars(results, "Messages to elect a leader", keys):
+        yield "Election after a leader crash", plot
 
 
 def _lagging(results: Results) -> Iterator[tuple[str, Plot]]:
     for nodes in LAG_NODES:
         keys = [(f"lag.{nodes}.{lag}.served", f"{lag:,} writes behind") for lag in LAGS]
-        # Textbook Raft takes seconds: on its scale the other bars would be invisible.
-        for plot in _bars(results, f"{nodes} nodes: from the new leader to its first write, ms", keys, 1, but=TEXTBOOK):
-            yield "First write with a follower that lags", plot
+        # Textbook Raft takes seconds, which would make the other bars too small to see.
+        for plot in _bars(results, f"{nodes} nodes: time from the election to the first write, ms", keys, 1, but=TEXTBOOK):
+            yield "First write with a lagging follower", plot
 
 
 def _partitions(results: Results) -> Iterator[tuple[str, Plot]]:
     keys = [(f"cut.{shape_key(shape.name)}.available", shape.name) for shape in SHAPES]
     for half in (keys[: len(keys) // 2], keys[len(keys) // 2 :]):
-        for plot in _bars(results, "Available, % of 20 s", half):
+        for plot in _bars(results, "Availability, % of 20 s", half):
             yield "Partitions", plot
 
 
 def _live(results: Results) -> Iterator[tuple[str, Plot]]:
-    for what, words, unit in (("rate", "Writes a second", "/s"), ("p50", "p50 latency", "ms"), ("p99", "p99 latency", "ms")):
+    for what, words, unit in (("rate", "Writes per second", "/s"), ("p50", "p50 latency", "ms"), ("p99", "p99 latency", "ms")):
         series: dict[str, list[tuple[float, Measurement]]] = {}
         for count in IN_FLIGHT:
             for name, measurement in _measurements(results, f"live.{what}.{count}"):
@@ -154,14 +153,17 @@ def _live(results: Results) -> Iterator[tuple[str, Plot]]:
             drawn = plots.lines(words, results.columns(), series, unit, "writes in flight")
             yield "Live nodes", Plot(words, drawn, _keys(results, list(series)))
     keys = [(f"live.ratio.{count}", f"{count} in flight") for count in BUSY]
-    for plot in _bars(results, "Part of Raft's writes a second", keys, 2):
+    for plot in _bars(results, "Write throughput relative to Raft", keys, 2):
         yield "Live nodes", plot
     for plot in _bars(results, "kill -9 of the leader: longest time without a write, ms", [("live.gap", "")]):
         yield "Live nodes", plot
 
 
 def _successions(results: Results) -> Iterator[tuple[str, Plot]]:
-    for what, words, unit in (("ms", "Until all agree on the next leader", "ms"), ("messages", "Messages until then", "")):
+    for what, words, unit in (
+        ("ms", "Time until all nodes agree on the next leader", "ms"),
+        ("messages", "Messages until all nodes agree", ""),
+    ):
         series: dict[str, list[tuple[float, Measurement]]] = {}
         for nodes in ELECTORATES:
             for name, measurement in _measurements(results, f"succession.{what}.{nodes}"):

@@ -1,6 +1,6 @@
-"""The drawings of the page: bars, cumulative distributions, and lines over the load.
+"""The plots of the HTML report: bar charts, cumulative distributions and line charts.
 
-An engine has one colour in all drawings, and every drawing can be read without colours: bars have names, lines have a key.
+An engine has the same colour in all plots. Every plot is also labelled: bars have names, and lines have a legend.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,7 +25,7 @@ MARKS_MAX = 7
 Y_MARKS_MAX = 5
 
 Group = tuple[str, Sequence[tuple[str, Measurement]]]
-"""(title of the group, (engine, measurement) for each bar)."""
+"""The title of a group of bars, and the (engine, measurement) of each bar."""
 
 
 def colour(engines: Sequence[str], engine: str) -> str:
@@ -33,7 +33,7 @@ def colour(engines: Sequence[str], engine: str) -> str:
 
 
 def bars(title: str, engines: Sequence[str], groups: Sequence[Group], digits: int = 0) -> Markup:
-    """Horizontal bars of medians; a thin line shows from the least to the greatest sample."""
+    """Draws horizontal bars of medians. A thin line spans the range of each bar's samples."""
     most = max((figure.greatest for _, each in groups for _, figure in each), default=0.0) or 1.0
     names = max((svg.text_width(engine) for engine in engines), default=0.0) + 14
     values = max(svg.text_width(number(figure.median, digits)) for _, each in groups for _, figure in each) + 10
@@ -65,7 +65,7 @@ def bars(title: str, engines: Sequence[str], groups: Sequence[Group], digits: in
 
 
 def distribution(title: str, engines: Sequence[str], samples: Mapping[str, Measurement], unit: str) -> Markup:
-    """The cumulative distribution of each engine's samples."""
+    """Draws the cumulative distribution of each engine's samples."""
     high = max(figure.greatest for figure in samples.values()) * 1.02 or 1.0
     inner = WIDTH - LEFT - RIGHT
     base = TOP + HEIGHT
@@ -86,7 +86,7 @@ def distribution(title: str, engines: Sequence[str], samples: Mapping[str, Measu
 
 
 def lines(title: str, engines: Sequence[str], series: Mapping[str, Sequence[tuple[float, Measurement]]], unit: str, x_words: str) -> Markup:
-    """Medians over a growing load, both on logarithmic scales; bars show from the least to the greatest sample."""
+    """Draws medians against the load on logarithmic axes. Whiskers span the range of the samples."""
     everything = [point for points in series.values() for point in points]
     low_x, high_x = (log10(end(at for at, _ in everything)) for end in (min, max))
     low = log10(min(figure.least for _, figure in everything)) - 0.05
@@ -120,7 +120,7 @@ def _level(y: float, words: str) -> Markup:
 
 
 def _powers(low: float, high: float) -> Iterable[float]:
-    """1, 2, 5, 10 ... between two logarithms; only powers of ten where that would be too many."""
+    """Yields the ticks 1, 2, 5, 10 and so on between two logarithms. Wider ranges get fewer ticks per power of ten."""
     factors = (1, 2, 5) if high - low < Y_MARKS_MAX / 3 else (1,) if high - low > 3 else (1, 3)
     for power in range(int(low) - 2, int(high) + 2):
         for factor in factors:

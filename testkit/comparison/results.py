@@ -1,4 +1,4 @@
-"""The rows of the table, each with its key, description, unit and digits, and the results of a run."""
+"""The definitions of the table's rows (key, description, unit and precision), and the results of a run."""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -14,27 +14,27 @@ from quorate.testkit.engine_simulator.measuring.textbook import TEXTBOOK_RAFT
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 PAXOS = "paxos"
-"""The column of single-decree Paxos, which has no log and is no engine."""
+"""The column for single-decree Paxos, which has no log and is not an engine."""
 TEXTBOOK = TEXTBOOK_RAFT.name
-"""The column of textbook Raft, which no node runs."""
+"""The column for textbook Raft, which runs only in the simulator."""
 REFERENCES = (TEXTBOOK, PAXOS)
 CRASHES = {
-    "closed.3": "3 nodes, connections close",
-    "silent.3": "3 nodes, silence",
-    "closed.5": "5 nodes, connections close",
-    "silent.5": "5 nodes, silence",
+    "closed.3": "3 nodes, connections closed",
+    "silent.3": "3 nodes, silent failure",
+    "closed.5": "5 nodes, connections closed",
+    "silent.5": "5 nodes, silent failure",
 }
-"""How a leader dies, in how large a cluster: (closed or silent).(nodes)."""
+"""The leader crash cases. A key consists of the kind of failure ("closed" or "silent") and the number of nodes."""
 ALONE = SHAPES[0]
-"""The partition that cuts off the leader, so that what it acknowledges would be on its own disk only."""
+"""The partition that isolates the leader. A write that the leader acknowledged during it would be on the leader's disk only."""
 LAGS = (0, 1_000, 100_000)
 LAG_NODES = (3, 5)
 TEXTBOOK_LAG_MAX = 1_000
-"""Textbook Raft goes back by one entry a round trip: 100,000 would take it minutes."""
+"""The largest lag for textbook Raft. It backtracks one entry per round trip, so a lag of 100,000 would take minutes."""
 ELECTORATES = (3, 5, 9, 25)
-"""Of how many nodes a leader dies, where election algorithms are compared."""
+"""The cluster sizes for the comparison of election algorithms."""
 PARTED = 5
-"""Of how many nodes some are cut off there."""
+"""The cluster size for the split-brain measurement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,16 +46,16 @@ class Row:
     unit: str = ""
     digits: int = 0
     spread: bool = False
-    """It varies with the seed: the table shows the 95th percentile beside the median."""
+    """True if the value varies with the seed. The table then shows the 95th percentile next to the median."""
     worst: bool = False
-    """It shows the greatest sample there."""
+    """True if the table shows the largest sample next to the median."""
     drawn: bool = False
-    """The page has bars of it beside the table."""
+    """True if the HTML report shows the row as a bar chart."""
 
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """Rows under one title."""
+    """A titled group of rows."""
 
     title: str
     about: str
@@ -67,95 +67,102 @@ def shape_key(name: str) -> str:
 
 
 WRITE = Section(
-    "A write",
-    "alone in a cluster of 3 nodes: the median of 41 writes, so that heartbeats in between do not count; bytes are whole frames; "
-    f"{TEXTBOOK} is Raft with AppendEntries for everything, where ours has messages of its own for heartbeats and commit notices",
+    "Writes",
+    "A single write in an otherwise idle 3-node cluster. Values are the median of 41 writes, which excludes heartbeats, and "
+    f"byte counts include framing. {TEXTBOOK} is Raft with AppendEntries for everything, whereas Quorate's Raft has separate "
+    "messages for heartbeats and commit notices.",
     (
-        Row("write.messages", "messages of a lone write"),
-        Row("write.kinds", "which are"),
-        Row("write.bytes", "their bytes", "B"),
-        Row("write.fsyncs", "fsyncs, all nodes together"),
-        Row("write.delays", "message delays from propose to commit, at the leader"),
-        Row("write.fsyncs_before", "fsyncs in that path"),
+        Row("write.messages", "messages for a single write"),
+        Row("write.kinds", "message types"),
+        Row("write.bytes", "bytes for a single write", "B"),
+        Row("write.fsyncs", "fsyncs on all nodes"),
+        Row("write.delays", "message delays from proposal to commit, at the leader"),
+        Row("write.fsyncs_before", "fsyncs on the critical path"),
         Row("write.delays.other", "message delays, proposed at another node"),
-        Row("write.other", "by way of"),
-        Row("both.delays", "message delays, two proposed at once at two nodes, the later one"),
-        Row("both.messages", "messages of both"),
-        Row("both.fsyncs", "fsyncs of both"),
-        Row("everywhere.rate", f"writes a second with proposers at all nodes: {WRITERS} loops, 1 ms a message, 1 ms an fsync", "/s"),
-        Row("everywhere.p99", "their 99th percentile", "ms", 1),
-        *(Row(f"batch.messages.{count}", f"messages a write, {count} in flight", "", 3) for count in IN_FLIGHT[1:]),
-        *(Row(f"batch.bytes.{count}", f"bytes a write, {count} in flight", "B", 1) for count in IN_FLIGHT[1:]),
-        *(Row(f"batch.fsyncs.{count}", f"fsyncs a write, {count} in flight", "", 3) for count in IN_FLIGHT[1:]),
+        Row("write.other", "a proposal at another node is handled by"),
+        Row("both.delays", "message delays for the later of two concurrent proposals"),
+        Row("both.messages", "messages for both proposals"),
+        Row("both.fsyncs", "fsyncs for both proposals"),
+        Row("everywhere.rate", f"writes per second from {WRITERS} clients on all nodes (1 ms per message and fsync)", "/s"),
+        Row("everywhere.p99", "p99 latency of those writes", "ms", 1),
+        *(Row(f"batch.messages.{count}", f"messages per write, {count} in flight", "", 3) for count in IN_FLIGHT[1:]),
+        *(Row(f"batch.bytes.{count}", f"bytes per write, {count} in flight", "B", 1) for count in IN_FLIGHT[1:]),
+        *(Row(f"batch.fsyncs.{count}", f"fsyncs per write, {count} in flight", "", 3) for count in IN_FLIGHT[1:]),
     ),
 )
 IDLE = Section(
-    "An idle cluster",
-    "3 nodes, no clients",
-    (Row("idle.messages", "messages a second", "/s", 1), Row("idle.bytes", "bytes a second", "B/s"), Row("idle.kinds", "which are")),
+    "Idle cluster",
+    "The traffic of 3 nodes without clients.",
+    (
+        Row("idle.messages", "messages per second", "/s", 1),
+        Row("idle.bytes", "bytes per second", "B/s"),
+        Row("idle.kinds", "message types"),
+    ),
 )
 READS = Section(
     "Reads",
-    "what is promised on reads, and what that costs; a local read costs nothing on any engine and promises no more than some past state",
+    "The cost of linearizable reads and lease reads. A local read is free on every engine, but it may return stale data.",
     (
-        Row("read.promise", "a linearizable read rests on"),
-        Row("read.delays", "message delays, asked at the leader"),
+        Row("read.promise", "a linearizable read is confirmed by"),
+        Row("read.delays", "message delays, read at the leader"),
         Row("read.messages", "messages"),
-        Row("read.delays.other", "message delays, asked at another node"),
+        Row("read.delays.other", "message delays, read at another node"),
         Row("read.messages.other", "messages"),
         Row("read.fsyncs", "fsyncs"),
         Row("read.beside", "fsyncs that a read waits for right after a write"),
-        Row("lease.messages", "messages of a lease read at the leader"),
-        Row("lease.bound", "which relies on clocks within this lease", "ms"),
+        Row("lease.messages", "messages for a lease read at the leader"),
+        Row("lease.bound", "lease duration, during which clock drift must be bounded", "ms"),
     ),
 )
 ELECTION = Section(
-    "Election after a crash of the leader",
-    "one crash for each seed, at a random moment; a message takes 1 ms, an fsync 1 ms; a client asks whoever leads, every ms; votes are "
-    "asked for by each candidate anew, but once for a round of ZAB, in which all vote together",
+    "Election after a leader crash",
+    "One crash per seed, at a random time. A message and an fsync each take 1 ms, and a client sends a write to the current "
+    "leader every millisecond. Each candidacy counts as one attempt, as does each ZAB round, in which all nodes vote together.",
     tuple(
         row
         for case, words in CRASHES.items()
         for row in (
-            Row(f"election.{case}.ms", f"{words}: until somebody leads", "ms", 0, True),
-            Row(f"election.{case}.served", f"{words}: until the first write is served", "ms", 0, True),
-            Row(f"election.{case}.messages", f"{words}: messages until somebody leads", "", 0, True),
-            Row(f"election.{case}.attempts", f"{words}: times that votes were asked for", "", 0, True),
+            Row(f"election.{case}.ms", f"{words}: time to elect a leader", "ms", 0, True),
+            Row(f"election.{case}.served", f"{words}: time to the first write", "ms", 0, True),
+            Row(f"election.{case}.messages", f"{words}: messages to elect a leader", "", 0, True),
+            Row(f"election.{case}.attempts", f"{words}: election attempts", "", 0, True),
         )
     ),
 )
 LAGGING = Section(
-    "First write with a follower that lags",
-    "the leader dies when a follower comes back that missed so many writes of 100 bytes; links carry 1 Gbit/s; with 3 nodes a quorum needs "
-    f"that follower, with 5 it does not; {TEXTBOOK} goes back by one entry a round trip, where our Raft has conflict hints",
+    "First write with a lagging follower",
+    "The leader crashes just as a follower returns that has missed the given number of 100-byte writes. Links carry 1 Gbit/s. "
+    f"A quorum needs that follower with 3 nodes, but not with 5. {TEXTBOOK} backtracks one entry per round trip, whereas "
+    "Quorate's Raft uses conflict hints.",
     tuple(
         row
         for nodes in LAG_NODES
         for lag in LAGS
         for row in (
-            Row(f"lag.{nodes}.{lag}.served", f"{nodes} nodes, {lag:,} behind: new leader to first write", "ms", 1, True),
-            Row(f"lag.{nodes}.{lag}.aligned", f"{nodes} nodes, {lag:,} behind: new leader to follower aligned", "ms", 1, True),
+            Row(f"lag.{nodes}.{lag}.served", f"{nodes} nodes, {lag:,} behind: election to first write", "ms", 1, True),
+            Row(f"lag.{nodes}.{lag}.aligned", f"{nodes} nodes, {lag:,} behind: election to follower caught up", "ms", 1, True),
         )
     ),
 )
 CATCHING = Section(
     "Catch-up",
-    f"a follower was down for {LAG:,} writes; from its start until it has applied all",
+    f"A follower was down for {LAG:,} writes. It is measured from its restart until it has applied them all.",
     tuple(
         row
-        for way, words in (("log", "by the log"), ("snapshot", "by a snapshot"))
+        for way, words in (("log", "from the log"), ("snapshot", "from a snapshot"))
         for row in (
             Row(f"catch.{way}.ms", f"{words}: time", "ms", 0, True),
             Row(f"catch.{way}.messages", f"{words}: messages", "", 0, True),
-            Row(f"catch.{way}.kib", f"{words}: sent", "KiB", 0, True),
+            Row(f"catch.{way}.kib", f"{words}: data sent", "KiB", 0, True),
         )
     ),
 )
 PARTITIONS = Section(
     "Partitions",
-    "links stay cut for 20 s, twenty election timeouts; a client that sees all nodes writes at whoever claims to lead, every 50 ms",
+    "Links stay cut for 20 s, or twenty election timeouts. Every 50 ms, a client that can reach all nodes sends a write to "
+    "each node that claims to be the leader.",
     (
-        Row("cut.disks", f"{ALONE.name}: disks that hold a write when it is acknowledged, at least"),
+        Row("cut.disks", f"{ALONE.name}: minimum disks holding an acknowledged write"),
         *(
             row
             for shape in SHAPES
@@ -163,7 +170,7 @@ PARTITIONS = Section(
                 Row(f"cut.{shape_key(shape.name)}.available", f"{shape.name} ({shape.nodes} nodes): available", "%", 0),
                 Row(f"cut.{shape_key(shape.name)}.gap", f"{shape.name}: longest gap", "ms", 0),
                 Row(f"cut.{shape_key(shape.name)}.changes", f"{shape.name}: leader changes", "", 0),
-                Row(f"cut.{shape_key(shape.name)}.leader", f"{shape.name}: leads at the end"),
+                Row(f"cut.{shape_key(shape.name)}.leader", f"{shape.name}: final leader"),
             )
         ),
     ),
@@ -171,51 +178,53 @@ PARTITIONS = Section(
 
 
 def _live_rows(section: str, operations: str, each: str) -> tuple[Row, ...]:
-    """The figures of live nodes, whatever the operations are."""
+    """Returns the rows for live nodes, for any kind of operation."""
     return (
-        *(Row(f"{section}.rate.{count}", f"{operations} a second, {count} in flight", "/s") for count in IN_FLIGHT),
-        *(Row(f"{section}.ratio.{count}", f"part of Raft's, {count} in flight", "x", 2) for count in IN_FLIGHT),
+        *(Row(f"{section}.rate.{count}", f"{operations} per second, {count} in flight", "/s") for count in IN_FLIGHT),
+        *(Row(f"{section}.ratio.{count}", f"throughput relative to Raft, {count} in flight", "x", 2) for count in IN_FLIGHT),
         *(Row(f"{section}.p50.{count}", f"p50 latency, {count} in flight", "ms", 2) for count in IN_FLIGHT),
         *(Row(f"{section}.p99.{count}", f"p99 latency, {count} in flight", "ms", 2) for count in IN_FLIGHT),
-        *(Row(f"{section}.messages.{count}", f"messages between nodes {each}, {count} in flight", "", 2) for count in IN_FLIGHT),
-        *(Row(f"{section}.bytes.{count}", f"bytes between nodes {each}, {count} in flight", "B") for count in IN_FLIGHT),
-        *(Row(f"{section}.fsyncs.{count}", f"fsyncs {each} (all nodes), {count} in flight", "", 3) for count in IN_FLIGHT),
-        *(Row(f"{section}.log.{count}", f"bytes logged {each} (all nodes), {count} in flight", "B") for count in IN_FLIGHT),
-        Row(f"{section}.gap", f"kill -9 of the leader under load: longest time without {each}", "ms"),
+        *(Row(f"{section}.messages.{count}", f"peer messages per {each}, {count} in flight", "", 2) for count in IN_FLIGHT),
+        *(Row(f"{section}.bytes.{count}", f"peer bytes per {each}, {count} in flight", "B") for count in IN_FLIGHT),
+        *(Row(f"{section}.fsyncs.{count}", f"fsyncs per {each} (all nodes), {count} in flight", "", 3) for count in IN_FLIGHT),
+        *(Row(f"{section}.log.{count}", f"bytes logged per {each} (all nodes), {count} in flight", "B") for count in IN_FLIGHT),
+        Row(f"{section}.gap", f"kill -9 of the leader under load: longest gap between {operations}", "ms"),
     )
 
 
 LIVE = Section(
     "Live nodes",
-    "3 processes an engine on this machine, default settings, one client process; rounds in turn, so that a busy moment meets every engine",
-    _live_rows("live", "writes", "a write"),
+    "Three processes per engine on this machine, with default settings and one client process. The engines take turns in each "
+    "round, so that background load affects them all.",
+    _live_rows("live", "writes", "write"),
 )
 WORKLOAD = Section(
-    "Live nodes under the workload of a service",
-    "as other live nodes, with the settings of the workload; its clients also record a history, which takes time",
-    _live_rows("workload", "operations", "an operation"),
+    "Live nodes under a service workload",
+    "The same setup as for live nodes, with the workload's settings. The clients also record a history, which adds overhead.",
+    _live_rows("workload", "operations", "operation"),
 )
 SECTIONS = (WRITE, IDLE, READS, ELECTION, LAGGING, CATCHING, PARTITIONS, LIVE, WORKLOAD)
 SUCCESSION = Section(
-    "The next leader",
-    "the leader's process dies at a random moment, which its peers notice within 5 ms; until all others follow the same new leader; "
-    "a message takes 1 ms, an fsync 1 ms; engines wait until the old leader's lease has run out, bully for an answer that does not come",
+    "Leader failover",
+    "The leader's process crashes at a random time, and its peers detect the crash within 5 ms. Failover ends when all other "
+    "nodes follow the same new leader. A message and an fsync each take 1 ms. The engines wait for the old leader's lease to "
+    "expire, and bully waits for a response to time out.",
     (
-        *(Row(f"succession.ms.{nodes}", f"{nodes} nodes: until all agree", "ms", 0, worst=True) for nodes in ELECTORATES),
-        *(Row(f"succession.messages.{nodes}", f"{nodes} nodes: messages until then", "", 0, worst=True) for nodes in ELECTORATES),
+        *(Row(f"succession.ms.{nodes}", f"{nodes} nodes: time until all agree", "ms", 0, worst=True) for nodes in ELECTORATES),
+        *(Row(f"succession.messages.{nodes}", f"{nodes} nodes: messages until all agree", "", 0, worst=True) for nodes in ELECTORATES),
     ),
 )
 RIVALRY = Section(
-    "Two leaders at once",
-    f"{PARTED} nodes; the leader and one other are cut off from the rest for {PARTED_NS // SECOND} s",
+    "Split brain",
+    f"In a cluster of {PARTED} nodes, the leader and one other node are cut off from the rest for {PARTED_NS // SECOND} s.",
     (
-        Row("rivalry.ms", "more than one node leads for", "ms", 0, worst=True),
+        Row("rivalry.ms", "time with more than one leader", "ms", 0, worst=True),
         Row("rivalry.any", "two leaders at once"),
-        Row("rivalry.in_one_epoch", "two leaders of one epoch, so that nothing tells them apart"),
+        Row("rivalry.in_one_epoch", "two indistinguishable leaders in the same epoch"),
     ),
 )
 ELECTIONS = (SUCCESSION, RIVALRY)
-"""What `quorate compare --elections` measures."""
+"""The sections that `quorate compare --elections` measures."""
 
 
 class Verdict(Enum):
@@ -226,10 +235,10 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """One claim under one condition, with its verdict."""
+    """One case of a claim, with its verdict."""
 
     note: str
-    """The claim in general."""
+    """The general statement of the claim."""
     case: str
     verdict: Verdict
     evidence: str
@@ -237,19 +246,19 @@ class Claim:
 
 @dataclass(slots=True)
 class Results:
-    """All that was measured, and why the rest was not."""
+    """The measurements of a run, and the reasons for any that are missing."""
 
     engines: tuple[str, ...]
     cells: dict[str, dict[str, Cell]] = field(default_factory=dict)
-    """By row, then by engine."""
+    """The cells, by row key and then by engine."""
     missing: list[tuple[str, str]] = field(default_factory=list)
-    """(what, why)."""
+    """The (description, reason) of each missing measurement."""
     facts: dict[str, str] = field(default_factory=dict)
-    """Machine, versions, options."""
+    """The environment of the run: machine, versions and options."""
     about: tuple[Section, ...] = SECTIONS
-    """What this run is to measure."""
+    """The sections that this run is meant to measure."""
     judges: tuple[Callable[["Results"], Iterator[Claim]], ...] = ()
-    """Of claims about what is measured here alone."""
+    """Functions that evaluate the claims specific to this run's sections."""
 
     def put(self, key: str, engine: str, cell: Cell) -> None:
         self.cells.setdefault(key, {})[engine] = cell
@@ -258,17 +267,17 @@ class Results:
         return self.cells.get(key, {}).get(engine)
 
     def measurement(self, key: str, engine: str) -> Measurement | None:
-        """None if nothing was measured there, or if the cell has words only."""
+        """Returns the measurement in a cell, or None if the cell is empty or holds text."""
         cell = self.get(key, engine)
         return cell if isinstance(cell, Measurement) else None
 
     def columns(self, rows: Iterable[Row] | None = None) -> tuple[str, ...]:
-        """The engines, then those of REFERENCES that were measured, in any of `rows` if these are given."""
+        """Returns the engines, followed by the REFERENCES that were measured. If `rows` is given, only those rows are considered."""
         keys = list(self.cells) if rows is None else [row.key for row in rows]
         return (*self.engines, *(name for name in REFERENCES if any(name in self.cells.get(key, {}) for key in keys)))
 
     def sections(self) -> Iterator[tuple[Section, list[Row]]]:
-        """The sections with any measurement, each with the rows that have one."""
+        """Yields each section that has measurements, with its measured rows."""
         for section in self.about:
             rows = [row for row in section.rows if self.cells.get(row.key)]
             if rows:

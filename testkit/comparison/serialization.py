@@ -1,4 +1,4 @@
-"""The results as JSON. The keys are stable. For a simulated run, only `facts` depends on time and machine."""
+"""Serializes the results as JSON. The keys are stable. In a simulated run, only `facts` depends on the time and the machine."""
 
 from collections.abc import Mapping, Sequence
 
@@ -10,7 +10,7 @@ Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
 
 
 def results_to_json(results: Results) -> dict[str, Json]:
-    """Everything that the page shows, and all samples."""
+    """Returns everything that the HTML report shows, together with all samples."""
     claims, unmeasured = evaluate(results)
     return {
         "facts": dict(results.facts),

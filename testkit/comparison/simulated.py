@@ -1,6 +1,6 @@
-"""What the simulator measures: steps that run in any order on all cores.
+"""The measurements in the simulator, divided into steps that run in any order on all cores.
 
-A step depends on engine, effort and seeds alone, so neither the order of the steps nor the number of workers changes a result.
+A step depends only on its engine, effort and seeds, so neither the order of the steps nor the number of workers affects the results.
 """
 
 import gc
@@ -39,30 +39,30 @@ from quorate.testkit.worker_pool import WorkerPool
 
 MANUAL_FAILOVER = "by hand"
 COUNT_SEED = 1
-"""For counts that are the same with every seed."""
+"""The seed for counts that do not depend on the seed."""
 
 GC_THRESHOLDS = (100_000, 50, 1_000)
-"""Thresholds of the garbage collector in workers: simulated worlds live as long as a step, so collecting while they grow frees nothing."""
+"""The garbage collector thresholds in workers. A simulated world lives for a whole step, so collecting while it grows frees nothing."""
 Show = Callable[[float, str], None]
-"""(how much is done, a few words)"""
+"""A progress callback that receives the amount of work done and a short description."""
 
 Cells = dict[str, Cell]
-"""Cells of one engine by row."""
+"""The cells of one engine, by row key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Effort:
-    """How many seeds each kind of measurement gets; those that cost more get fewer."""
+    """The number of seeds for each kind of measurement. More expensive measurements get fewer seeds."""
 
     seeds: int
     lags: tuple[int, ...]
     heavy_lag: int = 10_000
-    """From this lag on, `heavy_seeds_max` applies."""
+    """The lag at and above which `heavy_seeds_max` applies."""
     lag_seeds_max: int = 20
     shape_seeds_max: int = 5
     heavy_seeds_max: int = 3
     crowd_seeds_max: int = 15
-    """For the largest of ELECTORATES: ZAB sends thousands of messages there."""
+    """The maximum number of seeds for the largest of CLUSTER_SIZES, at which ZAB sends thousands of messages."""
     catch_up_lag: int = LAG
 
     def lag_seeds(self, lag: int) -> range:
@@ -71,13 +71,13 @@ class Effort:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One measurement of one engine; it can be sent to another process."""
+    """One measurement of one engine. A step can be sent to another process."""
 
     engine: str
     name: str
     effort: Effort
     weight: float
-    """Its duration relative to other steps, estimated."""
+    """The estimated duration, relative to other steps."""
     argument: str = ""
 
     @property
@@ -90,7 +90,7 @@ class Step:
 
 
 def steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
-    """All steps of a run; the longest first, so that no core is idle at the end."""
+    """Returns all steps of a run, longest first, so that no core is idle at the end."""
     made = [Step(PAXOS, "basic", effort, 0.1)]
     for name in names:
         made.append(Step(name, "commits", effort, 1.0))
@@ -105,7 +105,7 @@ def steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
 
 
 def _textbook(effort: Effort) -> Iterator[Step]:
-    """The steps in which our Raft differs from the textbook. Going back through a log takes seconds, so they have few seeds."""
+    """Yields the steps in which textbook Raft differs from Quorate's. Backtracking through a log takes seconds, so they use few seeds."""
     yield Step(TEXTBOOK, "commits", effort, 1.0)
     few = replace(effort, lag_seeds_max=SAMPLES_MIN)
     for nodes in LAG_NODES:
@@ -115,7 +115,7 @@ def _textbook(effort: Effort) -> Iterator[Step]:
 
 
 def election_steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
-    """The steps of `quorate compare --elections`; the names are of engines, and of algorithms without a log."""
+    """Returns the steps of `quorate compare --elections`. `names` may include both engines and algorithms without a log."""
     made = [Step(name, "rivalry", effort, 0.1 * min(effort.seeds, effort.shape_seeds_max)) for name in names]
     for nodes in ELECTORATES:
         seeds = min(effort.seeds, effort.crowd_seeds_max) if nodes == ELECTORATES[-1] else effort.seeds
@@ -125,7 +125,7 @@ def election_steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
 
 
 def run(step: Step) -> tuple[Cells, list[str]]:
-    """(the cells, the reasons why others are missing)."""
+    """Runs one step. Returns the measured cells and the reasons for any missing ones."""
     if step.name == "basic":
         return dict(_costs("write", basic(paxos_bytes))), []
     if step.name in ("election", "lag") and not elects(step.engine):
@@ -137,11 +137,11 @@ def run(step: Step) -> tuple[Cells, list[str]]:
     except Stuck as stuck:
         return {}, [str(stuck)]
     except Violation as violation:
-        return {}, [f"it broke an invariant on the way: {violation}"]
+        return {}, [f"an invariant was violated during the measurement: {violation}"]
 
 
 def _keys(step: Step) -> list[str]:
-    """The rows that a step of elections fills."""
+    """Returns the keys of the rows that an election step fills."""
     first, second = step.argument.split()
     if step.name == "election":
         return [f"election.{first}.{second}.{what}" for what in ("ms", "served", "messages", "attempts")]
@@ -162,7 +162,7 @@ def kinds_in_words(kinds: dict[str, int]) -> str:
 
 
 def _commits(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
-    """What writes and reads cost."""
+    """Measures the cost of writes and reads."""
     engine, options = one.engine, one.options
 
     def cost(kind: str, at_leader: bool) -> Cost:
@@ -171,7 +171,7 @@ def _commits(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     yield from _costs("write", cost("write", True))
     other = cost("write", False)
     yield "write.delays.other", exact(other.delays)
-    yield "write.other", "the leader, to which it refers" if other.redirected else "itself"
+    yield "write.other", "the leader, after a redirect" if other.redirected else "that node"
     both = contended(engine, options, wire_bytes, COUNT_SEED)
     yield "both.delays", exact(both.delays)
     yield "both.messages", exact(both.messages)
@@ -192,7 +192,7 @@ def _commits(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
 
 
 def _reads(one: SimulatedEngine, read: Cost, elsewhere: Cost, lease: Cost) -> Iterator[tuple[str, Cell]]:
-    yield "read.promise", "an entry in the log" if read.fsyncs else "a round of messages" if read.messages else "the asked node alone"
+    yield "read.promise", "a log entry" if read.fsyncs else "a round of messages" if read.messages else "the local node alone"
     yield "read.delays", exact(read.delays)
     yield "read.messages", exact(read.messages)
     yield "read.delays.other", exact(elsewhere.delays)
@@ -276,7 +276,7 @@ _MEASURES: dict[str, Callable[[SimulatedEngine, Step], Iterator[tuple[str, Cell]
 
 
 class StepWorker:
-    """The work of one worker."""
+    """The `Work` that runs steps in a worker process."""
 
     def begin(self) -> Callable[[Step], tuple[Cells, list[str]]]:
         gc.freeze()
@@ -288,7 +288,7 @@ class StepWorker:
 
 
 def simulate(steps: Sequence[Step], results: Results, show: Show, workers: int | None = None) -> None:
-    """Run all steps and put what they found into the results."""
+    """Runs all steps and stores their measurements in `results`."""
     found: dict[Step, tuple[Cells, list[str]]] = {}
     done = 0.0
     with _run_all(steps, min(workers or len(os.sched_getaffinity(0)), len(steps))) as answers:
@@ -313,7 +313,7 @@ def simulate(steps: Sequence[Step], results: Results, show: Show, workers: int |
 
 @contextmanager
 def _run_all(steps: Sequence[Step], workers: int) -> Iterator[Iterator[tuple[Step, tuple[Cells, list[str]]]]]:
-    """Each step with its result, in the order in which they end. With one worker, this process runs them."""
+    """Yields an iterator over the steps and their results, in order of completion. With one worker, the steps run in this process."""
     if workers == 1:
         yield ((step, run(step)) for step in steps)
     else:

@@ -1,4 +1,7 @@
-"""The table as text: a row for each measurement and a column for each engine, with medians, and 95th percentiles where seeds matter."""
+"""The results as a text table with one row per measurement and one column per engine.
+
+Cells show the median, and also the 95th percentile if the value depends on the seed.
+"""
 
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,11 +24,11 @@ class Line:
     unit: str
     cells: list[str]
     numbers: bool
-    """Whether the cells are numbers, not words."""
+    """True if the cells are numbers rather than text."""
 
 
 def lines_of(results: Results, rows: Iterable[Row]) -> list[Line]:
-    """A cell for each of the columns that these rows have."""
+    """Formats the rows, with one cell for each of their columns."""
     chosen = list(rows)
     columns = results.columns(chosen)
     return [_line(row, [results.get(row.key, name) for name in columns]) for row in chosen]
@@ -50,7 +53,7 @@ def shown(cell: Cell | None, row: Row) -> str:
 
 
 def text(results: Results, width: int) -> Iterator[str]:
-    """The whole table, the claims, and what was not measured, line by line; lines of words are folded to the width."""
+    """Yields the lines of the tables, the claims and the missing measurements. Prose is wrapped to `width`."""
     for section, rows in results.sections():
         columns = results.columns(rows)
         yield from ("", section.title, *_folded(section.about, width))
@@ -77,7 +80,7 @@ def text(results: Results, width: int) -> Iterator[str]:
 
 
 def _words(line: Line, columns: Sequence[str], width: int) -> Iterator[str]:
-    """Engines with the same words share a line."""
+    """Formats a row of text cells. Engines with the same text share a line."""
     names_of: dict[str, list[str]] = {}
     for name, cell in zip(columns, line.cells):
         if cell != NOTHING:

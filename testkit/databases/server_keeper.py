@@ -1,6 +1,6 @@
-"""Runs a database server for as long as somebody holds a shared lock on LOCK, then kills it and removes its folder.
+"""Runs a database server while any process holds a shared lock on LOCK, then stops the server and removes its folder.
 
-Arguments: LOCK FOLDER USER COMMAND... The rule: no server outlives the processes that use it, not even those that were killed.
+The arguments are LOCK FOLDER USER COMMAND... A server never outlives the processes that use it, even if they are killed.
 """
 
 import fcntl
@@ -15,14 +15,14 @@ POLL_S = 0.1
 
 
 def resume(pid: int) -> None:
-    """It and its processes may be paused, and then no other signal but SIGKILL reaches them."""
+    """Resumes the server and its child processes. They may be paused, in which case they handle no signal except SIGKILL."""
     try:
         with open(f"/proc/{pid}/task/{pid}/children") as children:
             pids = [pid, *map(int, children.read().split())]
         for each in pids:
             os.kill(each, signal.SIGCONT)
     except OSError:
-        return  # it has ended
+        return  # the server has already exited
 
 
 def keep(lock: str, folder: str, user: str, command: list[str]) -> None:
@@ -43,10 +43,10 @@ def keep(lock: str, folder: str, user: str, command: list[str]) -> None:
                 fcntl.flock(users, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                if server.poll() is not None:  # it was killed, and may be started again
+                if server.poll() is not None:  # the server was killed and may be restarted
                     return
                 time.sleep(POLL_S)
-        server.send_signal(signal.SIGQUIT)  # PostgreSQL: without a checkpoint, but with its shared memory freed
+        server.send_signal(signal.SIGQUIT)  # PostgreSQL exits without a checkpoint but frees its shared memory
         resume(server.pid)
         try:
             server.wait(5)

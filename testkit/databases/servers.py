@@ -1,6 +1,6 @@
-"""Private PostgreSQL and MariaDB servers on this machine, from Debian's packages, on ports of their own.
+"""Private local PostgreSQL and MariaDB servers, run from Debian's packages on their own ports.
 
-The rule: a server ends, and its folder is removed, when the last process that uses it has ended, however that happened.
+A server is stopped, and its folder is removed, when the last process that uses it exits for any reason.
 """
 
 import fcntl
@@ -26,19 +26,19 @@ from quorate.errors import Unavailable
 
 KEEPER = Path(__file__).with_name("server_keeper.py")
 USER = "nobody" if os.getuid() == 0 else ""
-"""Neither server runs as root."""
+"""The user that runs the servers, because neither server can run as root. It is empty if the current user is not root."""
 START_S_MAX = 60.0
 KEEPER_S = 1.0
-"""After this long without a sign of its keeper, others still use the server."""
+"""If the keeper has not started to stop the server within this time, other processes are still using it."""
 POLL_S = 0.05
 
 
 class NotInstalled(Unavailable):
-    """The server's programs are not on this machine; the message says how to install them."""
+    """The database server is not installed. The message says how to install it."""
 
 
 class Server(ABC):
-    """One server process, and what it needs to be started again."""
+    """A database server process, with the settings that are needed to restart it."""
 
     kind: str
     package: str
@@ -46,10 +46,10 @@ class Server(ABC):
     drivers: tuple[str, ...]
     killed_by = signal.SIGKILL
     system_user = USER
-    """The operating system's user that runs the server; empty for the current user."""
+    """The operating system user that runs the server, or an empty string for the current user."""
 
     def __init__(self, folder: Path, port: int, *, is_synced: bool = False) -> None:
-        """`is_synced`: it survives the death of the whole machine, as in production. Without it a killed process loses nothing either."""
+        """With `is_synced`, commits survive a machine crash, as in production. Without it, they survive only a crash of the process."""
         self.folder = folder
         self.port = port
         self.is_synced = is_synced
@@ -60,11 +60,11 @@ class Server(ABC):
     @classmethod
     @abstractmethod
     def program(cls, name: str) -> str | None:
-        """Its path, if it is installed."""
+        """Returns the path of one of the server's programs, or None if it is not installed."""
 
     @abstractmethod
     def _create(self) -> list[str]:
-        """The command that makes an empty server in the folder."""
+        """Returns the command that initializes an empty data directory."""
 
     @abstractmethod
     def _command(self) -> list[str]: ...
@@ -88,10 +88,12 @@ class Server(ABC):
             extra_groups=others,
         )
         if done.returncode:
-            raise Unavailable(f"{self.binary} cannot make an empty server in {self.folder}: {(done.stdout + done.stderr).strip()[-500:]}")
+            raise Unavailable(
+                f"{self.binary} failed to initialize a data directory in {self.folder}: {(done.stdout + done.stderr).strip()[-500:]}"
+            )
 
     def start(self) -> None:
-        """Returns once it answers."""
+        """Starts the server and waits until it accepts connections."""
         lock = str(self.folder / "users")
         keeper = subprocess.Popen(
             [sys.executable, "-S", str(KEEPER), lock, str(self.folder), self.system_user, *self._command()],
@@ -103,18 +105,18 @@ class Server(ABC):
         while not self._answers():
             if keeper.poll() is not None or monotonic() > deadline:
                 log = self.folder / "log"
-                raise Unavailable(f"{self.binary} does not start: {log.read_text()[-2000:] if log.exists() else 'it wrote no log'}")
+                raise Unavailable(f"{self.binary} failed to start: {log.read_text()[-2000:] if log.exists() else 'it wrote no log'}")
             sleep_blocking(POLL_S)
 
     def kill(self) -> None:
-        """End it without any goodbye: what is not on its disk is lost. Returns once it is gone."""
+        """Kills the server without a clean shutdown and waits until it has exited. Data that is not on disk is lost."""
         pid = self._pid()
         os.kill(pid, self.killed_by)
         while Path(f"/proc/{pid}").exists():
             sleep_blocking(0.01)
 
     def pause(self) -> None:
-        """All of its processes stand still, until `resume`."""
+        """Pauses all of the server's processes until `resume` is called."""
         self._signal(signal.SIGSTOP)
 
     def resume(self) -> None:
@@ -122,7 +124,7 @@ class Server(ABC):
 
     def _signal(self, number: signal.Signals) -> None:
         pid = self._pid()
-        os.kill(pid, number)  # first, so that it starts no further processes while it is being paused
+        os.kill(pid, number)  # the parent comes first, so that it cannot start more children while they are being paused
         for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
             with suppress(ProcessLookupError):
                 os.kill(int(child), number)
@@ -134,7 +136,7 @@ class Server(ABC):
     def _pid_file(self) -> Path: ...
 
     async def execute(self, *statements: str, database: str = "") -> None:
-        """As the administrator, each in a transaction of its own."""
+        """Executes the statements as the administrator, each in its own transaction."""
         engine = create_async_engine(self.url(database, self.drivers[0]), isolation_level="AUTOCOMMIT")
         async with engine.connect() as connection:
             for statement in statements:
@@ -152,12 +154,12 @@ class PostgreSQL(Server):
     package = "postgresql"
     binary = "postgres"
     drivers = ("asyncpg", "psycopg")
-    killed_by = signal.SIGQUIT  # its processes end at once, without a checkpoint; SIGKILL would leave them and their shared memory
+    killed_by = signal.SIGQUIT  # stops all processes without a checkpoint; SIGKILL would leave children and shared memory behind
     prepared_count_max = 200
 
     @classmethod
     def program(cls, name: str) -> str | None:
-        """Debian keeps these out of PATH, in a folder for each version."""
+        """Returns the path of a PostgreSQL program. Debian installs them outside PATH, in one folder per version."""
         folders = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name.partition(".")[0]))
         return shutil.which(name, path=os.pathsep.join(map(str, reversed(folders)))) or shutil.which(name)
 
@@ -197,7 +199,7 @@ class MariaDB(Server):
         return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
 
     def _folders(self) -> list[str]:
-        """A server that starts deletes the temporary tables in its tmpdir, also those that another server is using."""
+        """Returns the directory options. Each server needs its own tmpdir, because at startup it deletes all temporary tables there."""
         return [f"--datadir={self.folder}/data", f"--tmpdir={self.folder}"]
 
     def _create(self) -> list[str]:
@@ -217,7 +219,7 @@ class MariaDB(Server):
             f"--socket={self.folder}/socket",
             f"--port={self.port}",
             "--bind-address=127.0.0.1",
-            "--skip-name-resolve",  # else "localhost" has an anonymous user that comes before every other
+            "--skip-name-resolve",  # otherwise the anonymous user of "localhost" takes precedence over all others
             "--max-connections=200",
             f"--innodb-flush-log-at-trx-commit={1 if self.is_synced else 2}",
             "--innodb-buffer-pool-size=64M",
@@ -242,17 +244,22 @@ KINDS: dict[str, type[Server]] = {"postgresql": PostgreSQL, "mariadb": MariaDB}
 
 @contextmanager
 def running(kind: type[Server], name: str = "", *, inside: Path | None = None, is_synced: bool = False) -> Iterator[Server]:
-    """The server of that name: started if this is the first process that asks, ended some time after the last has left. Without a name, one
-    for the caller alone. Its data is in a new folder `inside` the given one. NotInstalled, or Unavailable if it does not start."""
+    """Yields a running server.
+
+    Processes that use the same `name` share one server. The first of them starts it, and it stops shortly after the last one has finished.
+    Without a name, the server is private to the caller. The data is stored in a new folder under `inside`.
+
+    Raises NotInstalled if the server is not installed, and Unavailable if it fails to start.
+    """
     if kind.program(kind.binary) is None:
-        raise NotInstalled(f"{kind.binary} is not installed: apt-get install --no-install-recommends {kind.package}")
+        raise NotInstalled(f"{kind.binary} is not installed; run apt-get install --no-install-recommends {kind.package}")
     folder = (inside or Path(tempfile.gettempdir())) / f"quorate-{kind.kind}-{name or uuid.uuid4().hex}"
     while True:
         folder.mkdir(mode=0o755, exist_ok=True)
         if kind.system_user:
             shutil.chown(folder, kind.system_user)
         users = (folder / "users").open("a")
-        fcntl.flock(users, fcntl.LOCK_SH)  # waits while the server is being stopped
+        fcntl.flock(users, fcntl.LOCK_SH)  # blocks while the server is being stopped
         if (folder / "users").exists() and os.path.samestat(os.fstat(users.fileno()), (folder / "users").stat()):
             break
         users.close()
@@ -272,16 +279,16 @@ def running(kind: type[Server], name: str = "", *, inside: Path | None = None, i
 
 
 def _wait_for_keeper(folder: Path) -> None:
-    """Whoever leaves last waits until the server is gone: where all processes of a run are killed at its end, its folder would stay."""
+    """Makes the last user wait until the server is gone. Otherwise the folder would remain if all processes are killed when a run ends."""
     deadline = monotonic() + KEEPER_S
     while monotonic() < deadline:
         sleep_blocking(POLL_S)
         try:
             with (folder / "users").open() as users:
                 fcntl.flock(users, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:  # it is stopping the server
+        except BlockingIOError:  # the keeper is stopping the server
             deadline = monotonic() + KEEPER_S
-        except FileNotFoundError:  # it is removing the folder
+        except FileNotFoundError:  # the keeper is removing the folder
             if not folder.exists():
                 return
             deadline = monotonic() + KEEPER_S

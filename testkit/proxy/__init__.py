@@ -1,1 +1,1 @@
-"""Faults between live nodes: a proxy that decides about each frame of each directed link, and its control API."""
+"""A proxy that injects network faults between live nodes, frame by frame on each directed link, and its control API."""

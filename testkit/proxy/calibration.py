@@ -1,7 +1,8 @@
-"""What an idle link costs: the same frames, there and back, through the proxy and past it, in turns.
+"""Measures the proxy's overhead on an idle link by timing round trips both through the proxy and directly.
 
-A separate process measures, so that the proxy only relays; direct and proxied rounds alternate, so that other load on the machine affects
-both equally. A round trip passes the proxy twice, hence the cost of one way is half the difference."""
+The measurement runs in a separate process, so that the proxy only relays. Direct and proxied rounds alternate, so that other load on the
+machine affects both equally. A round trip passes through the proxy twice, so the one-way overhead is half the difference.
+"""
 
 import asyncio
 import json
@@ -24,13 +25,13 @@ from quorate.testkit.proxy.listener import Port
 
 CALIBRATION_S_MAX = 120.0
 BLOCK = 50
-"""Consecutive rounds on one path before the other is measured."""
+"""The number of consecutive round trips on one path before switching to the other."""
 SOURCE, DESTINATION = "calibration", "echo"
 
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """Microseconds of a round trip, direct and through an idle link, and what one way through the proxy adds."""
+    """The direct and proxied round-trip times and the proxy's one-way overhead, in microseconds."""
 
     rounds: int
     frame_bytes: int
@@ -43,7 +44,7 @@ class Calibration:
 
 
 async def calibrate(timing: PreciseTiming, rounds: int, frame_bytes: int) -> Calibration:
-    """Measure now, on a link that only this uses. Unavailable if the measuring process fails."""
+    """Measures the overhead on a dedicated link. Raises Unavailable if the measuring process fails."""
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __name__, str(rounds), str(frame_bytes), stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
     )
@@ -59,7 +60,7 @@ async def calibrate(timing: PreciseTiming, rounds: int, frame_bytes: int) -> Cal
             child.stdin.write(f"{port.address.rpartition(':')[2]}\n".encode())
             measured = json.loads(await child.stdout.readline())
     except (TimeoutError, OSError, ValueError) as problem:
-        raise Unavailable(f"the calibration did not finish: {problem or 'no answer in time'}") from None
+        raise Unavailable(f"the calibration did not finish: {problem or 'timed out'}") from None
     finally:
         if child.returncode is None:
             child.kill()
@@ -101,7 +102,7 @@ def _measure(rounds: int, frame_bytes: int) -> Calibration:
     listener = socket.create_server(("127.0.0.1", 0))
     threading.Thread(target=_serve, args=(listener,), daemon=True).start()
     echo = listener.getsockname()[1]
-    print(echo, flush=True)  # noqa: T201  # this process speaks with its parent so
+    print(echo, flush=True)  # noqa: T201  # stdout is the channel to the parent process
     paths = [socket.create_connection(("127.0.0.1", port)) for port in (echo, int(sys.stdin.readline()))]
     payload = b"\x90" + bytes(frame_bytes)
     frame = bytes(msgpack.packb((2, "m", ("default", zlib.crc32(payload), payload))))

@@ -1,6 +1,7 @@
-"""The proxy's events in order: a bounded ring buffer that any number of readers follow, each at its own speed.
+"""The proxy's event log: a bounded ring buffer that any number of readers can follow at their own pace.
 
-The ring never waits for a reader. A reader that is too slow gets the number of events that it missed."""
+The writer never waits for a reader. A reader that falls behind receives the number of events that it missed.
+"""
 
 import asyncio
 from collections import deque
@@ -12,7 +13,7 @@ from msgpack import Packer, unpackb
 from quorate.clock import PreciseTiming
 
 EVENTS_KEPT = 20_000
-"""Some minutes of a busy faulty link; four megabytes, for they are kept packed."""
+"""The capacity of the ring. It covers several minutes of a busy, faulty link and takes about 4 MB, because events are stored packed."""
 READ_AT_ONCE = 500
 
 Value = str | int | float | bool | None | list["Value"] | dict[str, "Value"]
@@ -24,10 +25,10 @@ class Events:
     def __init__(self, timing: PreciseTiming) -> None:
         self._timing = timing
         self._ring: deque[bytes] = deque(maxlen=EVENTS_KEPT)
-        """Packed: (time, kind, facts)."""
+        """The events as packed (time, kind, fields) tuples."""
         self._added = asyncio.Event()
         self.count = 0
-        """Of all events so far; the number of the newest."""
+        """The total number of events so far, which is also the number of the newest event."""
 
     def add(self, kind: str, /, **facts: Value) -> None:
         self.count += 1
@@ -36,7 +37,7 @@ class Events:
             self._added.set()
 
     def since(self, number: int, most: int = READ_AT_ONCE) -> list[Event]:
-        """The events after `number`, oldest first; the first one says "missed" if some are no longer kept."""
+        """Returns the events after `number`, oldest first. If some have been discarded, the list starts with a "missed" event."""
         oldest = self.count - len(self._ring) + 1
         begin = max(number + 1, oldest)
         found: list[Event] = []
@@ -48,11 +49,10 @@ class Events:
         return found
 
     async def follow(self, number: int) -> AsyncIterator[list[Event]]:
-        """Batches of events after `number`, for ever."""
+        """Yields batches of the events after `number`, indefinitely."""
         while True:
             if number >= self.count:
-                # Clearing is safe with several readers: all that waited have been woken by then, and they read from the ring, not from the
-                # flag.
+                # Clearing the flag is safe with several readers. All waiting readers have already been woken, and they read from the ring.
                 self._added.clear()
                 await self._added.wait()
             batch = self.since(number)

@@ -1,7 +1,8 @@
-"""Everything that a directed link may do to its frames and connections.
+"""The faults that a directed link can apply to its frames and connections.
 
-The random decisions per frame are the simulator's (`Rule`); faults that only real connections have are added here. Each random choice is a
-pure function of (seed, link, frame number), like those of the policy."""
+The per-frame random decisions come from the simulator's `Rule`. This module adds the faults that only real connections have. As in the
+simulator, each random choice is a pure function of (seed, link, frame number).
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -12,27 +13,29 @@ import msgpack
 
 from quorate.testkit.engine_simulator.world.policy import PPM, Rule, mix
 
-# These make the random choices of one fault independent of those of another.
+# These constants make the random choices of different faults independent.
 _TEAR, _DAMAGE, _SLICE = 0xA54FF53A5F1D36F1, 0x510E527FADE682D1, 0x9B05688C2B3E6C1F
 HEADER_BYTES = 4
-"""Of a peer's frame: array, type and the length of the method. Damage there is always detected; further on it might change the group's
-name."""
+"""The length of a peer frame's header: the array marker, the type and the length of the method.
+
+Corruption in these bytes is always detected. Corruption further on could change the group's name.
+"""
 
 _OPEN = Rule()
 
 
 class Mode(Enum):
-    """Whether a link behaves like TCP or like datagrams."""
+    """Whether a link behaves like TCP or like a datagram network."""
 
     STREAM = "stream"
-    """As TCP shows it: a loss is a stall and then a burst, nothing overtakes, a partition is a stall."""
+    """TCP behaviour: a loss causes a stall followed by a burst, frames are never reordered, and a partition causes a stall."""
     MESSAGE = "message"
-    """As a network of datagrams: frames are lost, doubled and overtake one another, also over a reconnection."""
+    """Datagram behaviour: frames can be dropped, duplicated and reordered, even across a reconnection."""
 
 
 @dataclass(frozen=True, slots=True)
 class Slicer:
-    """Frames leave in pieces of about this size, so much apart."""
+    """Splits frames into slices of about `average_bytes`, which are sent `delay_ns` apart."""
 
     average_bytes: int
     variation_bytes: int = 0
@@ -41,32 +44,32 @@ class Slicer:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One direction of a link. `rule.stream` is the link's mode."""
+    """The faults of one direction of a link. `rule.stream` is the link's mode."""
 
     rule: Rule = _OPEN
     forges: bool = False
-    """Damaged payloads get a valid checksum: it simulates a Byzantine node."""
+    """True if corrupted payloads get a valid checksum, which simulates a Byzantine node."""
     tear_ppm: int = 0
-    """This share of the frames is cut somewhere inside, and the connection is reset there."""
+    """The fraction of frames that are truncated at a random position, after which the connection is reset."""
     slicer: Slicer | None = None
     close_after_bytes: int | None = None
-    """Exactly so many bytes of a connection pass, then it is closed, also inside a frame."""
+    """The exact number of bytes after which a connection is closed, even in the middle of a frame."""
     slow_close_ns: int = 0
-    """The close of a connection is delayed by this."""
+    """The time by which the closing of a connection is delayed."""
     refuse: bool = False
-    """New connections of the source to the destination are refused."""
+    """True if new connections from the source to the destination are refused."""
     black_hole: bool = False
-    """Connections open and accept data, but nothing arrives. A stream that lost data is reset when the fault ends."""
+    """True if connections open and accept data, but nothing is delivered. A stream that lost data is reset when the fault ends."""
     half_open: bool = False
-    """The destination sees its connections reset; the source gets no error and goes on sending."""
+    """True if the destination sees its connections reset, while the source gets no error and keeps sending."""
     reset_after_ns: int | None = None
-    """Connections are reset on both sides so long after the fault or the connection began."""
+    """The time after which both sides of a connection are reset, counted from the start of the fault or of the connection."""
     close_after_ns: int | None = None
-    """The same with an orderly close."""
+    """Like `reset_after_ns`, but the connection is closed normally."""
 
     @property
     def passes_nothing(self) -> bool:
-        """Not even the end of a connection."""
+        """True if nothing passes the link, not even the closing of a connection."""
         return self.black_hole or self.half_open or (self.rule.cut and not self.rule.only and not self.rule.first)
 
     @property
@@ -82,7 +85,7 @@ def no_fault(mode: Mode) -> Fault:
 
 
 def merged(faults: Sequence[Fault]) -> Fault:
-    """Combines one or more faults of one direction: delays add up, the lowest limit applies, and any fault can set a flag."""
+    """Combines one or more faults of one direction. Delays add up, the lowest limit applies, and a flag is set if any fault sets it."""
     rules = [fault.rule for fault in faults]
     rule = replace(
         rules[0],
@@ -106,7 +109,7 @@ def _least(values: Iterable[int | None]) -> int | None:
 
 
 def tears_at(key: int, frame: int, fault: Fault, size: int) -> int:
-    """After how many bytes this frame is torn: from 1 to size - 1; 0 if it stays whole."""
+    """Returns the length to which the frame is truncated, from 1 to `size` - 1, or 0 if it stays intact."""
     if not fault.tear_ppm or size < 2:
         return 0
     bits = mix(key ^ _TEAR, frame)
@@ -114,8 +117,10 @@ def tears_at(key: int, frame: int, fault: Fault, size: int) -> int:
 
 
 def damaged(key: int, frame: int, data: bytes, payload_size: int, fault: Fault) -> bytes:
-    """The frame with one byte changed: in its header, so that the reader loses the frame boundaries, or in its payload, which the checksum
-    detects."""
+    """Returns the frame with one byte changed.
+
+    A change in the header makes the reader lose the frame boundaries. A change in the payload is detected by the checksum.
+    """
     bits, header = mix(key ^ _DAMAGE, frame), fault.rule.corrupt_header
     if fault.forges and payload_size:
         return _forged(bits, data)
@@ -127,7 +132,7 @@ def damaged(key: int, frame: int, data: bytes, payload_size: int, fault: Fault) 
 
 
 def _forged(bits: int, data: bytes) -> bytes:
-    """The frame of a peer with one bit of its payload changed, and the checksum of that."""
+    """Returns the peer frame with one payload bit flipped and a checksum that matches the new payload."""
     kind, method, (about, _, payload) = msgpack.unpackb(data)
     changed = bytearray(payload)
     changed[bits % len(changed)] ^= 1 << (bits >> 32) % 8
@@ -135,7 +140,7 @@ def _forged(bits: int, data: bytes) -> bytes:
 
 
 def slices(key: int, frame: int, slicer: Slicer, data: bytes) -> list[bytes]:
-    """The pieces in which the frame leaves."""
+    """Returns the slices in which the frame is sent."""
     pieces: list[bytes] = []
     at = 0
     while at < len(data):

@@ -1,7 +1,8 @@
-"""Bytes of a connection cut into frames, each with its type and term, and passed on byte for byte.
+"""Splits the bytes of a connection into frames and determines the type and term of each.
 
-A frame's bytes are never encoded again: they are written as they were read, unless a fault changes them. The type is that of the message
-inside ("Append", "Vote"), or "hello" and "welcome", or a client's method ("put"), or "reply"."""
+Frames are never re-encoded. They are written exactly as they were read, unless a fault changes them. A frame's type is that of the message
+inside it (such as "Append" or "Vote"), "hello", "welcome", a client's method (such as "put"), or "reply".
+"""
 
 from dataclasses import dataclass, fields
 from functools import cache
@@ -24,15 +25,15 @@ from quorate.testkit.proxy.tap import TappedFrame
 
 MESSAGES = known_messages()
 ENCRYPTED = "encrypted"
-"""The type of whatever one read gives of a connection in TLS."""
+"""The frame type for data on a TLS connection, where each read counts as one frame."""
 KIND_CHARACTERS_MAX = 40
-"""A type is a key of tables and metrics: a client's input must not make it long."""
+"""The maximum length of a frame type. Types are keys in tables and metrics, so client input must not make them arbitrarily long."""
 _INT_SIZES = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
-"""msgpack's unsigned integers: uint8 to uint64."""
+"""The sizes of msgpack's unsigned integers (uint8 to uint64), by marker byte."""
 
 
 class NotFrames(ValueError):
-    """The bytes are no msgpack-RPC, or a frame is too large: the connection cannot be followed any further."""
+    """The data is not valid msgpack-RPC or a frame is too large, so the rest of the connection cannot be parsed."""
 
 
 @dataclass(slots=True)
@@ -41,27 +42,27 @@ class Frame:
     kind: str
     term: int = 0
     payload_size: int = 0
-    """Of the message inside, which ends the frame and is covered by its checksum."""
+    """The size of the message inside the frame. The message is at the end of the frame and is covered by the checksum."""
     handshake: object = None
-    """What a hello or a welcome says: such a frame belongs to its connection, it is never doubled, damaged or delivered on another."""
+    """The content of a hello or welcome frame. Such a frame is never duplicated, corrupted or delivered on another connection."""
     tapped_frame: TappedFrame | None = None
-    """The record of a tap on its link, if there is one."""
+    """The frame's record in the link's tap, if the link has one."""
 
 
 class Framer(Protocol):
     def feed(self, data: bytes) -> list[Frame]:
-        """The frames that are whole now. NotFrames if what came is none."""
+        """Returns the frames that `data` completes. Raises FramingError if the data is invalid."""
 
 
 class RawFramer:
-    """Bytes of an unknown protocol: whatever one read gives is a frame of its own."""
+    """A framer for unknown protocols, which treats each read as one frame."""
 
     def feed(self, data: bytes) -> list[Frame]:
         return [Frame(bytes(data), "bytes")]
 
 
 class RpcFramer:
-    """msgpack-RPC. Incremental: a frame may come in any number of pieces."""
+    """An incremental framer for msgpack-RPC. A frame may arrive in any number of pieces."""
 
     def __init__(self, frame_size_max: int, elements_max: int) -> None:
         self._unpacker = msgpack.Unpacker(
@@ -74,9 +75,9 @@ class RpcFramer:
             strict_map_key=True,
         )
         self._begun: list[bytes] = []
-        """The pieces of the frame that is not whole yet."""
+        """The pieces of the incomplete frame."""
         self._end = 0
-        """Where in the stream the last whole frame ended."""
+        """The stream offset at which the last complete frame ended."""
         self._is_encrypted = False
 
     def feed(self, data: bytes) -> list[Frame]:
@@ -99,7 +100,7 @@ class RpcFramer:
                 at += size
                 frames.append(self._describe(piece, value))
         except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as problem:
-            # Frames before the damage are not passed on either: the connection ends here.
+            # The frames before the error are not forwarded either, because the connection is about to be reset.
             raise NotFrames(f"not msgpack-RPC: {problem!r:.200}") from None
         if at < len(data):
             self._begun.append(bytes(data[max(at, 0) :]))
@@ -110,7 +111,7 @@ class RpcFramer:
 
 
 class PeerFramer(RpcFramer):
-    """Between nodes."""
+    """The framer for connections between nodes."""
 
     def __init__(self) -> None:
         super().__init__(PEER_FRAME_MAX, PEER_FRAME_MAX)
@@ -121,7 +122,7 @@ class PeerFramer(RpcFramer):
                 kind, term = describe(payload)
                 return Frame(data, kind, term, len(payload))
             case [2, "b", [int(tag), _, bytes(payload)]]:
-                # Heartbeats of several groups, each with a term of its own: together they have none.
+                # A batch holds the heartbeats of several groups, each with its own term, so the frame has no single term.
                 return Frame(data, _known(tag)[0], 0, len(payload))
             case [0, _, str(method), list(params)]:
                 return Frame(data, method[:KIND_CHARACTERS_MAX], handshake=(value[1], method, params))
@@ -132,7 +133,7 @@ class PeerFramer(RpcFramer):
 
 
 class ClientFramer(RpcFramer):
-    """Between clients and nodes."""
+    """The framer for connections between clients and nodes."""
 
     def __init__(self) -> None:
         super().__init__(CLIENT_FRAME_MAX, CLIENT_ELEMENTS_MAX)
@@ -150,14 +151,14 @@ class ClientFramer(RpcFramer):
 
 
 class ReplyFramer(ClientFramer):
-    """The way back to a client: a reply may hold more than a request."""
+    """The framer for replies to a client, which may be larger than requests."""
 
     def __init__(self) -> None:
         RpcFramer.__init__(self, PEER_FRAME_MAX, PEER_FRAME_MAX)
 
 
 def describe(payload: bytes) -> tuple[str, int]:
-    """The type and the term of a message between cores, by its first bytes; no term is 0."""
+    """Returns the type and term of a peer message from its first bytes. The term is 0 if the message has none."""
     head = payload[0] if payload else 0
     try:
         if not 0x90 <= head <= 0x9F:
@@ -172,7 +173,7 @@ def describe(payload: bytes) -> tuple[str, int]:
 
 
 def _unsigned(data: bytes, at: int) -> tuple[int, int]:
-    """(the msgpack integer there, where it ends); KeyError if it is none that is not negative."""
+    """Returns the unsigned msgpack integer at offset `at` and the offset after it. Raises KeyError for any other type."""
     first = data[at]
     if first < 0x80:
         return first, at + 1
@@ -196,7 +197,7 @@ def _slowly(payload: bytes) -> tuple[str, int]:
 
 @cache
 def _known(tag: int) -> tuple[str, int]:
-    """(type of that tag, the place of its term among its fields, or -1). Bounded by what a tag may be."""
+    """Returns the message type for a tag and the index of its term field, or -1. The range of valid tags bounds the cache."""
     kind = MESSAGES.get(tag)
     if kind is None:
         return "unknown", -1

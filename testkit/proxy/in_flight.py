@@ -1,7 +1,9 @@
-"""Frames in flight, and those that are delivered after the connection that they were sent on has ended.
+"""Frames in flight, including those that are delivered after their original connection has closed.
 
-The rule: on a link that carries messages, what is under way when a connection ends arrives on the next one of the same two: same storages,
-same incarnation of the source. No other connection gets it: a replaced disk must not receive messages meant for the old one."""
+On a link in message mode, frames that are in flight when a connection closes are delivered on the next connection between the same two
+nodes. Both storage IDs and the source's incarnation must match, because a replaced disk must not receive messages that were meant for the
+old one.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -10,12 +12,12 @@ from quorate.testkit.proxy.framing import Frame
 
 UNDELIVERED_MAX = 10_000
 UNDELIVERED_BYTES_MAX = 32 << 20
-"""As much as one connection may have under way."""
+"""The limit equals the amount that one connection may have in flight."""
 
 
 @dataclass(slots=True)
 class FrameInFlight:
-    """One copy of a frame under way."""
+    """One in-flight copy of a frame."""
 
     number: int
     frame: Frame
@@ -25,20 +27,22 @@ class FrameInFlight:
     torn: bool = False
 
     def lose(self) -> None:
-        """It will not arrive."""
+        """Records that this copy will not arrive."""
         if self.frame.tapped_frame is not None:
             self.frame.tapped_frame.lost()
 
 
 class UndeliveredFrames:
-    """Of one link."""
+    """The frames of one link that are waiting for its next connection."""
 
     def __init__(self) -> None:
         self._waiting: list[tuple[object, FrameInFlight]] = []
         self._size = 0
 
     def add(self, identity: object, frame_copies: Iterable[FrameInFlight]) -> int:
-        """Keep what may arrive later. How many are lost instead: handshakes, torn frames, what is too much."""
+        """Keeps the frames for later delivery. Returns the number that are dropped instead: handshakes, torn frames and those over the
+        limit.
+        """
         lost = 0
         for frame_copy in frame_copies:
             fits = len(self._waiting) < UNDELIVERED_MAX and self._size + len(frame_copy.data) <= UNDELIVERED_BYTES_MAX
@@ -51,7 +55,7 @@ class UndeliveredFrames:
         return lost
 
     def take(self, identity: object, now_ns: int) -> tuple[list[FrameInFlight], int]:
-        """Those of these two that are still to come, and how many of the others are lost now."""
+        """Removes all frames. Returns those for `identity` that are not yet overdue, and the number of other frames, which are dropped."""
         waiting, self._waiting, self._size = self._waiting, [], 0
         taken: list[FrameInFlight] = []
         for whose, frame_copy in waiting:

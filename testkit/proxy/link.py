@@ -1,7 +1,6 @@
-"""One directed link (a, b): its fault, its policy, its counts. They apply to every frame from a to b, whichever side connected.
+"""A directed link (a, b) with its fault, policy and counters. They apply to every frame from a to b, whichever side opened the connection.
 
-The rule: a link's decisions are numbered by its own frames since the fault was set, so that the same seed and the same frames give
-the same faults again.
+A link numbers its frames from the time when its fault was set, so the same seed and the same frames reproduce the same faults.
 """
 
 from collections import Counter
@@ -18,48 +17,48 @@ from quorate.testkit.proxy.in_flight import UndeliveredFrames
 from quorate.testkit.proxy.tap import Tap
 
 KINDS_MAX = 256
-"""Types that are counted separately; a client may send any method name."""
+"""The maximum number of frame types that are counted separately. A limit is needed because a client may send any method name."""
 _AT_RANDOM = 0x1F83D9ABFB41BD6B
 
 
 @dataclass(slots=True)
 class Counts:
-    """Plain ints, read without locks."""
+    """The counters of a link. They are plain integers and are read without locks."""
 
     frames: Counter[str] = field(default_factory=Counter)
     bytes: Counter[str] = field(default_factory=Counter)
     delivered: int = 0
-    """Copies written."""
+    """The number of frames written, including duplicates."""
     dropped: int = 0
     held: int = 0
-    """Frames of a stream that a cut held back."""
+    """The number of stream frames that a cut held back."""
     duplicated: int = 0
     inverted: int = 0
-    """Frames that arrived after a later one."""
+    """The number of frames that were delivered out of order."""
     corrupted: int = 0
     torn: int = 0
     carried_over: int = 0
-    """Frames that were delivered on a later connection than they were sent on."""
+    """The number of frames that were delivered on a later connection than the one they were sent on."""
     sliced: int = 0
-    """Frames that left in pieces."""
+    """The number of frames that were sent in slices."""
     resets: int = 0
     closes: int = 0
-    """Connections that a fault closed, or whose end it held up."""
+    """The number of connections that a fault closed or delayed in closing."""
     intended_ns: int = 0
     actual_ns: int = 0
-    """Sums over the copies delivered: the decided delay, and the actual one."""
+    """The sum of the actual delays of all delivered frames. `intended_ns` is the sum of their intended delays."""
     late_ns_max: int = 0
 
 
 class Layer(NamedTuple):
-    """One fault that applies to connections by chance: a toxic with a toxicity."""
+    """A fault that applies to each connection with some probability, like a toxic with its toxicity."""
 
     share_ppm: int
     fault: Fault
 
 
 class OpenPipe(Protocol):
-    """What a link needs of each pipe that carries its frames."""
+    """The interface that a link needs from each pipe that carries its frames."""
 
     queued_bytes: int
 
@@ -79,11 +78,11 @@ class Link:
         self.fault = no_fault(mode)
         self.layers: tuple[Layer, ...] = ()
         self.by = ""
-        """The transaction that set the fault; empty if nothing does."""
+        """The ID of the transaction that set the fault, or an empty string if there is none."""
         self.policy = DirectedLink(link_key(seed, *pair), self.fault.rule)
         self.counts = Counts()
         self.pipes: list[OpenPipe] = []
-        """One for each open connection, oldest first."""
+        """One pipe for each open connection, oldest first."""
         self.undelivered = UndeliveredFrames()
         self.connections = 0
         self.tap: Tap | None = None
@@ -96,22 +95,22 @@ class Link:
         return self.fault.is_none and not self.layers
 
     def set(self, fault: Fault, seed: int, by: str) -> None:
-        """Applies from now on. Decisions about earlier frames stay."""
+        """Sets the fault for all later frames. Decisions about earlier frames are not changed."""
         self.fault, self.seed, self.by = fault, seed, by
         self.policy = DirectedLink(link_key(seed, *self.pair), fault.rule)
         self.changed()
 
     def changed(self) -> None:
-        """Apply the current fault or layers to every connection."""
+        """Applies the current fault or layers to every connection."""
         for pipe in list(self.pipes):
             pipe.changed()
 
     def open(self) -> None:
-        """Nothing happens to frames any more."""
+        """Removes the link's fault."""
         self.set(no_fault(self.mode), self.seed, "")
 
     def fault_of_connection(self, number: int) -> Fault:
-        """The fault of this connection: the link's, or the layers that were chosen for it at random."""
+        """Returns the fault of one connection: the link's fault, or else the layers that were randomly selected for the connection."""
         if not self.layers or not self.fault.is_none:
             return self.fault
         key = link_key(self.seed, *self.pair) ^ _AT_RANDOM

@@ -1,7 +1,8 @@
-"""Ports: the one address by which a source reaches a destination, and what listens there.
+"""Ports: the address at which one source reaches one destination, and the listener on that address.
 
-A port stays reserved while it refuses connections: a socket that is bound but never listens holds it, so that clients get ECONNREFUSED and
-no other process can take the port."""
+A port stays reserved while it refuses connections. A socket that is bound but never listens holds the port, so that clients get
+ECONNREFUSED and no other process can take it.
+"""
 
 import asyncio
 import socket
@@ -17,18 +18,21 @@ from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.relay import Relay, Route
 
 CONNECTIONS_MAX = 1_024
-"""Of one port; the oldest is reset for one more. Behind a cut each reconnection attempt leaves one until the cut is healed."""
+"""The maximum number of connections per port. At the limit, a new connection resets the oldest one.
+
+While a link is cut, each reconnection attempt leaves a connection open until the link is healed.
+"""
 BACKLOG = 128
 ANSWER_S_MAX = 0.5
-"""On this machine a listener answers at once."""
+"""The timeout for checking whether a port is in use. A local listener responds immediately."""
 
 
 class PortTaken(QuorateError):
-    """The proxy cannot listen at the configured address."""
+    """The proxy cannot listen on the configured address."""
 
 
 class Port(Route):
-    """Listens for the connections of one route, and starts a relay for each."""
+    """Accepts the connections of one route and starts a relay for each."""
 
     def __init__(
         self,
@@ -58,7 +62,7 @@ class Port(Route):
 
     @property
     def address(self) -> str:
-        """Where it listens, or would if nothing refused."""
+        """The port's address, whether or not it is currently accepting connections."""
         if self._reservation is None:
             return self.listen
         host, port = self._reservation.getsockname()[:2]
@@ -74,20 +78,20 @@ class Port(Route):
             host = (await hosts_to_listen_on(host))[0]
             is_own = self.is_listening and port == split_address(self.address)[1]
             if port and not is_own and _answers(host, port):
-                raise OSError("somebody listens there already")
+                raise OSError("the address is already in use")
             return _bound(host, port)
         except (OSError, ValueError) as error:
             why = getattr(error, "strerror", None) or error
             raise PortTaken(f"cannot listen on {listen} for {self.name}: {why}; choose another address") from None
 
     async def is_at(self, listen: str) -> bool:
-        """Whether it listens at that address, however that is written; port 0 is any port."""
+        """Returns whether the port is bound to `listen`, in any notation. Port 0 matches any port."""
         host, port = split_address(listen)
         own_host, own_port = split_address(self.address)
         return port in (0, own_port) and own_host in await hosts_to_listen_on(host)
 
     async def move(self, listen: str, upstream: str) -> None:
-        """Change both addresses; its connections are closed. An error leaves all as it was."""
+        """Changes both addresses and closes all connections. On an error, the port is left unchanged."""
         split_address(upstream)
         if not await self.is_at(listen):
             reservation = await self._reserved(listen)
@@ -107,7 +111,7 @@ class Port(Route):
         self.close_connections()
 
     async def adjust(self) -> None:
-        """Listen, or stop listening, as the fault of the forward link requires."""
+        """Starts or stops listening, as the fault on the forward link requires."""
         async with self._changing:
             await self._listen_or_not()
 
@@ -152,7 +156,7 @@ class Port(Route):
 
 
 def _answers(host: str, port: int) -> bool:
-    """Whether a process listens there. Binding does not show it: with SO_REUSEPORT it also succeeds beside another proxy."""
+    """Returns whether a process listens on the address. Binding cannot detect another proxy, because both use SO_REUSEPORT."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as caller:
         caller.settimeout(ANSWER_S_MAX)
         return caller.connect_ex((host, port)) == 0

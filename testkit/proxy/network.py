@@ -1,7 +1,6 @@
-"""All links of a proxy: between every ordered pair of nodes, and between clients and each node.
+"""All links of a proxy: one for each ordered pair of nodes, and one in each direction between the clients and each node.
 
-The rule: links are named source>destination and exist from the start; a fault on one that does not exist is an error before anything
-is changed.
+Links are named source>destination and exist from the start. A fault on an unknown link is rejected before anything changes.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,17 +20,17 @@ from quorate.testkit.proxy.relay import LinkTls
 from quorate.testkit.proxy.tap import Tap
 
 CLIENT = "client"
-"""The name of all clients together in the names of links."""
+"""The name that stands for all clients in link names."""
 
 
 @dataclass(frozen=True, slots=True)
 class Upstream:
-    """Where a node really listens."""
+    """The addresses on which a node actually listens."""
 
     peer: str
     client: str = ""
     tls: NodeTls | None = None
-    """With it the proxy stands in for the node towards its peers, and so sees their frames."""
+    """The node's TLS identity. With it, the proxy acts as the node towards its peers and can see their frames."""
 
 
 class ProxyNetwork:
@@ -71,7 +70,7 @@ class ProxyNetwork:
         self.ports[pair] = Port(listen, upstream, self.links[pair], back, self.timing, *framers, is_of_peers=is_of_peers)
 
     async def add_raw(self, name: str, listen: str, upstream: str) -> Port:
-        """A separate port between any two addresses: it relays bytes, not frames."""
+        """Adds a standalone port between two arbitrary addresses. It relays bytes without parsing frames."""
         there, back = (name, "upstream"), ("upstream", name)
         forward, backward = (Link(pair, Mode.STREAM, self.seed, self.events) for pair in (there, back))
         port = Port(listen, upstream, forward, backward, self.timing, RawFramer, RawFramer, is_of_peers=False)
@@ -81,11 +80,11 @@ class ProxyNetwork:
     def link(self, pair: Pair) -> Link:
         found = self.links.get(pair)
         if found is None:
-            raise BadRequest(f"no link {pair[0]}>{pair[1]}; there are: {', '.join(link.name for link in self.links.values())}")
+            raise BadRequest(f"unknown link {pair[0]}>{pair[1]}; the links are {', '.join(link.name for link in self.links.values())}")
         return found
 
     def tap(self, pairs: Iterable[Pair], keep: int) -> None:
-        """Record the delivery of each frame of these links from now on, and drop earlier records."""
+        """Starts recording the delivery of each frame on the given links, and discards any earlier records."""
         self.untap()
         self.tapped = Tap(self.timing, keep)
         for pair in pairs:
@@ -97,7 +96,10 @@ class ProxyNetwork:
             link.tap = None
 
     async def adjust(self) -> None:
-        """After faults have changed: listen where nothing refuses, and reset connections whose hello was lost to a fault that has ended."""
+        """Updates the ports after faults have changed.
+
+        Each port listens unless a fault refuses connections. Connections that lost their handshake to a fault that has ended are reset.
+        """
         for port in self.ports.values():
             await port.adjust()
             if not port.forward.fault.passes_nothing and not port.backward.fault.passes_nothing:

@@ -1,9 +1,8 @@
-"""One direction of one connection: frames in, a decision each, a heap of the frames in flight, and a writer.
+"""One direction of one connection. A pipe decides the fate of each frame, keeps the frames in flight in a heap and writes them when due.
 
-Rules:
-- What is read is read only as fast as it can be kept: a full heap or a sink that takes nothing stops the source's reading.
-- A delay costs no bandwidth: any number of frames are under way at once, up to HELD_BYTES_MAX.
-- A stream never reorders and never loses data, however its rules change. A cut also delays the close of a connection.
+- A pipe applies backpressure: it stops reading from the source when the heap is full or the sink is not writable.
+- A delay does not limit bandwidth: any number of frames can be in flight, up to HELD_BYTES_MAX.
+- A stream never reorders or loses data, however its rules change. A cut also delays the closing of a connection.
 """
 
 from collections import deque
@@ -19,11 +18,11 @@ from quorate.testkit.proxy.in_flight import FrameInFlight
 from quorate.testkit.proxy.link import Link
 
 HELD_BYTES_MAX = 32 << 20
-"""Under way on one direction of one connection, at which reading stops: 320 MB/s at 100 ms. One frame more may be in it."""
+"""The number of in-flight bytes at which a pipe stops reading. It allows 320 MB/s at a delay of 100 ms, and one frame may exceed it."""
 HELD_FRAMES_MAX = 100_000
-"""The same for many small ones: each costs some hundred bytes more than it is long."""
+"""The number of in-flight frames at which a pipe stops reading. Each frame has a few hundred bytes of overhead."""
 LINE_RETRY_NS = 5_000_000
-"""A stream whose line is full asks again so soon; its source waits meanwhile."""
+"""The retry interval of a stream whose bandwidth queue is full. The source is paused in the meantime."""
 
 
 class Sink(Protocol):
@@ -31,25 +30,25 @@ class Sink(Protocol):
 
     @property
     def writable(self) -> bool:
-        """It is connected, and its buffer is not full."""
+        """True if the sink is connected and its buffer is not full."""
 
     def want(self) -> None:
-        """There is something to write: connect if needed; `resumed` is called when it is writable."""
+        """Signals that there is data to write. The sink connects if necessary and calls `resumed` when it is writable."""
 
     def write(self, data: bytes) -> None: ...
 
     def close(self) -> None:
-        """Write out what was written, then close."""
+        """Flushes the buffered data and closes the connection."""
 
     def reset(self) -> None:
-        """The other side sees the connection reset."""
+        """Resets the connection."""
 
 
 class Source(Protocol):
-    """The end from which a pipe's frames are read."""
+    """The end from which a pipe reads."""
 
     def hold(self, stop: bool) -> None:
-        """Stop reading, or continue."""
+        """Pauses reading if `stop` is True, and resumes it otherwise."""
 
     def reset(self) -> None: ...
 
@@ -62,12 +61,12 @@ class Pipe:
         self._timing = timing
         self._source, self._sink = source, sink
         self._input: deque[Frame] = deque()
-        """Read but not decided yet: a stream's line is full."""
+        """The frames that have been read but not yet decided, because the stream's bandwidth queue is full."""
         self._heap: list[tuple[int, int, FrameInFlight]] = []
         self._held: deque[Frame] = deque()
-        """A stream's, behind a cut."""
+        """The stream frames that a cut is holding back."""
         self._pieces: deque[tuple[int, bytes]] = deque()
-        """Of frames that leave in slices: (when, what)."""
+        """The (due time, data) of each pending slice."""
         self._order = 0
         self._last_due_ns = 0
         self._newest = -1
@@ -75,15 +74,15 @@ class Pipe:
         self._timer_ns = 0
         self._retry: Cancellable | None = None
         self._ends: list[Cancellable] = []
-        """Timers of a reset or a close that a fault demands."""
+        """The timers for a reset or close that a fault has scheduled."""
         self._passed_bytes = 0
         self._stopped_reading = False
         self._lost_of_stream = False
         self._finishing = self._closed = self._sink_is_gone = False
         self.identity: object = None
-        """Whose messages these are (storages and incarnation); None until the welcome."""
+        """The storage IDs and the incarnation that identify the two nodes, or None before the welcome frame."""
         self.lost_handshake = False
-        """A node waits for an answer that will not come."""
+        """True if a handshake frame was dropped, so that a node is waiting for a response that will never arrive."""
         self.queued_bytes = 0
         self._connection = link.connections
         link.connections += 1
@@ -93,19 +92,19 @@ class Pipe:
         self._take_fault()
         self._arm_ends()
 
-    # Changes of the link.
+    # Link changes.
 
     def _take_fault(self) -> None:
         link = self.link
         self.fault = link.fault_of_connection(self._connection)
-        # A connection with its own fault counts its own frames.
+        # A connection with its own fault numbers its frames separately.
         alone = self.fault is not link.fault
         self._policy = DirectedLink(link_key(link.seed, *link.pair) ^ self._connection, self.fault.rule) if alone else link.policy
         self._records_decisions = not self.fault.is_none
-        """Decisions on a link without a fault are counted but not recorded as events: they would push others out of the ring."""
+        """True if decisions are recorded as events. Without a fault they are only counted, because they would flood the event ring."""
 
     def changed(self) -> None:
-        """The link has another fault."""
+        """Called when the link's fault has changed."""
         was_stream = self.fault.rule.stream
         self._take_fault()
         if was_stream:
@@ -118,7 +117,7 @@ class Pipe:
             return
         if self._lost_of_stream and not self.fault.black_hole:
             self._lost_of_stream = False
-            self.reset_both("bytes were lost in a black hole")
+            self.reset_both("data was lost in a black hole")
             return
         if self.fault.half_open:
             self._sink.reset()
@@ -131,7 +130,7 @@ class Pipe:
         self._finish_if_done()
 
     def _release_early(self) -> None:
-        """What a stream has under way is not held up by a rule that has ended, or all that follows would wait behind it."""
+        """Reschedules the stream frames that the old rule delayed. Otherwise all later frames would wait behind them."""
         latest_ns = self._timing.now_ns() + self.fault.rule.delay_ns
         self._heap = sorted((min(due_ns, latest_ns), order, frame_copy) for due_ns, order, frame_copy in self._heap)
         self._last_due_ns = self._heap[-1][0] if self._heap else 0
@@ -144,11 +143,11 @@ class Pipe:
         self._ends = []
         now_ns = self._timing.now_ns()
         if (after_ns := self.fault.reset_after_ns) is not None:
-            self._ends.append(self._timing.call_at(now_ns + after_ns, lambda: self.reset_both("a fault resets it")))
+            self._ends.append(self._timing.call_at(now_ns + after_ns, lambda: self.reset_both("reset by a fault")))
         if (after_ns := self.fault.close_after_ns) is not None:
             self._ends.append(self._timing.call_at(now_ns + after_ns, self._close_both))
 
-    # Events of the two ends.
+    # Events from the source and the sink.
 
     def put(self, frames: list[Frame]) -> None:
         for frame in frames:
@@ -158,16 +157,16 @@ class Pipe:
         self._pump()
 
     def resumed(self) -> None:
-        """The sink is writable again."""
+        """Called when the sink becomes writable."""
         self._flush()
 
     def source_ended(self) -> None:
-        """Nothing more will be read: the sink is closed once it has everything, unless a cut delays that too."""
+        """Called when the source has no more data. The sink is closed once it has received everything, unless a cut delays the close."""
         self._finishing = True
         self._finish_if_done()
 
     def sink_ended(self) -> None:
-        """The destination's connection has ended."""
+        """Called when the sink's connection has closed."""
         self._sink_is_gone = True
         if not self._closed:
             self._give_up_frames()
@@ -175,7 +174,7 @@ class Pipe:
                 self._shut()
 
     def deliver_undelivered(self) -> None:
-        """This connection is open: deliver the frames left from an earlier connection between the same two nodes."""
+        """Delivers the frames that an earlier connection between the same two nodes left in flight."""
         counts = self.link.counts
         frame_copies, lost = self.link.undelivered.take(self.identity, self._timing.now_ns())
         counts.dropped += lost
@@ -203,7 +202,7 @@ class Pipe:
         self._pump()
 
     def _decide(self, now_ns: int, frame: Frame) -> bool:
-        """False if the frame must wait because the line is full."""
+        """Decides the fate of one frame. Returns False if the frame must wait because the bandwidth queue is full."""
         fault, policy, link = self.fault, self._policy, self.link
         stream = fault.rule.stream
         if self._closed:
@@ -273,7 +272,7 @@ class Pipe:
     # Writing.
 
     def _flush(self) -> None:
-        """Write what is due, as far as the sink takes it; wake again for the rest."""
+        """Writes the due frames while the sink is writable, and sets a timer for the next frame."""
         now_ns = self._timing.now_ns()
         out: list[bytes] = []
         while not self._closed:
@@ -295,7 +294,7 @@ class Pipe:
             self._finish_if_done()
 
     def _deliver(self, frame_copy: FrameInFlight, now_ns: int, out: list[bytes]) -> bool:
-        """False if the connection ends with it."""
+        """Delivers one frame. Returns False if that ends the connection."""
         counts, fault, data = self.link.counts, self.fault, frame_copy.data
         self.queued_bytes -= len(data)
         counts.delivered += 1
@@ -332,7 +331,7 @@ class Pipe:
         return True
 
     def _write_pieces(self, now_ns: int, out: list[bytes]) -> None:
-        """Each piece in a write of its own: so that the other side receives the same pieces."""
+        """Writes each due slice separately, so that the receiver sees the same slices."""
         while self._pieces and self._pieces[0][0] <= now_ns and self._sink.writable:
             if out:
                 self._sink.write(b"".join(out))
@@ -344,7 +343,7 @@ class Pipe:
     def _wake_for_the_next(self, now_ns: int) -> None:
         due_ns = self._pieces[0][0] if self._pieces else self._heap[0][0] if self._heap else 0
         if due_ns <= now_ns or self._closed:
-            return  # nothing waits, or the sink calls `resumed` when it is writable
+            return  # either nothing is queued, or the sink will call `resumed` when it is writable
         if self._timer is not None:
             if self._timer_ns <= due_ns:
                 return
@@ -361,7 +360,7 @@ class Pipe:
         return len(self._input) + len(self._heap) + len(self._held)
 
     def _adjust_reading(self) -> None:
-        """Stop reading when the limits are reached, and continue at half of them. Also stop while the sink accepts nothing."""
+        """Pauses reading at the limits or while the sink is blocked, and resumes it at half the limits."""
         most = HELD_BYTES_MAX // 2 if self._stopped_reading else HELD_BYTES_MAX
         frames = HELD_FRAMES_MAX // 2 if self._stopped_reading else HELD_FRAMES_MAX
         blocked = bool(self._heap) and not self._sink.writable and self._heap[0][0] <= self._timing.now_ns()
@@ -370,13 +369,13 @@ class Pipe:
             self._stopped_reading = stop
             self._source.hold(stop)
 
-    # Ending.
+    # Closing.
 
     def _finish_if_done(self) -> None:
         if not self._finishing or self._closed or self.fault.passes_nothing:
             return
         if not self.fault.rule.stream and self.identity is not None:
-            # Frames that are due wait only for a slow reader, which still gets them.
+            # Frames that are already due are waiting only for a slow reader, so they are still delivered.
             self._give_up_frames(due_after_ns=self._timing.now_ns())
         if self._heap or self._input or self._held or self._pieces:
             return
@@ -388,7 +387,7 @@ class Pipe:
             self._sink.close()
 
     def _give_up_frames(self, *, due_after_ns: int = -1) -> None:
-        """On a message link, keep the frames in flight for the next connection; on a stream they are lost."""
+        """Removes the frames in flight. A message link keeps them for the next connection, and a stream drops them."""
         leaving = [frame_copy for due_ns, _, frame_copy in sorted(self._heap) if due_ns > due_after_ns]
         self._heap = [each for each in self._heap if each[0] <= due_after_ns]
         heapify(self._heap)
@@ -400,7 +399,7 @@ class Pipe:
         self.link.counts.dropped += self.link.undelivered.add(self.identity, leaving) if outlive else len(leaving)
 
     def reset_both(self, because: str) -> None:
-        """Reset both sides."""
+        """Resets both sides of the connection because of a fault."""
         self.link.counts.resets += 1
         self.link.events.add("reset", link=self.link.name, because=because)
         self._sink.reset()
@@ -408,12 +407,12 @@ class Pipe:
 
     def _close_both(self) -> None:
         self.link.counts.closes += 1
-        self.link.events.add("closed", link=self.link.name, because="a fault closes it")
+        self.link.events.add("closed", link=self.link.name, because="closed by a fault")
         self._sink.close()
         self._source.close()
 
     def _shut(self) -> None:
-        """Stop all work. Data that is still read is dropped."""
+        """Stops the pipe. Any data that is read later is dropped."""
         self._closed = True
         for timer in (self._timer, self._retry, *self._ends):
             if timer is not None:

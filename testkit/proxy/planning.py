@@ -1,4 +1,4 @@
-"""The fault that a transaction sets on each link, computed and checked before anything changes. It needs no running proxy."""
+"""Computes and validates the fault that a transaction sets on each link, before anything changes. This needs no running proxy."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -15,7 +15,7 @@ STEPS_MAX = 20_000
 
 
 def usual_modes(nodes: Sequence[str]) -> dict[Pair, Mode]:
-    """Of all links of a proxy between these nodes and their clients."""
+    """Returns the default mode of every link between the given nodes and their clients."""
     modes = dict.fromkeys(permutations(nodes, 2), Mode.MESSAGE)
     return modes | {pair: Mode.STREAM for name in nodes for pair in ((CLIENT, name), (name, CLIENT))}
 
@@ -23,7 +23,7 @@ def usual_modes(nodes: Sequence[str]) -> dict[Pair, Mode]:
 def planned(
     payloads: Sequence[FaultPayload], selection: Selection, modes: Mapping[Pair, Mode]
 ) -> tuple[dict[Pair, Fault], list[ShapeSchedule]]:
-    """The fault of each link, and the schedules of shapes that change over time. BadRequest names faults that these links cannot have."""
+    """Returns the fault of each link and the schedules of the shapes that change over time. Raises BadRequest for an invalid fault."""
     faults: dict[Pair, Fault] = {}
     schedules: list[ShapeSchedule] = []
     for payload in payloads:
@@ -33,14 +33,14 @@ def planned(
         else:
             pairs = selection.all_links(payload.links or ())
         if not pairs:
-            raise BadRequest("this shape takes no link of a cluster of this size; a ring, for instance, needs four nodes")
+            raise BadRequest("this shape cuts no link in a cluster of this size; for example, a ring needs at least four nodes")
         for pair in pairs:
             name = ">".join(pair)
             if pair in faults:
-                raise BadRequest(f"{name} is named twice in this transaction; say all of it in one fault")
+                raise BadRequest(f"link {name} appears twice in this transaction; combine its settings in one fault")
             payload.check_link(name, modes[pair], is_of_peers=CLIENT not in pair)
             fault = payload.fault(modes[pair])
             faults[pair] = replace(fault, rule=replace(fault.rule, cut=True)) if payload.shape is not None and fault.is_none else fault
     if (steps := sum(len(schedule.steps) for schedule in schedules)) > STEPS_MAX:
-        raise BadRequest(f"a transaction has at most {STEPS_MAX} steps, not {steps}; take a lower count")
+        raise BadRequest(f"a transaction must have at most {STEPS_MAX} steps, got {steps}; use a lower count")
     return faults, schedules

@@ -1,7 +1,8 @@
-"""Checks that a link is open: a frame sent to its port must pass both directions and come back.
+"""Checks that a link is open by sending a frame to its port, which must pass through both directions and come back.
 
-The probe takes the same path as nodes' frames (port, framer, policy, heap, writer), up to the connection to the destination. Whether the
-destination answers is reported separately, because a node that is down is no fault of the proxy."""
+The probe takes the same path as the nodes' frames (port, framer, policy, heap and writer), except for the connection to the destination.
+Whether the destination is up is reported separately, because a stopped node is not a fault in the proxy.
+"""
 
 import asyncio
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from quorate.testkit.proxy.listener import Port
 from quorate.testkit.proxy.relay import PROBE
 
 PROBE_S_MAX = 2.0
-"""An open link answers within a millisecond; a process that has to wait for its turn on a busy machine, within this."""
+"""The probe timeout. An open link responds within a millisecond, but a process on a busy machine may wait to be scheduled."""
 _FRAME = pack((REQUEST, 0, PROBE, ()))
 
 
@@ -35,11 +36,11 @@ async def probe(port: Port) -> Probed:
             try:
                 writer.write(_FRAME)
                 if await reader.readexactly(len(_FRAME)) != _FRAME:
-                    problem = "the frame came back damaged"
+                    problem = "the frame came back corrupted"
             finally:
                 writer.close()
     except TimeoutError:
-        problem = f"no answer within {PROBE_S_MAX:g} s"
+        problem = f"timed out after {PROBE_S_MAX:g} s"
     except (OSError, EOFError) as error:
         problem = str(error) or type(error).__name__
     took_us = (perf_counter_ns() - began) // 1_000

@@ -1,8 +1,9 @@
-"""One connection through the proxy: the accepted connection, the connection to the destination, and a pipe each way between them.
+"""One proxied connection: the accepted connection, the connection to the destination, and a pipe in each direction between them.
 
-The rules: the first frame of a peer connection names (source, destination) and must match the port. The proxy connects to the destination
-when the first frame for it is due, so that behind a cut it sees no connection at all. When one side closes, the pipe closes the other after
-the frames in flight, unless a fault prevents that."""
+The first frame of a peer connection names the source and the destination, which must match the port. The proxy connects to the destination
+only when the first frame is due, so a destination behind a cut sees no connection at all. When one side closes, the pipe closes the other
+side after delivering the frames in flight, unless a fault prevents that.
+"""
 
 import asyncio
 import socket
@@ -24,18 +25,18 @@ from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.pipe import Pipe
 
 DIAL_S_MAX = 2.0
-"""A destination that does not answer in this time is down; the source's connection is closed, and it retries by itself."""
+"""The timeout for connecting to a destination. When it expires, the source's connection is closed and the source retries."""
 PEER_SILENT_S = 10
-"""A side that acknowledges nothing for so long is gone."""
+"""The time after which a side that has acknowledged nothing is considered dead."""
 HELLO_SOURCE, HELLO_DESTINATION, HELLO_INCARNATION, HELLO_STORAGE = 2, 3, 4, 5
-"""Places in the parameters of hello (cluster/peers/hello.py)."""
+"""Positions in the parameter list of the hello request (cluster/peers/hello.py)."""
 PROBE = "proxy.probe"
-"""The method of the first frame on a connection that probes a link."""
+"""The RPC method of the first frame on a probe connection."""
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class LinkTls(NamedTuple):
-    """The proxy accepts as the destination, and connects as the source."""
+    """The TLS identities of a link. The proxy accepts connections as the destination and connects as the source."""
 
     source: NodeTls
     destination: NodeTls
@@ -43,7 +44,7 @@ class LinkTls(NamedTuple):
 
 @dataclass(eq=False)
 class Route:
-    """Where relays connect to: from `forward.pair[0]` to `forward.pair[1]` at the address `upstream`, with the answers on `backward`."""
+    """The route of a port's relays, from `forward.pair[0]` to `forward.pair[1]` at the address `upstream`. Responses use `backward`."""
 
     upstream: str
     forward: Link
@@ -67,12 +68,12 @@ class Route:
 
     def unreachable(self, error: BaseException) -> None:
         self.failed_dials += 1
-        self.last_problem = f"{self.upstream}: {getattr(error, 'strerror', None) or error or 'no answer in time'}"
+        self.last_problem = f"{self.upstream}: {getattr(error, 'strerror', None) or error or 'timed out'}"
         self.forward.events.add("unreachable", link=self.name, because=self.last_problem)
 
 
 class End(asyncio.Protocol):
-    """One side. `into` is the pipe that its bytes enter, `out_of` the one that writes to it."""
+    """One side of a relay. `into` is the pipe that receives its data, and `out_of` is the pipe that writes to it."""
 
     into: Pipe
     out_of: Pipe
@@ -130,7 +131,7 @@ class End(asyncio.Protocol):
 
     def write(self, data: bytes) -> None:
         if data and self._transport is not None and not self._transport.is_closing():
-            with suppress(RuntimeError):  # uvloop raises it for a connection that has just ended
+            with suppress(RuntimeError):  # uvloop raises this for a connection that has just closed
                 self._transport.write(data)
 
     def hold(self, stop: bool) -> None:
@@ -148,7 +149,7 @@ class End(asyncio.Protocol):
             self._transport.close()
 
     def reset(self) -> None:
-        """Send RST, not FIN: unsent data is dropped, and the other side gets an error."""
+        """Sends RST instead of FIN, which drops unsent data and gives the other side an error."""
         if self._transport is None:
             self._end_undialled()
             return
@@ -165,7 +166,7 @@ class End(asyncio.Protocol):
 
 
 class _Loopback(asyncio.Transport):
-    """Replaces the destination for a probe: it returns what is written to it."""
+    """A transport that stands in for the destination of a probe and echoes everything that is written to it."""
 
     def __init__(self, end: End) -> None:
         super().__init__()
@@ -208,7 +209,7 @@ class Relay:
         self.far.into = self.near.out_of = self.backward
         self._is_accepted = self._is_probe = False
         self._source_identity: tuple[object, ...] = ()
-        """(storage, incarnation) of the source."""
+        """The (storage ID, incarnation) of the source."""
         self._welcomed = False
         self._dialling: asyncio.Task[None] | None = None
 
@@ -223,7 +224,7 @@ class Relay:
         end.into.put(frames)
 
     def _accept_first_frame(self, first: Frame) -> bool:
-        """Whether the first frame lets this connection in."""
+        """Checks the first frame and returns whether the connection is accepted."""
         if not self._route.is_of_peers:
             self._is_accepted, self._is_probe = True, first.kind == PROBE
             return True
@@ -237,14 +238,16 @@ class Relay:
                     self._is_accepted = True
                     self._source_identity = fields[HELLO_STORAGE], fields[HELLO_INCARNATION]
                     return True
-                wrong = f"{fields[HELLO_SOURCE]!r:.70} looks for {fields[HELLO_DESTINATION]!r:.70}"
+                wrong = f"{fields[HELLO_SOURCE]!r:.70} tried to connect to {fields[HELLO_DESTINATION]!r:.70}"
             case _ if first.kind == ENCRYPTED:
-                self._route.refused(f"{source} speaks TLS: name the nodes' `certificates` in the proxy's file")
+                self._route.refused(
+                    f"{source} uses TLS; set `certificates` in the proxy's configuration to the directory of the node certificates"
+                )
                 self.near.close()
                 return False
             case _:
-                request_id, wrong = 0, f"the first frame is no hello but {first.kind!r}"
-        problem = BadRequest(f"this port of the fault proxy belongs to {source}>{destination} alone, but {wrong}; check the peer addresses")
+                request_id, wrong = 0, f"the first frame is {first.kind!r} instead of a hello"
+        problem = BadRequest(f"this fault proxy port serves only {source}>{destination}, but {wrong}; check the peer addresses")
         self._route.refused(problem.message)
         self.near.write(pack((RESPONSE, request_id if type(request_id) is int else 0, to_wire(problem), None)))
         self.near.close()
@@ -266,7 +269,7 @@ class Relay:
     async def _dial(self) -> None:
         source, destination = self._route.forward.pair
         dial: Connect[End] = connect
-        # Only for who has proven to be the source: else the proxy would lend its key to anybody.
+        # Use the source's key only if the caller has authenticated as the source. Otherwise anyone could use the key through the proxy.
         if self._route.tls is not None and self.near.certificate is not None and self.near.certificate.names_node(source, ()):
             dial = partial(self._route.tls.source.connect, destination)
         try:
@@ -274,32 +277,32 @@ class Relay:
                 await dial(lambda: self.far, await resolve(*split_address(self._route.upstream)))
         except (OSError, TimeoutError, ValueError, BadRequest) as error:
             self._route.unreachable(error)
-            self.reset_both(f"{self._route.upstream} cannot be reached")
+            self.reset_both(f"{self._route.upstream} is unreachable")
             return
         self.forward.resumed()
 
     def ended(self, end: End) -> None:
-        """One side is gone."""
+        """Called when one side has closed."""
         end.out_of.sink_ended()
-        # Half open: the side that goes on sending must not notice.
+        # In a half-open connection, the side that keeps sending must not be notified.
         if not end.out_of.fault.half_open:
             end.into.source_ended()
         if self.near.is_gone and self.far.is_gone:
             self._on_ended(self)
 
     def reset_both(self, because: str) -> None:
-        """Reset both sides; not for a fault, whose resets the link counts."""
+        """Resets both sides for a reason other than a fault. Resets by faults go through the pipe, so that the link counts them."""
         self._route.forward.events.add("broken off", link=self._route.name, because=because)
         self.near.reset()
         self.far.reset()
 
     def heal(self) -> None:
-        """A node whose hello was lost would wait for seconds; closing its connection makes it reconnect now."""
+        """Resets the connection if its handshake was lost. The node then reconnects immediately instead of waiting for several seconds."""
         if self.forward.lost_handshake or self.backward.lost_handshake:
-            self.reset_both("its hello was lost")
+            self.reset_both("the handshake was lost")
 
     def close(self) -> None:
-        """The proxy stops."""
+        """Resets both sides and cancels any connection attempt, as when the proxy stops."""
         if self._dialling is not None:
             self._dialling.cancel()
         self.near.reset()

@@ -1,8 +1,11 @@
-"""Selects nodes by name, role or set, and the links between them.
+"""Selectors for nodes (by name, role or set) and for the links between them.
 
-A node: `n1`, `leader`, `follower` (all that do not lead), `one-follower`, `random`, `minority`, `majority` (chosen by the seed), `*`. A
-link: `n1>n2`, `leader>*`, `n1,n2>n3`, `*` (all between nodes), `client>n1`, `n1>client`. Roles are resolved once, when a transaction
-begins; later elections do not change its links."""
+A node selector is a name such as `n1`, or `leader`, `follower` (all nodes except the leader), `one-follower`, `random`, `minority`,
+`majority` or `*`. The seed determines all random choices. Examples of link selectors are `n1>n2`, `leader>*`, `n1,n2>n3`, `*` (all links
+between nodes), `client>n1` and `n1>client`.
+
+Roles are resolved once, when a transaction begins. Later elections do not change the transaction's links.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -26,7 +29,7 @@ FindLeader = Callable[[], Awaitable[str | None]]
 
 
 async def find_leader(clients: Mapping[str, str]) -> str | None:
-    """The node that leads in the highest term, as the nodes at these client addresses report it."""
+    """Queries the nodes at the given client addresses and returns the leader with the highest term, or None."""
 
     async def ask(name: str, address: str) -> tuple[int, str] | None:
         try:
@@ -42,11 +45,11 @@ async def find_leader(clients: Mapping[str, str]) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class ShapeSchedule:
-    """When the links of a shape are cut and healed. The first step is at 0."""
+    """The times at which the links of a shape are cut and healed. The first step is at time 0."""
 
     steps: Sequence[Step]
     again_ns: int = 0
-    """The period after which all steps repeat; 0: they do not."""
+    """The period with which the steps repeat, or 0 if they do not repeat."""
 
     def __iter__(self) -> Iterator[Step]:
         for turn in count():
@@ -70,12 +73,12 @@ class Selection:
     async def of(
         cls, faults: Sequence[FaultPayload], names: Sequence[str], links: Sequence[Pair], seed: int, find: FindLeader
     ) -> "Selection":
-        """Looks the leader up only if a selector needs it."""
+        """Creates a selection. The leader is looked up only if a selector needs it."""
         needed = any(role in fault.model_dump_json(include={"links", "shape"}) for fault in faults for role in ROLES)
         return cls(names, links, seed, await find() if needed else None)
 
     def nodes(self, word: str) -> list[str]:
-        """In the cluster's order."""
+        """Returns the nodes that a selector matches, in cluster order."""
         if word in self._names:
             return [word]
         match word:
@@ -92,32 +95,32 @@ class Selection:
             case "minority" | "majority":
                 few = self._minority(self._shuffled)
                 return [name for name in self._names if (name in few) == (word == "minority")]
-        raise BadRequest(f"no node {word!r}; there are {', '.join(self._names)}, and the words {', '.join(WORDS)}")
+        raise BadRequest(f"unknown node {word!r}; the nodes are {', '.join(self._names)}, and the selectors are {', '.join(WORDS)}")
 
     def _minority(self, order: Sequence[str]) -> Sequence[str]:
         return order[: (len(order) - 1) // 2]
 
     def _known_leader(self) -> str:
         if self._leader is None:
-            raise Unavailable("nobody leads now, or no node told; name nodes instead, or wait for an election")
+            raise Unavailable("no node reports being the leader; select nodes by name, or wait for an election")
         return self._leader
 
     def _one(self, word: str) -> str:
         found = self.nodes(word)
         if len(found) != 1:
-            raise BadRequest(f"{word!r} means {', '.join(found) or 'nobody'} here, but one node is needed")
+            raise BadRequest(f"{word!r} must select exactly one node, but it selects {', '.join(found) or 'none'}")
         return found[0]
 
     def _all(self, words: Sequence[str]) -> list[str]:
         return list(dict.fromkeys(name for word in words for name in self.nodes(word)))
 
     def links(self, text: str) -> list[Pair]:
-        """The links that a text like `n1,n2>leader` means."""
+        """Returns the links that a selector such as `n1,n2>leader` matches."""
         if text == "*":
             text = "*>*"
         left, arrow, right = (part.strip() for part in text.partition(">"))
         if not arrow or not left or not right:
-            raise BadRequest(f"a link is written source>destination, for instance n1>n2 or leader>*, not {text!r}")
+            raise BadRequest(f"a link must have the form source>destination, such as n1>n2 or leader>*, got {text!r}")
         if CLIENT in (left, right):
             pairs = [(CLIENT, name) for name in self._all(right.split(","))] if left == CLIENT else []
             pairs += [(name, CLIENT) for name in self._all(left.split(","))] if right == CLIENT and left != CLIENT else []
@@ -125,21 +128,21 @@ class Selection:
             pairs = shapes.one_way(self._all(left.split(",")), self._all(right.split(",")))
         if missing := [pair for pair in pairs if pair not in self._links] or ([(left, right)] if not pairs else []):
             there = ", ".join(f"{source}>{destination}" for source, destination in self._links)
-            raise BadRequest(f"no link {missing[0][0]}>{missing[0][1]}; there are: {there}")
+            raise BadRequest(f"unknown link {missing[0][0]}>{missing[0][1]}; the links are {there}")
         return pairs
 
     def all_links(self, texts: Sequence[str]) -> list[Pair]:
         return list(dict.fromkeys(pair for text in texts for pair in self.links(text)))
 
     def shape(self, shape: Shape) -> tuple[list[Pair], ShapeSchedule | None]:
-        """The links of a shape, and its schedule if it changes over time."""
+        """Returns the links of a shape, and its schedule if it changes over time."""
         match shape:
             case Isolate(node=node):
                 return shapes.isolate(self._names, self._one(node)), None
             case Partition(left=left, right=right):
                 one, other = self._all(left), self._all(right)
                 if both := [name for name in one if name in other]:
-                    raise BadRequest(f"halves: {both[0]} stands on both sides")
+                    raise BadRequest(f"partition: {both[0]} must not be on both sides")
                 return shapes.halves(one, other), None
             case Minority(node=node):
                 first = [self._one(node)] if node else []

@@ -23,20 +23,20 @@ from quorate.testkit.proxy.network import CLIENT, ProxyNetwork, Upstream
 from quorate.testkit.proxy.selectors import WORDS
 
 CONTROL_DEFAULT = "127.0.0.1:8474"
-"""The port that clients of Toxiproxy use by default."""
+"""The default control address, which is the one that Toxiproxy clients use by default."""
 NODES_MAX = 64
-"""Each pair of nodes costs two ports."""
+"""The maximum number of nodes. Each pair of nodes needs two ports."""
 
 
 class NodeSection(Section):
-    """Where a node really listens."""
+    """The addresses on which a node actually listens."""
 
     peer: Address
     client: Address | None = None
 
 
 class ProxyConfig(Section):
-    """The proxy's TOML file."""
+    """The contents of the proxy's TOML configuration file."""
 
     control: Address = CONTROL_DEFAULT
     host: str = "127.0.0.1"
@@ -50,12 +50,12 @@ class ProxyConfig(Section):
     def _links_exist(self) -> "ProxyConfig":
         for name in self.nodes:
             if name in WORDS:
-                raise ValueError(f"nodes.{name}: this word selects nodes, so no node may have it as its name")
+                raise ValueError(f"nodes.{name}: this name is reserved as a node selector; choose another name")
         for link in self.links:
             source, _, destination = link.partition(">")
             there = destination in self.nodes and source != destination and (source in self.nodes or source == CLIENT)
             if not there or (source == CLIENT and self.nodes[destination].client is None):
-                raise ValueError(f'links: no link {link!r}; write "n1>n2" = "host:port" for nodes of this file, or "client>n1"')
+                raise ValueError(f'links: unknown link {link!r}; use "n1>n2" = "host:port" with nodes from this file, or "client>n1"')
         return self
 
     @model_validator(mode="after")
@@ -73,7 +73,7 @@ class ProxyConfig(Section):
         return self
 
     def network(self) -> ProxyNetwork:
-        """Needs a running loop."""
+        """Creates the proxy's network. This requires a running event loop."""
         listen: dict[Pair, str] = {}
         for link, address in self.links.items():
             source, _, destination = link.partition(">")
@@ -86,17 +86,17 @@ class ProxyConfig(Section):
 
 
 def load(path: Path) -> ProxyConfig:
-    """ConfigError names the file and every wrong field."""
+    """Loads a configuration file. Raises a ConfigError that names the file and every invalid field."""
     try:
         return load_values(ProxyConfig, read_toml(path))
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}; give an existing file") from None
+        raise ConfigError(f"{path}: {error.strerror}; specify a readable configuration file") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
 
 
 async def serve(config: ProxyConfig, on_listening: Callable[[Control], None]) -> None:
-    """Until SIGTERM or SIGINT. Stopping closes every connection, and with them every fault."""
+    """Runs the proxy until SIGTERM or SIGINT. Stopping closes every connection and so ends every fault."""
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
@@ -108,7 +108,7 @@ async def serve(config: ProxyConfig, on_listening: Callable[[Control], None]) ->
             await control.listen(config.control)
         except OSError as error:
             why = error.strerror or error
-            raise PortTaken(f"cannot listen on {config.control} for control: {why}; choose another with control = ...") from None
+            raise PortTaken(f"cannot listen on {config.control} for the control API: {why}; set control to another address") from None
         async with asyncio.TaskGroup() as tasks:
             works = [control.transactions.keep_ports(), *(node.tls.keep_checking() for node in network.nodes.values() if node.tls)]
             keeping = [tasks.create_task(work) for work in works]

@@ -1,7 +1,8 @@
-"""Records the delivery of each frame, in a ring buffer that is filled only on request: for diagrams of the messages between nodes.
+"""Records the delivery of each frame in a ring buffer, on request. The records are used for message sequence diagrams.
 
-A tap changes and delays nothing. It allocates all its memory at once, so that the proxy does not grow while it records. When the ring is
-full the oldest records are dropped and counted."""
+A tap neither changes nor delays frames. It allocates all of its memory up front, so the proxy does not grow while it records. When the ring
+is full, the oldest records are dropped and counted.
+"""
 
 from array import array
 from bisect import bisect_left, bisect_right
@@ -12,34 +13,34 @@ from typing import Literal, NamedTuple
 from quorate.clock import PreciseTiming
 
 KEEP_MAX = 1_000_000
-"""36 MB: five numbers of eight bytes or less, and four bytes, for each."""
+"""The maximum number of records. Each takes 36 bytes, so the limit is 36 MB."""
 KINDS_MAX = 255
-"""Types that are distinguished, in one byte; a client may send any method name."""
+"""The maximum number of distinct frame types, which are stored in one byte. A client may send any method name."""
 OTHER = "other"
 HELD, CORRUPTED = 1, 2
 UNSIGNED = (1 << 64) - 1
-"""The term of a damaged message may be any number."""
+"""A mask for terms, because the term of a corrupted message can be any number."""
 
 Fate = Literal["delivered", "dropped", "duplicated", "held", "corrupted", "under way"]
 
 
 class FrameRecord(NamedTuple):
-    """One copy of a frame. Copies beyond the first to arrive are "duplicated"."""
+    """One copy of a frame. Every copy after the first to arrive has the fate "duplicated"."""
 
     link: str
     type: str
     term: int
     number: int
-    """Counts the frames of the link since the tap began."""
+    """The frame's sequence number on its link, counted from the start of the tap."""
     sent_ns: int
-    """When the proxy had read it."""
+    """The time at which the proxy read the frame."""
     arrived_ns: int | None
-    """When it was written to the destination; None if it was not."""
+    """The time at which the frame was written to the destination, or None if it has not been written."""
     fate: Fate
 
 
 class TappedFrame:
-    """The record of one frame in flight, updated by its pipe. The ring may have overwritten it by then."""
+    """A handle with which a pipe updates the record of an in-flight frame. Updates are ignored once the ring has overwritten the record."""
 
     __slots__ = ("_place", "_tap")
 
@@ -48,19 +49,19 @@ class TappedFrame:
         self._place = place
 
     def decided(self, copies: int, *, corrupted: bool = False) -> None:
-        """So many copies of it will arrive, as far as is known now."""
+        """Records the number of copies that are expected to arrive."""
         tap = self._tap
         if (slot := tap.slot(self._place)) is not None:
             tap.copies[slot] = copies
             tap.marks[slot] |= CORRUPTED * corrupted
 
     def held(self) -> None:
-        """It waits behind a cut."""
+        """Records that a cut is holding the frame back."""
         if (slot := self._tap.slot(self._place)) is not None:
             self._tap.marks[slot] |= HELD
 
     def lost(self) -> None:
-        """One copy of it will not arrive."""
+        """Records that one copy will not arrive."""
         if (slot := self._tap.slot(self._place)) is not None:
             self._tap.copies[slot] -= 1
 
@@ -75,7 +76,7 @@ class TappedFrame:
 
 
 class Tap:
-    """Records frames of some links from its creation on."""
+    """Records the frames on a set of links."""
 
     def __init__(self, timing: PreciseTiming, keep: int) -> None:
         self._timing = timing
@@ -89,16 +90,16 @@ class Tap:
         self._link_of, self._kind_of = array("H", bytes(2 * keep)), bytearray(keep)
         self.copies, self.marks = array("b", bytes(keep)), bytearray(keep)
         self.later_ns: dict[int, list[int]] = {}
-        """When copies beyond the first arrived, by the frame's place: few are duplicated."""
+        """The arrival times of duplicates, by frame position. A dictionary is enough because duplicates are rare."""
         self.count = 0
-        """Of all frames so far; the place of the next one."""
+        """The total number of frames so far, which is also the position of the next frame."""
 
     def slot(self, place: int) -> int | None:
-        """Where the frame of that place is kept; None if it no longer is."""
+        """Returns the ring slot of the frame at a position, or None if it has been overwritten."""
         return place % self._keep if place >= self.count - self._keep else None
 
     def see(self, link: str, kind: str, term: int) -> TappedFrame:
-        """Records a frame that was just read, and returns the record that its pipe updates."""
+        """Records a frame that has just been read, and returns the handle that its pipe updates."""
         place, kinds = self.count, self._kinds
         slot = place % self._keep
         self.count += 1
@@ -116,11 +117,11 @@ class Tap:
 
     @property
     def missed(self) -> int:
-        """Frames that are no longer kept."""
+        """The number of frames whose records have been overwritten."""
         return max(0, self.count - self._keep)
 
     def records(self, from_ns: int, until_ns: int) -> list[FrameRecord]:
-        """Those sent in that time, in their order."""
+        """Returns the records of the frames that were sent in the given interval, in order."""
         kept = range(self.missed, self.count)
 
         def sent_ns(place: int) -> int:

@@ -1,11 +1,11 @@
-"""Fault transactions: they apply atomically, and the proxy ends them after their time to live.
+"""Fault transactions: sets of faults that are applied atomically and expire after a time to live.
 
-The rules:
-- A transaction changes all its links in one turn of the loop, after everything about it was checked.
-- Several may be active at once. On a link that several name only the newest applies; when it ends, the one before it applies again.
-- Putting the id of an active transaction replaces it in one step, and makes it the newest.
-- A transaction ends by heal or by its time to live, whichever is first. Healing one that has ended changes nothing and returns how it
-  ended; healing an unknown one is an error.
+- A transaction is fully validated first, and then changes all of its links in one iteration of the event loop.
+- Several transactions may be active at once. If they overlap on a link, only the newest applies. When it ends, the previous one applies
+  again.
+- Putting a transaction with the ID of an active one replaces that transaction atomically and makes it the newest.
+- A transaction ends when it is healed or expires. Healing a transaction that has ended changes nothing and returns how it ended. Healing an
+  unknown transaction is an error.
 """
 
 import asyncio
@@ -24,13 +24,13 @@ from quorate.testkit.proxy.selectors import FindLeader, Selection, ShapeSchedule
 
 TRANSACTIONS_MAX = 256
 END = 0
-"""The timer of a transaction's end."""
+"""The key of the expiry timer in `Transaction.timers`."""
 ENDED_KEPT = 1_000
-"""Ids of ended transactions that are still known by how they ended."""
+"""The number of ended transactions whose outcome is remembered."""
 
 
 class UnknownTransaction(BadRequest):
-    """No transaction of that id is active or known to have ended."""
+    """No active or recently ended fault transaction has this ID."""
 
 
 @dataclass(slots=True, eq=False)
@@ -41,9 +41,9 @@ class Transaction:
     began_ns: int
     until_ns: int
     resting: set[Pair] = field(default_factory=set)
-    """Links of a changing shape that are open at the moment."""
+    """The links of a time-varying shape that are currently healed."""
     timers: dict[int, Cancellable] = field(default_factory=dict)
-    """Of its end, and of the next step of each changing shape."""
+    """The expiry timer, and the timer for the next step of each time-varying shape."""
 
     def __repr__(self) -> str:
         return f"<Transaction {self.id} seed={self.seed} links={len(self.faults)} resting={len(self.resting)}>"
@@ -54,20 +54,22 @@ class Transactions:
         self._network = network
         self._find_leader = find_leader
         self.active: dict[str, Transaction] = {}
-        """Oldest first."""
+        """The active transactions by ID, oldest first."""
         self._ended: OrderedDict[str, str] = OrderedDict()
         self._in_force: dict[Pair, Transaction] = {}
         self._changed = asyncio.Event()
 
     async def put(self, payload: TransactionPayload) -> tuple[Transaction, dict[str, list[str]]]:
-        """Begin it. Also: which links it took over, by the transaction that applied to them. BadRequest, Unavailable: nothing was
-        changed."""
+        """Starts a transaction. Returns it with the links that it took over, grouped by their previous transaction.
+
+        If this raises BadRequest or Unavailable, nothing has changed.
+        """
         network = self._network
         selection = await Selection.of(payload.faults, tuple(network.nodes), tuple(network.links), payload.seed, self._find_leader)
         faults, schedules = planned(payload.faults, selection, {pair: link.mode for pair, link in network.links.items()})
-        # No await from here on: no other task sees it half done.
+        # There is no await until all links have changed, so no other task can see a partial update.
         if payload.id not in self.active and len(self.active) >= TRANSACTIONS_MAX:
-            raise Overloaded(f"{TRANSACTIONS_MAX} fault transactions live already; heal some")
+            raise Overloaded(f"the limit of {TRANSACTIONS_MAX} active fault transactions has been reached; heal some of them first")
         now_ns = network.timing.now_ns()
         made = Transaction(payload.id, payload.seed, faults, now_ns, now_ns + round(payload.ttl_s * NS_PER_S))
         taken: dict[str, list[str]] = {}
@@ -92,7 +94,7 @@ class Transactions:
             self._schedule_next(made, number, steps)
 
     def _schedule_next(self, made: Transaction, number: int, steps: Iterator[Step]) -> None:
-        """Wait for the next step of a shape."""
+        """Schedules the next step of a shape."""
         step = next(steps, None)
         if step is None or made.began_ns + step.after_ns >= made.until_ns:
             return
@@ -120,11 +122,11 @@ class Transactions:
             self._changed.set()
 
     async def heal(self, id: str | None = None) -> dict[str, str]:
-        """How each of the named (or all active) has ended: "healed", or what it was already."""
+        """Heals one transaction, or all active ones. Returns "healed" for each, or its earlier outcome if it had already ended."""
         if id is not None and id not in self.active:
             if id not in self._ended:
                 living = ", ".join(self.active) or "none"
-                raise UnknownTransaction(f"no fault transaction {id!r}; living: {living}")
+                raise UnknownTransaction(f"unknown fault transaction {id!r}; active transactions: {living}")
             return {id: self._ended[id]}
         chosen = [id] if id is not None else list(self.active)
         for one in chosen:
@@ -142,7 +144,7 @@ class Transactions:
         self._apply(pairs)
 
     def _remove(self, id: str) -> list[Pair]:
-        """Its links."""
+        """Removes a transaction, cancels its timers and returns its links."""
         gone = self.active.pop(id, None)
         if gone is None:
             return []
@@ -151,7 +153,7 @@ class Transactions:
         return list(gone.faults)
 
     def _apply(self, pairs: Sequence[Pair] | set[Pair]) -> None:
-        """Set each link to the transaction that now applies to it; a link whose transaction is unchanged keeps its count of frames."""
+        """Gives each link the fault of the transaction that now applies. A link whose transaction is unchanged keeps its frame count."""
         network = self._network
         for pair in sorted(pairs):
             newest = None
@@ -169,7 +171,7 @@ class Transactions:
                 link.set(newest.faults[pair], newest.seed, newest.id)
 
     async def keep_ports(self) -> None:
-        """Open and close ports as faults end by themselves. Runs as long as the proxy."""
+        """Opens and closes ports when faults change on a timer. This runs for the lifetime of the proxy."""
         while True:
             await self._changed.wait()
             self._changed.clear()

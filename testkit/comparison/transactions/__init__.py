@@ -1,8 +1,8 @@
-"""The same transfer by every kind of transaction, for `quorate compare --transactions` and the benchmarks in scripts/.
+"""The same transfer in every transaction mode, for `quorate compare --transactions` and the benchmarks in scripts/.
 
-transfers       one class for each kind
-application     a process that transfers until it is killed
-observations    what is looked at, from outside: rates, locks, what others read, what a crash leaves
-measuring       one run: servers, rounds, results
-rows            the rows of the table, and the claims
+- transfers: one class per mode.
+- application: a process that runs transfers until it is killed.
+- observations: external observations of locks, intermediate states and crash recovery.
+- measuring: one run, with its servers, rounds and results.
+- rows: the rows of the table, and the claims.
 """

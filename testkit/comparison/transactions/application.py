@@ -1,9 +1,9 @@
-"""A process that transfers by one kind of transaction until it is killed.
+"""A process that runs transfers in one transaction mode until it is killed.
 
     python -m quorate.testkit.comparison.transactions.application
 
-Its standard input is a line of JSON: [endpoints, kind, address of the bank, address of the shop]. It says "ready" when it begins. One that
-is to transfer nothing (a fifth field, false) finishes what others have left.
+It reads one line of JSON from standard input: [endpoints, mode, bank URL, shop URL, whether to run transfers]. It prints "ready" once it
+has started. If the last field is false, the process only completes the work that other processes have left unfinished.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from quorate.testkit.comparison.transactions.transfers import KINDS
 from quorate.transactions.api.coordinator_client import Coordinator
 
 IN_FLIGHT = 8
-"""So at each moment the process is killed in many steps at once."""
+"""Several transfers run concurrently, so that one kill interrupts transfers at many different steps."""
 
 
 async def main() -> None:

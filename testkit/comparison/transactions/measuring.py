@@ -1,4 +1,4 @@
-"""One run of `quorate compare --transactions`: a PostgreSQL server, three nodes, and every kind of transaction in turn."""
+"""One run of `quorate compare --transactions`: starts PostgreSQL and three nodes, and measures each transaction mode in turn."""
 
 import asyncio
 from contextlib import AsyncExitStack, aclosing
@@ -21,11 +21,11 @@ from quorate.testkit.machine import facts
 from quorate.transactions.api.coordinator_client import Coordinator
 
 LOOKS = 10
-"""Transfers of each kind that are looked at from outside."""
+"""The number of transfers per mode that are observed from outside."""
 
 
 def measure(plan: Plan, show: Show) -> Results:
-    """Takes some minutes. `show` is told which part of it is done."""
+    """Runs all measurements, which takes several minutes. `show` receives the fraction that is complete."""
     show(0.0, "starting PostgreSQL and three nodes")
     with running(PostgreSQL, is_synced=True) as server, temporary_cluster() as cluster:
         return uvloop.run(Run(plan, show, cluster.endpoints, server).run())
@@ -38,17 +38,17 @@ class Run:
         self._endpoints = endpoints
         self._server = server
         self._observers: dict[str, Observer] = {}
-        """Each kind has two databases of its own."""
+        """The observer of each mode. Each mode has its own two databases."""
         self._rng = Random(0)
         self._steps = len(KINDS) * (plan.rounds * len(IN_FLIGHT) + 1 + plan.trials)
         self._done = 0
         self._samples: dict[tuple[str, str], list[float]] = {}
-        """By row and kind."""
+        """The samples, by row and mode."""
 
     async def run(self) -> Results:
         results = Results(tuple(KINDS), facts=facts(), about=ABOUT, judges=(claims,))
         results.facts["live"] = (
-            f"{self._plan.rounds} rounds of {self._plan.seconds:g} s a cell, {LOOKS} transfers looked at, {self._plan.trials} crashes"
+            f"{self._plan.rounds} rounds of {self._plan.seconds:g} s per cell, {LOOKS} observed transfers, {self._plan.trials} crashes"
         )
         async with AsyncExitStack() as entered:
             for name in KINDS:
@@ -70,7 +70,7 @@ class Run:
                         self._step(f"round {round_ + 1}: {name}, {in_flight} in flight")
                         await self._load(transfers, in_flight)
             for name, transfers in kinds.items():
-                self._step(f"{name}, looked at from outside")
+                self._step(f"observing {name} transfers")
                 for _ in range(LOOKS):
                     self._add("transfer.locked", name, await self._observers[name].locked_ms(transfers.move(0, 1)))
                     self._add("transfer.wrong", name, await self._observers[name].seen_ms(transfers.move(0, 1)))
@@ -79,7 +79,7 @@ class Run:
             await asyncio.gather(*serving, return_exceptions=True)
 
     async def _load(self, transfers: Transfers, in_flight: int) -> None:
-        """Each in a closed loop over accounts of its own: so they do not wait for each other."""
+        """Measures `in_flight` closed loops. Each loop has its own accounts, so the loops do not block each other."""
 
         def moves(accounts: range) -> Requests:
             return iter(lambda: transfers.move(self._rng.choice(accounts), 1), None)

@@ -1,4 +1,4 @@
-"""What is seen from outside of transfers: by somebody who wants the same row, by somebody who reads, and after a crash."""
+"""Observes transfers from outside: as a competing writer, as a reader, and after a crash."""
 
 import asyncio
 import json
@@ -22,14 +22,14 @@ LOCK_ALL = text("SELECT id FROM account FOR UPDATE NOWAIT")
 HELD = text("SELECT sum(held) FROM account")
 PREPARED = text("SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()")
 LOAD_S = 1.0
-"""Since the first transfer, before a process is killed."""
+"""The time from the first transfer until the process is killed."""
 SETTLES_S = 12.0
-"""What is wrong for longer after a crash counts as wrong for ever."""
+"""The recovery timeout. An inconsistency that lasts longer than this after a crash counts as permanent."""
 POLL_S = 0.02
 
 
 class Observer:
-    """Observes the accounts in a bank's database and a shop's."""
+    """Observes the accounts in the bank's database and the shop's database."""
 
     def __init__(self, bank: str, shop: str, account_count: int) -> None:
         self.urls = bank, shop
@@ -50,7 +50,7 @@ class Observer:
             await engine.dispose()
 
     async def locked_ms(self, transfer: Awaitable[object]) -> float:
-        """How long nobody else may write the row of account 0 at the bank."""
+        """Returns how long the transfer keeps the bank's row for account 0 locked."""
 
         async def is_locked() -> bool:
             try:
@@ -64,10 +64,10 @@ class Observer:
             return await _lasts_ms(transfer, is_locked)
 
     async def seen_ms(self, transfer: Awaitable[object]) -> float:
-        """How long readers find money missing, or too much of it."""
+        """Returns how long readers see an incorrect total during the transfer."""
 
         async def is_wrong() -> bool:
-            """Read twice at the bank: what changes in between is no reader's fault."""
+            """Checks the total. The bank is read twice, so that a change between the reads does not count as an inconsistency."""
             before, at_shop, after = [int((await each.execute(MONEY)).scalar_one()) for each in (bank, shop, bank)]
             return before == after and before + at_shop != 2 * OPENING_CENTS
 
@@ -75,14 +75,14 @@ class Observer:
             return await _lasts_ms(transfer, is_wrong)
 
     async def total(self) -> int:
-        """Cents that there are too many, or too few."""
+        """Returns the difference in cents between the actual total and the expected total."""
         return sum([await _number(engine, ALL_MONEY) for engine in self._engines]) - 2 * self._account_count * OPENING_CENTS
 
     async def prepared_count(self) -> int:
         return sum([await _number(engine, PREPARED) for engine in self._engines])
 
     async def is_free(self) -> bool:
-        """Nothing is locked, prepared or held."""
+        """Returns whether no row is locked, no transaction is prepared and no money is reserved."""
         for engine in self._engines:
             try:
                 await _number(engine, LOCK_ALL)
@@ -93,13 +93,15 @@ class Observer:
         return True
 
     async def after_crash_ms(self, endpoints: str, kind: str) -> tuple[float | None, int]:
-        """Kill a process that transfers, while another that declares the same databases lives. The time until all is as it was before the
-        load, None for never; and the cents that are wrong in the end."""
+        """Kills a process during its transfers, while another process that declares the same databases keeps running.
+
+        Returns the recovery time in milliseconds, or None if the databases never recover, and the final error in the total in cents.
+        """
         at_shop = await _number(self._engines[1], ALL_MONEY)
-        # In this order the load lasts LOAD_S, however long a start takes.
+        # Starting the working process last makes the load last LOAD_S, however long a start takes.
         other, working = [await _start([endpoints, kind, *self.urls, works]) for works in (False, True)]
         try:
-            while at_shop == await _number(self._engines[1], ALL_MONEY):  # noqa: ASYNC110  # another process changes it
+            while at_shop == await _number(self._engines[1], ALL_MONEY):  # noqa: ASYNC110  # polls a value that another process changes
                 await asyncio.sleep(POLL_S)
             await asyncio.sleep(LOAD_S)
             working.kill()
@@ -127,7 +129,7 @@ async def _start(config: list[object]) -> asyncio.subprocess.Process:
 
 
 async def _lasts_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[bool]]) -> float:
-    """For how long it holds, all times together; looked at until all of the transfer's effects are there."""
+    """Returns the total time for which `holds` is true. It is polled until all effects of the transfer are visible."""
     work = asyncio.ensure_future(transfer)
     lasted, quiet_from = 0.0, 0.0
     looked = perf_counter()
@@ -143,6 +145,6 @@ async def _lasts_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[b
 
 
 async def _number(engine: AsyncEngine, statement: TextClause) -> int:
-    """Of the first row."""
+    """Returns the first column of the statement's first row as an integer."""
     async with engine.connect() as connection:
         return int((await connection.execute(statement)).scalars().first() or 0)

@@ -1,4 +1,4 @@
-"""The rows of `quorate compare --transactions`, and what textbooks say about them, confirmed or refuted."""
+"""The rows of `quorate compare --transactions`, and the textbook claims that they confirm or refute."""
 
 from collections.abc import Iterator
 
@@ -9,44 +9,45 @@ from quorate.testkit.comparison.results import Claim, Results, Row, Section, Ver
 IN_FLIGHT = (1, 16)
 
 SPEED = Section(
-    "A transfer between two databases",
-    "two databases of one PostgreSQL server with fsync, three nodes that coordinate, one client process, all on this machine; the time "
-    "until the caller may go on; none: two local transactions, which nothing holds together",
+    "Transfers between two databases",
+    "Two databases on one PostgreSQL server with fsync, three coordinator nodes and one client process, all on this machine. "
+    "Latency is the time until the caller can continue. The column none is the baseline of two uncoordinated local "
+    "transactions.",
     (
-        *(Row(f"transfer.rate.{count}", f"transfers a second, {count} in flight", "/s", drawn=True) for count in IN_FLIGHT),
+        *(Row(f"transfer.rate.{count}", f"transfers per second, {count} in flight", "/s", drawn=True) for count in IN_FLIGHT),
         *(Row(f"transfer.p50.{count}", f"p50 latency, {count} in flight", "ms", 1) for count in IN_FLIGHT),
         *(Row(f"transfer.p99.{count}", f"p99 latency, {count} in flight", "ms", 1) for count in IN_FLIGHT),
     ),
 )
 SEEN = Section(
-    "What others notice",
-    "of one transfer alone; looked at from outside every fraction of a millisecond, so shorter times may be missed",
+    "Visibility to other clients",
+    "A single transfer, polled from outside several times per millisecond. Shorter intervals may be missed.",
     (
-        Row("transfer.locked", "the row at the bank cannot be written for", "ms", 1, drawn=True),
-        Row("transfer.wrong", "readers of both databases find money missing, or too much, for", "ms", 1, drawn=True),
+        Row("transfer.locked", "time for which the bank's row is locked", "ms", 1, drawn=True),
+        Row("transfer.wrong", "time for which readers of both databases see a wrong total", "ms", 1, drawn=True),
     ),
 )
 CRASH = Section(
-    "After kill -9 of a process in the middle of eight transfers",
-    "another process that declares the same databases lives, and finishes what can be finished, once the dead one has been silent for 5 s; "
-    "what its outbox was publishing is free after as long",
+    "Recovery after kill -9 of a process with eight transfers in flight",
+    "Another process that declares the same databases keeps running. It completes whatever it can once the killed process has "
+    "been silent for 5 s. The outbox messages that the killed process was publishing are released after the same time.",
     (
-        Row("crash.ms", "until all money is there, and nothing is locked or held", "ms", worst=True, drawn=True),
+        Row("crash.ms", "time until the total is correct and nothing is locked or reserved", "ms", worst=True, drawn=True),
         Row("crash.never", "never"),
     ),
 )
 ABOUT = (SPEED, SEEN, CRASH)
-WHOLE = "After a crash all of a transfer happens, or none"
+WHOLE = "A transfer is atomic across a crash"
 
 
 def claims(results: Results) -> Iterator[Claim]:
     yield from _lower(
         results,
-        "Two phases keep rows locked for longer than local transactions",
+        "Two-phase commit keeps rows locked for longer than local transactions do",
         "transfer.locked",
         [("none", "xa"), ("at", "xa"), ("outbox", "xa")],
     )
-    yield from _lower(results, "Each further phase costs latency", "transfer.p50.1", [("none", "xa"), ("xa", "3pc")])
+    yield from _lower(results, "Each additional phase adds latency", "transfer.p50.1", [("none", "xa"), ("xa", "3pc")])
     yield from _lower(
         results,
         "Weaker isolation is faster",
@@ -72,8 +73,8 @@ def _atomic_for_readers(results: Results) -> Iterator[Claim]:
         wrong = results.measurement("transfer.wrong", kind)
         if wrong is not None and kind != "none":
             verdict = Verdict.REFUTED if wrong.greatest else Verdict.CONFIRMED
-            evidence = f"wrong for at most {number(wrong.greatest, 1)} ms; {counted(wrong.samples, 'transfer')}"
-            yield Claim("Nobody sees half of a distributed transaction", kind, verdict, evidence)
+            evidence = f"wrong total for at most {number(wrong.greatest, 1)} ms; {counted(wrong.samples, 'transfer')}"
+            yield Claim("Readers never see a partially applied distributed transaction", kind, verdict, evidence)
 
 
 def _survives(results: Results) -> Iterator[Claim]:
@@ -83,10 +84,10 @@ def _survives(results: Results) -> Iterator[Claim]:
             yield Claim(WHOLE, kind, Verdict.REFUTED, str(never))
         elif healed is not None:
             verdict = Verdict.CONFIRMED if len(healed.samples) >= SAMPLES_MIN else Verdict.NOT_DECIDED
-            evidence = f"all right again after at most {number(healed.greatest, 0)} ms, each of {len(healed.samples)} times"
+            evidence = f"recovered within {number(healed.greatest, 0)} ms in each of {len(healed.samples)} trials"
             yield Claim(WHOLE, kind, verdict, evidence)
 
 
 def never(trials: int, cents: list[int]) -> str:
-    """In the cell of a kind that did not recover."""
-    return f"{len(cents)} of {trials} times; missing in the end: {', '.join(f'{-each} cents' for each in cents)}"
+    """Returns the cell text for a mode that did not recover."""
+    return f"no recovery in {len(cents)} of {trials} trials; missing: {', '.join(f'{-each} cents' for each in cents)}"

@@ -1,7 +1,7 @@
-"""One transfer, from an account at the bank to one at the shop, by every kind of transaction.
+"""A transfer from an account at the bank to an account at the shop, implemented in every transaction mode.
 
-An account's money is the sum of its `balance` and what is `held`. A transfer never changes the total of all accounts.
-`quorate compare --transactions`, `scripts/bench --transactions` and scripts/transactions/modes.py all measure these classes.
+An account's money is the sum of its `balance` and `held` columns. A transfer never changes the total of all accounts. `quorate compare
+--transactions`, `scripts/bench --transactions` and scripts/transactions/modes.py all measure these classes.
 """
 
 from collections.abc import Awaitable, Callable
@@ -25,12 +25,12 @@ SPEND = text("UPDATE account SET held = held - :cents WHERE id = :account")
 BALANCE = text("SELECT balance FROM account WHERE id = :account")
 
 CLAIM_S = 5.0
-"""How long a dead relay's messages wait: as long as a dead caller's transactions."""
+"""The lease on outbox messages. A dead relay's messages wait as long as a dead caller's transactions do."""
 
 Session = AsyncSession | AsyncConnection
 Change = Callable[[Session, int, int], Awaitable[None]]
 Leg = Callable[[int, int], Awaitable[object]]
-"""One half of a transfer, called with the account and the cents."""
+"""One half of a transfer. It is called with the account and the amount in cents."""
 
 
 async def deposit(session: Session, account: int, cents: int) -> None:
@@ -58,7 +58,7 @@ async def spend(session: AsyncSession, account: int, cents: int) -> None:
 
 
 async def expect(session: AsyncSession, account: int, cents: int) -> None:
-    """Reserves nothing, and only refuses a deposit that its confirmation could not carry out."""
+    """The try phase of a deposit. It reserves nothing, and only rejects a deposit that could not be confirmed."""
     if cents < 0:
         raise Refused(f"a deposit must not be negative, got {cents}")
 
@@ -68,7 +68,7 @@ async def do_nothing(session: AsyncSession, account: int, cents: int) -> None:
 
 
 class Transfers:
-    """Transfers in one transaction mode, by default as SQL in the databases' sessions. Create it before entering the coordinator."""
+    """Runs transfers in one transaction mode, by default as SQL in database sessions. Create it before entering the coordinator."""
 
     name: ClassVar[str]
     mode: ClassVar[Literal["xa", "local", "at"]] = "local"
@@ -80,7 +80,7 @@ class Transfers:
         self.debit, self.credit = self._legs()
 
     def _legs(self) -> tuple[Leg, Leg]:
-        """Declares what a transfer does at the bank and at the shop."""
+        """Declares and returns the debit at the bank and the credit at the shop."""
         return partial(self._in_session, self.bank, withdraw), partial(self._in_session, self.shop, deposit)
 
     async def _in_session(self, database: Database, change: Change, account: int, cents: int) -> None:
@@ -91,21 +91,21 @@ class Transfers:
         return database.session()
 
     def begin(self) -> AbstractAsyncContextManager[object]:
-        """Returns the transaction around `debit` and `credit`."""
+        """Returns the transaction that encloses `debit` and `credit`."""
         return self.tx.begin()
 
     async def move(self, account: int, cents: int) -> None:
-        """Moves the money from the bank's account to the shop's, and returns when the caller may continue."""
+        """Moves money from the bank's account to the shop's account. Returns as soon as the mode lets the caller continue."""
         async with self.begin():
             await self.debit(account, cents)
             await self.credit(account, cents)
 
     async def serve(self) -> None:
-        """Runs beside all transfers, in each process."""
+        """Runs the mode's background work, if any. Every process runs this alongside its transfers."""
 
 
 class Unprotected(Transfers):
-    """Two local transactions, one after the other."""
+    """Transfers as two consecutive local transactions, without coordination."""
 
     name = "none"
 
@@ -136,7 +136,7 @@ class ThreePhases(Transfers):
 
 
 class Reserved(Transfers):
-    """The money is held until all is confirmed. Nothing has to be reserved at the shop."""
+    """Transfers in TCC mode. The bank reserves the money until the confirm phase, and the shop reserves nothing."""
 
     name = "tcc"
 
@@ -152,7 +152,7 @@ class Reserved(Transfers):
 
 
 class Steps(Transfers):
-    """Each takes effect at once, and is taken back if a later one fails."""
+    """Transfers as a saga. Each step takes effect immediately and is compensated if a later step fails."""
 
     name = "saga"
 
@@ -166,14 +166,17 @@ class Steps(Transfers):
 
 
 class Undone(Transfers):
-    """The databases commit at once."""
+    """Transfers in AT mode, in which each database commits immediately and keeps an undo log."""
 
     name = "at"
     mode = "at"
 
 
 class Announced(Transfers):
-    """The bank's own transaction, and a message that has the shop do its part, perhaps more than once. It does not use `credit`."""
+    """Transfers as a local transaction at the bank and a message that credits the shop.
+
+    The message may be delivered more than once. These modes do not use `credit`.
+    """
 
     async def receive(self, message: OutboxMessage | TopicMessage) -> None:
         account, cents = message.body  # type: ignore[misc]
@@ -183,7 +186,7 @@ class Announced(Transfers):
 
 
 class WithOutbox(Announced):
-    """The bank's own table keeps the message; a relay has the shop carry it out."""
+    """Transfers through an outbox table at the bank, from which a relay delivers the message to the shop."""
 
     name = "outbox"
 
@@ -201,7 +204,7 @@ class WithOutbox(Announced):
 
 
 class WithMessages(Announced):
-    """The cluster's log keeps the message, which the bank's commit makes visible."""
+    """Transfers through a transactional message, which the cluster's log stores and the bank's commit makes visible."""
 
     name = "messages"
     topic = "compare.transfers"

@@ -1,1 +1,1 @@
-"""The HTTP APIs of the fault proxy: its own, and that of Toxiproxy."""
+"""The HTTP APIs of the fault proxy: the native API and a Toxiproxy-compatible API."""

@@ -1,8 +1,11 @@
-"""The proxy's control API: JSON over HTTP.
+"""The proxy's control API, which uses JSON over HTTP.
 
-PUT /faults, GET /faults, POST /heal, GET /links, GET /ports, GET /events (server-sent events), PUT, GET and DELETE /frames, GET /metrics,
-POST /calibrate; and Toxiproxy's (see toxiproxy). An error is {"error": {"code", "message"}}: 400 wrong, 404 unknown, 429 too many, 503
-unavailable."""
+The routes are PUT and GET /faults, POST /heal, GET /links, GET /ports, GET /events (server-sent events), PUT, GET and DELETE /frames, GET
+/metrics and POST /calibrate. The Toxiproxy routes are in toxiproxy.py.
+
+An error response has the body {"error": {"code", "message"}} and the status 400 (invalid request), 404 (not found), 429 (limit reached) or
+503 (unavailable).
+"""
 
 import asyncio
 import json
@@ -28,9 +31,9 @@ from quorate.testkit.proxy.tap import FrameRecord
 from quorate.testkit.proxy.transactions import Transactions, UnknownTransaction
 
 KEEP_ALIVE_S = 15.0
-"""A comment is sent this often so that readers and intermediate proxies keep the stream open."""
+"""The interval between keep-alive comments, which stop clients and intermediate proxies from closing the event stream."""
 DIGITS_MAX = 19
-"""Of a 64-bit number in a query."""
+"""The maximum length of a 64-bit integer in a query string."""
 BODY_BYTES_MAX = 1 << 20
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -81,7 +84,7 @@ class Control:
         return web.json_response([transaction_view(each, self.network) for each in self.transactions.active.values()])
 
     async def _heal(self, request: web.Request) -> web.Response:
-        """Everything, or one transaction; then, unless `verify` is false, probe every link that has no fault any more."""
+        """Heals one transaction or all faults. Unless `verify` is false, it then probes every link that has no fault."""
         payload = HealPayload.model_validate_json(await request.read() or b"{}")
         ended = await self.transactions.heal(payload.id)
         if payload.id is None:
@@ -107,17 +110,17 @@ class Control:
         return web.json_response(ports_view(self.network))
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        """From now on; from an event on with ?since=NUMBER or Last-Event-ID; 0 is all that is kept."""
+        """Streams new events. With ?since=NUMBER or Last-Event-ID it starts after that event, and 0 returns all retained events."""
         asked = request.query.get("since", request.headers.get("Last-Event-ID", ""))
         if asked and not (asked.isdecimal() and len(asked) <= DIGITS_MAX):
-            raise BadRequest(f"since: the number of an event, not {asked!r:.40}")
+            raise BadRequest(f"since must be an event number, got {asked!r:.40}")
         number = int(asked) if asked else self.network.events.count
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
         await response.prepare(request)
         batches = self.network.events.follow(number)
         waiting = asyncio.ensure_future(anext(batches))
         try:
-            # A closed connection is noticed at the next write.
+            # A closed connection is detected at the next write.
             with suppress(ConnectionError):
                 while True:
                     done, _ = await asyncio.wait({waiting}, timeout=KEEP_ALIVE_S)
@@ -132,7 +135,7 @@ class Control:
         return response
 
     async def _tap(self, request: web.Request) -> web.Response:
-        """Begin to record each frame's delivery; earlier records are dropped."""
+        """Starts recording the delivery of each frame, and discards any earlier records."""
         payload = TapPayload.model_validate_json(await request.read() or b"{}")
         network = self.network
         chosen = Selection(tuple(network.nodes), tuple(network.links), network.seed, leader=None).all_links(payload.links)
@@ -144,13 +147,13 @@ class Control:
         return web.json_response({})
 
     async def _frames(self, request: web.Request) -> web.Response:
-        """Those sent in ?from_ns=...&until_ns=..., by the clock of `now_ns`."""
+        """Returns the frames that were sent between ?from_ns and ?until_ns, which use the same clock as `now_ns`."""
         tapped = self.network.tapped
         if tapped is None:
-            raise BadRequest("no frames are kept; begin it with PUT /frames")
+            raise BadRequest("frames are not being recorded; start recording with PUT /frames")
         bounds = [request.query.get("from_ns", "0"), request.query.get("until_ns", str(self.network.timing.now_ns()))]
         if not all(bound.isdecimal() and len(bound) <= DIGITS_MAX for bound in bounds):
-            raise BadRequest(f"from_ns and until_ns: nanoseconds of this machine's boot clock, not {' and '.join(bounds)!r:.80}")
+            raise BadRequest(f"from_ns and until_ns must be nanoseconds on this machine's boot clock, got {' and '.join(bounds)!r:.80}")
         records = tapped.records(*map(int, bounds))
         return web.json_response(
             {"now_ns": self.network.timing.now_ns(), "missed": tapped.missed, "columns": FrameRecord._fields, "frames": records}

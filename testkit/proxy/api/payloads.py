@@ -1,6 +1,7 @@
-"""The requests of the control API, checked before anything changes: faults and shapes by the names that the simulator uses too.
+"""The request bodies of the control API. They are validated before any state changes.
 
-Times are milliseconds, rates are shares from 0 to 1. Every mistake is an error that names the field and what it accepts.
+Faults and shapes have the same names as in the simulator. Times are in milliseconds, and rates are fractions from 0 to 1. Every validation
+error names the field and its valid values.
 """
 
 from typing import Annotated, Literal
@@ -16,7 +17,7 @@ from quorate.testkit.proxy.framing import MESSAGES
 from quorate.testkit.proxy.tap import KEEP_MAX
 
 TTL_S_MAX = 3_600.0
-"""A longer fault must be renewed, so that no fault stays because it was forgotten."""
+"""The maximum lifetime of a fault. Longer faults must be renewed, so that a forgotten fault cannot last forever."""
 DELAY_MS_MAX = 600_000.0
 FAULTS_MAX = 256
 NS_PER_US = 1_000
@@ -33,7 +34,7 @@ class Payload(BaseModel):
 
 
 class SlicePayload(Payload):
-    """Frames leave in pieces."""
+    """Splits frames into slices that are sent separately."""
 
     average_bytes: int = Field(ge=1, le=1 << 20)
     variation_bytes: int = Field(default=0, ge=0, le=1 << 20)
@@ -41,14 +42,14 @@ class SlicePayload(Payload):
 
 
 class Isolate(Payload):
-    """One node off from all others."""
+    """Cuts one node off from all others."""
 
     kind: Literal["isolate"]
     node: str
 
 
 class Partition(Payload):
-    """Two groups off from each other."""
+    """Cuts two groups off from each other."""
 
     kind: Literal["partition", "halves"]
     left: Names
@@ -56,14 +57,14 @@ class Partition(Payload):
 
 
 class Minority(Payload):
-    """As many as are no majority, off from the rest: `node` and others that the seed chooses."""
+    """Cuts off the largest possible minority, which consists of `node` and other nodes chosen by the seed."""
 
     kind: Literal["minority"]
     node: str = ""
 
 
 class OneWay(Payload):
-    """From the sources to the destinations only."""
+    """Cuts the links from the sources to the destinations, but not the reverse direction."""
 
     kind: Literal["one-way"]
     sources: Names
@@ -71,21 +72,21 @@ class OneWay(Payload):
 
 
 class Bridge(Payload):
-    """Two halves that see each other through one node in the middle alone."""
+    """Splits the nodes into two halves that can communicate only through the node in the middle."""
 
     kind: Literal["bridge"]
     nodes: list[str] = []
 
 
 class Ring(Payload):
-    """Every node reaches a majority, no two the same one. Four nodes or more."""
+    """Lets every node reach a different majority. This requires at least four nodes."""
 
     kind: Literal["ring"]
     nodes: list[str] = []
 
 
 class Flapping(Payload):
-    """Links that go down and up again: so often, or else until the fault ends."""
+    """Cuts and heals the links `count` times, or until the fault ends if `count` is omitted."""
 
     kind: Literal["flapping"]
     links: Names
@@ -94,7 +95,7 @@ class Flapping(Payload):
 
 
 class Swizzle(Payload):
-    """Links that stop one by one and heal one by one in another order, again and again until the fault ends."""
+    """Cuts the links one by one and heals them in a different order, repeating until the fault ends."""
 
     kind: Literal["swizzle"]
     links: Names = ["*"]
@@ -105,7 +106,7 @@ Shape = Annotated[Isolate | Partition | Minority | OneWay | Bridge | Ring | Flap
 
 
 class FaultPayload(Payload):
-    """One fault, on the links of `links` or of `shape`. A shape alone cuts them."""
+    """One fault on the links that `links` or `shape` selects. A shape without other settings cuts its links."""
 
     links: Names | None = None
     shape: Shape | None = None
@@ -135,21 +136,21 @@ class FaultPayload(Payload):
     @model_validator(mode="after")
     def _is_consistent(self) -> "FaultPayload":
         if (self.links is None) == (self.shape is None):
-            raise ValueError("a fault needs either links or a shape")
+            raise ValueError("a fault must have exactly one of links and shape")
         if self.links is not None and self.fault(Mode.MESSAGE).is_none:
-            raise ValueError("this fault does nothing; give it a delay_ms, drop, cut or the like")
+            raise ValueError("this fault has no effect; set a field such as delay_ms, drop or cut")
         if self.reorder and not self.reorder_ms:
-            raise ValueError("reorder needs reorder_ms: how long a frame is held back at most")
+            raise ValueError("reorder requires reorder_ms, the maximum time for which a frame is held back")
         known = sorted({kind.__name__ for kind in MESSAGES.values()} | set(HANDSHAKES))
-        # A client link carries methods, which only the nodes know.
+        # On a client link the frame types are RPC methods, which only the nodes know.
         if "client" not in self.model_dump_json(include={"links", "shape"}):
             for word in self.only:
                 if word not in known:
-                    raise ValueError(f"only: no message type {word!r}; known: {', '.join(known)}")
+                    raise ValueError(f"only: unknown message type {word!r}; the types are {', '.join(known)}")
         return self
 
     def fault(self, mode: Mode) -> Fault:
-        """The same for a link of that mode."""
+        """Converts this payload to a `Fault` for a link whose default mode is `mode`."""
         stream = (self.mode or mode.value) == Mode.STREAM.value
         rule = Rule(
             delay_ns=_ns(self.delay_ms),
@@ -182,21 +183,21 @@ class FaultPayload(Payload):
         )
 
     def check_link(self, link: str, mode: Mode, *, is_of_peers: bool) -> None:
-        """BadRequest if this fault is impossible on this link."""
+        """Raises BadRequest if this fault cannot be applied to the link."""
         if not is_of_peers and (self.mode == "message" or self.corrupt):
             raise BadRequest(
-                f"{link}: client frames have no checksum and are not made to be lost one by one: a client link is a stream, "
-                "without corrupt; peer links take both"
+                f"{link} is a client link and does not support corrupt or mode: message, because client frames have no checksum "
+                "and cannot be dropped individually; use a peer link"
             )
         fault = self.fault(mode)
         if fault.rule.stream and (self.duplicate or self.reorder):
             raise BadRequest(
-                f"{link} is a stream, which neither doubles nor reorders; say mode: message, or leave duplicate and reorder out"
+                f"{link} is a stream, which cannot duplicate or reorder frames; set mode: message, or omit duplicate and reorder"
             )
 
 
 class TransactionPayload(Payload):
-    """PUT /faults."""
+    """The body of PUT /faults."""
 
     id: Identifier
     ttl_s: float = Field(gt=0, le=TTL_S_MAX)
@@ -205,28 +206,28 @@ class TransactionPayload(Payload):
 
 
 class HealPayload(Payload):
-    """POST /heal. Without an id: everything."""
+    """The body of POST /heal. Without an `id`, all faults are healed."""
 
     id: Identifier | None = None
     verify: bool = True
 
 
 class TapPayload(Payload):
-    """PUT /frames."""
+    """The body of PUT /frames."""
 
     keep: int = Field(default=200_000, ge=1, le=KEEP_MAX)
     links: Names = ["*"]
 
 
 class CalibrationPayload(Payload):
-    """POST /calibrate."""
+    """The body of POST /calibrate."""
 
     rounds: int = Field(default=2_000, ge=100, le=100_000)
     frame_bytes: int = Field(default=128, ge=32, le=65_536)
 
 
 def explain(problem: ValidationError) -> str:
-    """Every wrong field: where, what, and what came."""
+    """Returns a message that gives the location, the problem and the value of every invalid field."""
     problems = []
     for error in problem.errors():
         where = ".".join(map(str, error["loc"]))

@@ -1,8 +1,9 @@
-"""Toxics: faults as Toxiproxy's HTTP API names them, on the same links.
+"""Toxics: the faults of Toxiproxy's HTTP API, applied to this proxy's links.
 
-The rules: `upstream` is the direction from a port's client to its destination, `downstream` the way back. A toxic acts on streams, on each
-connection with the chance `toxicity`; several on one direction apply in turn. While a fault transaction applies to a link, its toxics have
-no effect. A toxic ends by itself after TTL_S_MAX, as every fault does."""
+`upstream` is the direction from a port's client to its destination, and `downstream` is the reverse. A toxic acts on streams, and affects
+each connection with the probability `toxicity`. Several toxics in one direction are combined. Toxics have no effect on a link while a fault
+transaction applies to it. Like every fault, a toxic expires after TTL_S_MAX.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -24,7 +25,7 @@ Count = Annotated[int, Field(ge=0, le=1 << 40)]
 
 
 class Attributes(BaseModel):
-    # As Toxiproxy does, unknown attributes are accepted and ignored.
+    # Unknown attributes are accepted and ignored, as in Toxiproxy.
     model_config = ConfigDict(extra="ignore", frozen=True)
 
     def fault(self) -> Fault:
@@ -36,7 +37,7 @@ class Latency(Attributes):
     jitter: Count = 0
 
     def fault(self) -> Fault:
-        # latency +/- jitter: ours is from 0 to the scale.
+        # Toxiproxy's delay is latency +/- jitter, whereas a Rule's jitter ranges from 0 to its scale.
         return Fault(Rule(delay_ns=(self.latency - self.jitter) * NS_PER_MS, jitter_ns=2 * self.jitter * NS_PER_MS, stream=True))
 
 
@@ -44,7 +45,7 @@ class Bandwidth(Attributes):
     rate: Count = 0
 
     def fault(self) -> Fault:
-        # A rate of 0 lets nothing pass; one byte per second is the nearest that a line can do.
+        # In Toxiproxy a rate of 0 blocks all data. One byte per second is the closest rate that a Rule supports.
         return Fault(Rule(bytes_per_s=max(1, self.rate * BYTES_PER_KB), stream=True))
 
 
@@ -97,7 +98,7 @@ KINDS: dict[str, type[Attributes]] = {
 
 
 class ToxicPayload(BaseModel):
-    """As its clients send it."""
+    """A toxic as Toxiproxy clients send it."""
 
     model_config = ConfigDict(extra="ignore", frozen=True)
 
@@ -115,7 +116,7 @@ class ToxicPayload(BaseModel):
     @model_validator(mode="after")
     def _known(self) -> "ToxicPayload":
         if self.type not in KINDS:
-            raise ValueError(f"invalid toxic type {self.type!r}; known: {', '.join(KINDS)}")
+            raise ValueError(f"invalid toxic type {self.type!r}; the types are {', '.join(KINDS)}")
         KINDS[self.type].model_validate(self.attributes)
         return self
 
@@ -141,7 +142,7 @@ class Toxic:
 
 @dataclass(slots=True)
 class Toxics:
-    """Of all ports, by the port's name and their own."""
+    """The toxics of all ports, by port and by toxic name."""
 
     network: ProxyNetwork
     by_port: dict[Port, dict[str, Toxic]] = field(default_factory=dict)
@@ -150,7 +151,7 @@ class Toxics:
         return self.by_port.get(port, {})
 
     def set(self, port: Port, payload: ToxicPayload) -> Toxic:
-        """Add it, or put it in place of the one of that name."""
+        """Adds a toxic, replacing any toxic of the same name."""
         name = payload.name or f"{payload.type}_{payload.stream}"
         attributes = KINDS[payload.type].model_validate(payload.attributes)
         made = Toxic(name, payload.type, payload.stream, payload.toxicity, attributes)
@@ -178,7 +179,7 @@ class Toxics:
             gone.timer.cancel()
 
     def _apply(self, port: Port) -> None:
-        """A link carries frames of the ports of both directions, and so their toxics."""
+        """Updates the links of a port. A link carries frames for the ports of both directions, so the toxics of both ports apply to it."""
         back = self.network.ports.get(port.backward.pair)
         for link, stream, other in ((port.forward, "upstream", "downstream"), (port.backward, "downstream", "upstream")):
             toxics = [toxic for toxic in self.of(port).values() if toxic.stream == stream]

@@ -1,7 +1,8 @@
-"""Toxiproxy's HTTP API, as its documentation describes it, over the links of this proxy: its existing clients work with this proxy.
+"""Implements Toxiproxy's documented HTTP API on this proxy's links, so that existing Toxiproxy clients work with it.
 
-Every port is a proxy of it: `n1_to_n2`, `client_to_n1`. Those belong to the cluster and cannot be deleted or changed to other addresses;
-proxies that a client creates relay any bytes between any two addresses."""
+Every port appears as a Toxiproxy proxy, such as `n1_to_n2` or `client_to_n1`. These proxies belong to the cluster, so they cannot be
+deleted and their addresses cannot be changed. Proxies that a client creates relay arbitrary bytes between any two addresses.
+"""
 
 import json
 
@@ -15,7 +16,7 @@ from quorate.testkit.proxy.listener import Port, PortTaken
 from quorate.testkit.proxy.network import ProxyNetwork
 
 API_VERSION = "2.9.0"
-"""The version of that API which we serve."""
+"""The version of the Toxiproxy API that this module implements."""
 CREATED_MAX = 256
 
 
@@ -66,7 +67,8 @@ class Toxiproxy:
 
             async def answer(request: web.Request, handler: object = handler) -> web.StreamResponse:
                 try:
-                    return await handler(request)  # type: ignore[operator,no-any-return]  # bound above, one of this class
+                    # the handler is a bound method from the table above
+                    return await handler(request)  # type: ignore[operator,no-any-return]
                 except _Refused as refused:
                     return failure(refused.status, str(refused))
                 except ValidationError as problem:
@@ -84,7 +86,7 @@ class Toxiproxy:
         name = request.match_info["proxy"]
         port = self._all.get(name)
         if port is None:
-            raise _Refused(404, f"proxy not found: {name}; there are: {', '.join(self._all)}")
+            raise _Refused(404, f"proxy not found: {name}; the proxies are {', '.join(self._all)}")
         return name, port
 
     def _document(self, name: str, port: Port) -> dict[str, object]:
@@ -141,7 +143,7 @@ class Toxiproxy:
         return web.json_response(self._document(name, port))
 
     async def _move(self, name: str, port: Port, payload: ProxyPayload) -> None:
-        """To the addresses that are given. If that fails the proxy stays as it is."""
+        """Moves a proxy to the payload's addresses. If that fails, the proxy is left unchanged."""
         self._check_is_created(name)
         try:
             await port.move(payload.listen or port.address, payload.upstream or port.upstream)
@@ -149,7 +151,7 @@ class Toxiproxy:
             raise _Refused(400, str(problem)) from None
 
     async def _matches(self, port: Port, payload: ProxyPayload) -> bool:
-        """Whether it has the payload's addresses; a missing one matches."""
+        """Returns whether the port has the payload's addresses. An omitted address always matches."""
         try:
             return payload.upstream in ("", port.upstream) and (not payload.listen or await port.is_at(payload.listen))
         except (ValueError, OSError) as problem:
@@ -157,7 +159,9 @@ class Toxiproxy:
 
     def _check_is_created(self, name: str) -> None:
         if name not in self._created:
-            raise _Refused(400, f"{name} is a link of the cluster; its addresses are those of the proxy's configuration")
+            raise _Refused(
+                400, f"{name} is a cluster link and cannot be moved or deleted; its addresses come from the proxy's configuration"
+            )
 
     async def _drop(self, name: str) -> None:
         port = self._created.pop(name)
@@ -174,7 +178,7 @@ class Toxiproxy:
     async def _populate(self, request: web.Request) -> web.Response:
         body = await request.json()
         if not isinstance(body, list):
-            raise _Refused(400, "a list of proxies is needed")
+            raise _Refused(400, "the request body must be a list of proxies")
         documents = []
         for payload in [ProxyPayload.model_validate(each) for each in body]:
             port = self._all.get(payload.name)
@@ -182,7 +186,7 @@ class Toxiproxy:
                 port = await self._made(payload)
             elif not await self._matches(port, payload):
                 await self._move(payload.name, port, payload)
-                # It counts as a new one: without toxics, and enabled unless the payload disables it.
+                # A moved proxy counts as new: it has no toxics, and it is enabled unless the payload disables it.
                 self.toxics.clear([port])
                 await self._enable(port, payload.enabled is not False)
             documents.append(self._document(payload.name, port))
@@ -203,7 +207,7 @@ class Toxiproxy:
         _, port = self._find(request)
         name = request.match_info["toxic"]
         if name not in self.toxics.of(port):
-            raise _Refused(404, f"toxic not found: {name}; there are: {', '.join(self.toxics.of(port)) or 'none'}")
+            raise _Refused(404, f"toxic not found: {name}; existing toxics: {', '.join(self.toxics.of(port)) or 'none'}")
         return port, name
 
     async def _show_toxic(self, request: web.Request) -> web.Response:
@@ -211,12 +215,12 @@ class Toxiproxy:
         return web.json_response(self.toxics.of(port)[name].document())
 
     async def _update_toxic(self, request: web.Request) -> web.Response:
-        """Attributes and toxicity; its type and stream stay."""
+        """Updates a toxic's attributes and toxicity. Its type and stream cannot be changed."""
         port, name = self._find_toxic(request)
         old = self.toxics.of(port)[name]
         body = await request.json()
         if not isinstance(body, dict):
-            raise _Refused(400, "an object is needed")
+            raise _Refused(400, "the request body must be a JSON object")
         attributes = {**old.attributes.model_dump(), **(body.get("attributes") or {})}
         new = {"toxicity": old.toxicity, **body, "attributes": attributes, "name": name, "type": old.type, "stream": old.stream}
         return web.json_response(self.toxics.set(port, ToxicPayload.model_validate(new)).document())
@@ -226,7 +230,7 @@ class Toxiproxy:
         return web.Response(status=204)
 
     async def reset(self) -> None:
-        """No toxics, and every proxy enabled."""
+        """Removes all toxics and enables every proxy."""
         self.toxics.clear(self._all.values())
         for port in self._all.values():
             await self._enable(port, True)

@@ -1,4 +1,4 @@
-"""The proxy's state as plain documents: links, transactions, ports and metrics. Read-only."""
+"""Read-only views of the proxy's links, transactions, ports and metrics as plain data."""
 
 from collections.abc import Iterator
 from dataclasses import asdict
@@ -15,7 +15,7 @@ NOT_RULES = frozenset({"plain", "other"})
 
 
 def fault_view(fault: Fault) -> dict[str, object]:
-    """What differs from a link without faults, by field name; the mode always."""
+    """Returns the mode and every field of `fault` that differs from a link without faults."""
     said = asdict(fault)
     rule = {name: value for name, value in said.pop("rule").items() if name not in NOT_RULES}
     rule["jitter"] = fault.rule.jitter.value if fault.rule.jitter_ns else None
@@ -68,7 +68,7 @@ def transaction_view(transaction: Transaction, network: ProxyNetwork) -> dict[st
 
 
 def ports_view(network: ProxyNetwork) -> list[dict[str, object]]:
-    """The table of ports: the address at which each source reaches each destination."""
+    """Returns the table of ports, which gives the address at which each source reaches each destination."""
     return [
         {
             "link": port.name,
@@ -87,27 +87,27 @@ def ports_view(network: ProxyNetwork) -> list[dict[str, object]]:
 
 
 def samples(network: ProxyNetwork, living: int) -> Iterator[Sample]:
-    yield Sample("quorate_proxy_transactions", "gauge", "fault transactions that live", {}, living)
-    yield Sample("quorate_proxy_events", "counter", "events told", {}, network.events.count)
+    yield Sample("quorate_proxy_transactions", "gauge", "active fault transactions", {}, living)
+    yield Sample("quorate_proxy_events", "counter", "events recorded", {}, network.events.count)
     for link in network.links.values():
         labels, counts = {"link": link.name}, link.counts
-        yield Sample("quorate_proxy_link_faulty", "gauge", "1 where a fault rules the link", labels, not link.is_open)
+        yield Sample("quorate_proxy_link_faulty", "gauge", "1 if a fault applies to the link", labels, not link.is_open)
         yield Sample("quorate_proxy_connections", "gauge", "open connections that carry the link's frames", labels, len(link.pipes))
-        yield Sample("quorate_proxy_queued_bytes", "gauge", "bytes under way or held", labels, link.queued_bytes)
+        yield Sample("quorate_proxy_queued_bytes", "gauge", "bytes in flight or held back", labels, link.queued_bytes)
         for kind, count in counts.frames.items():
             yield Sample("quorate_proxy_frames", "counter", "frames read, by type", {**labels, "type": kind}, count)
         for kind, size in counts.bytes.items():
-            yield Sample("quorate_proxy_bytes", "counter", "bytes read, by type of frame", {**labels, "type": kind}, size)
+            yield Sample("quorate_proxy_bytes", "counter", "bytes read, by frame type", {**labels, "type": kind}, size)
         for name, value, words in (
-            ("delivered", counts.delivered, "copies written"),
-            ("dropped", counts.dropped, "frames lost"),
-            ("held", counts.held, "frames of a stream that a cut held back"),
-            ("duplicated", counts.duplicated, "copies beyond the first"),
-            ("inverted", counts.inverted, "frames that arrived after a later one"),
-            ("corrupted", counts.corrupted, "frames damaged"),
-            ("torn", counts.torn, "frames cut inside"),
-            ("sliced", counts.sliced, "frames that left in pieces"),
+            ("delivered", counts.delivered, "frames delivered, including duplicates"),
+            ("dropped", counts.dropped, "frames dropped"),
+            ("held", counts.held, "stream frames held back by a cut"),
+            ("duplicated", counts.duplicated, "duplicate frames created"),
+            ("inverted", counts.inverted, "frames delivered out of order"),
+            ("corrupted", counts.corrupted, "frames corrupted"),
+            ("torn", counts.torn, "frames truncated"),
+            ("sliced", counts.sliced, "frames sent in slices"),
             ("resets", counts.resets, "connections reset by a fault"),
-            ("closes", counts.closes, "connections closed by a fault, or their end held up"),
+            ("closes", counts.closes, "connections closed, or delayed in closing, by a fault"),
         ):
             yield Sample(f"quorate_proxy_{name}", "counter", words, labels, value)
