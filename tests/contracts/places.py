@@ -119,7 +119,7 @@ class PlaceContract:
         place, other = await world.place(), await world.place()
         hold = await place.acquire(lock(name))
         for timeout in doubling(0.1, "it lines up, and is told who holds the lock"):
-            with pytest.raises(Busy, match=r"pid|there was no answer") as refused:
+            with pytest.raises(Busy, match=r"pid|without a response") as refused:
                 await other.acquire(lock(name, timeout=timeout))
             if "pid" in refused.value.message:
                 break

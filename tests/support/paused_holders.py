@@ -96,7 +96,7 @@ def live(kind: str, address: str, name: str, turn: int) -> None:
         async with place_at(kind, address) as on:
             await hold(on, f"{name}/{turn}", turn, selector)
             selector.turns_left = 0
-            if leaving := [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "leave_in_the_end"]:
+            if leaving := [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "leave_with_retries"]:
                 await asyncio.wait(leaving, timeout=TOO_LATE_S)  # on a busy machine a waiter's place is given up in the background
 
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selector)) as runner:

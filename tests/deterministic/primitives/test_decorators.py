@@ -306,7 +306,7 @@ def test_a_wrapper_that_does_the_work_itself_is_a_plain_function():
     assert 1 == breaker(blocking)()
     assert [1] == breaker(wraps(rows)(lambda: list(rows())))()
     assert "0 of 2 calls failed" in repr(breaker)
-    with pytest.raises(BadRequest, match="is not an `async def`"):
+    with pytest.raises(BadRequest, match="is synchronous, so it cannot wait"):
         Lock("x", on=InMemoryBackend())(blocking)
 
 
@@ -323,7 +323,7 @@ async def test_what_cannot_be_protected_is_refused():
         CircuitBreaker()(lambda: asyncio.get_running_loop().create_future())()
     for kind, function in functions_around(None).items():
         if kind not in ("plain", "async coroutine"):
-            with pytest.raises(BadRequest, match="no result that a fallback could replace"):
+            with pytest.raises(BadRequest, match="a fallback cannot replace its result"):
                 Guard("x", fallback=print)(function)
 
 
@@ -341,7 +341,7 @@ def test_a_class_is_a_callable_whose_constructor_is_protected():
     breaker = CircuitBreaker("x")
     assert isinstance(retry(clock=ManualClock())(breaker(Connection))("here"), Connection)
     assert "1 of 2 calls failed" in repr(breaker)
-    with pytest.raises(BadRequest, match="is not an `async def`"):
+    with pytest.raises(BadRequest, match="is synchronous, so it cannot wait"):
         Lock("x", on=InMemoryBackend())(Connection)
 
 
@@ -353,7 +353,7 @@ def test_a_fallback_covers_the_call_of_a_function_that_returns_a_generator():
         return (f"{row} {'1 of 1' in repr(guard)}" for row in {1: "ab"}[page])
 
     assert [["a True", "b True"], ["cached"]] == [list(rows(1)), list(rows(2))]
-    with pytest.raises(BadRequest, match="no result that a fallback could replace"):
+    with pytest.raises(BadRequest, match="a fallback cannot replace its result"):
         guard(traced(functions_around(None)["generator"]))()
 
 

@@ -55,7 +55,7 @@ def test_commands_run_as_often_as_the_limit_allows_and_no_more(shell: Terminal) 
 
     assert [3, 3, 124] == [each.code for each in done]
     assert ["sent\n", "sent\n", ""] == [each.out for each in done]
-    assert "mail allows 2/h; the next is free in" in done[2].err
+    assert "mail allows 2/h; retry in" in done[2].err
 
 
 def test_it_waits_for_its_turn_and_tells_what_cannot_be_run(shell: Terminal) -> None:

@@ -50,7 +50,7 @@ def test_a_lock_that_is_taken_away_ends_the_command_and_lets_the_next_one_in(she
     code, said = holder.end()
 
     assert (0, f"taken from {os.uname().nodename} (pid {holder.process.pid})\n") == taken[:2]
-    assert (125, True) == (code, "taken away by an operator" in said)
+    assert (125, True) == (code, "force-released by an operator" in said)
     assert not is_alive(child)
     assert 0 == shell("lock", "broken", "-t", "0", "--", "true").code
     assert (1, "nobody holds broken\n") == shell("locks", "--break", "broken")[:2]
@@ -74,7 +74,7 @@ def test_scripts_that_wait_for_each_other_are_shown(shell: Terminal, tmp_path: P
 def test_the_next_one_leads_when_the_leader_dies(shell: Terminal) -> None:
     watching = shell.begin("elect", "scheduler", "--watch")
     assert watching.stdout is not None
-    assert "nobody leads\n" == watching.stdout.readline()
+    assert "no leader\n" == watching.stdout.readline()
     first = Holder(shell, "elect", "scheduler", "--ttl", "3")
     child = first.child
     assert str(first.fence) == watching.stdout.readline().split()[0]
@@ -157,4 +157,4 @@ def test_a_holder_that_stands_still_past_its_ttl_has_no_command_any_more_when_th
     assert looked.out == "" or "Z" == looked.out.split()[2], "it may only wait for its parent to hear of its end"
     code, said = holder.end()
     assert 125 == code
-    assert f"token {holder.fence} is refused from now on" in said
+    assert f"token {holder.fence} is no longer valid" in said

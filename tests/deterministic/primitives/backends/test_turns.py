@@ -185,7 +185,7 @@ def test_who_waits_too_long_is_told_how_many_are_before_it():
     with queue_of_three() as (cluster, *_):
         late = contend(cluster, "late", lambda client: lock(client, timeout=2))
 
-        with pytest.raises(Busy, match=r"held by .* since .*; 2 wait before you"):
+        with pytest.raises(Busy, match=r"held by .*for .* s.; 2 waiters are ahead"):
             cluster.run(late.grant)
 
 
@@ -206,7 +206,7 @@ def test_a_waiter_whose_key_was_deleted_while_it_had_no_subscription_is_told_so(
         delete_key(cluster, 1)
         second.process.resume()
 
-        with pytest.raises(LockLost, match="removed this process from the queue"):
+        with pytest.raises(LockLost, match="this process was removed from the wait queue"):
             cluster.run(second.grant)
 
 

@@ -187,7 +187,7 @@ def test_a_bounded_ring_passes_over_whoever_has_a_quarter_more_than_the_average(
 
 @pytest.mark.parametrize("policy", BY_KEY)
 def test_a_policy_by_key_needs_one(policy):
-    with pytest.raises(BadRequest, match="chooses by key"):
+    with pytest.raises(BadRequest, match="requires a key"):
         call_without_key = make(["a"], policy=policy).pick()
         call_without_key.__enter__()
 
@@ -259,7 +259,7 @@ async def test_if_too_few_are_left_all_get_calls_and_everybody_is_told():
     )
 
     assert [Panicking(2, 5)] == events
-    assert "2 of 5 instances available, PANICKING" in repr(balancer)
+    assert "2 of 5 instances available, PANIC MODE" in repr(balancer)
     assert set("abcde") == set(shares(balancer, 200))
     assert [PanicEnded(3, 5)] == await told(balancer, lambda: balancer.mark("a", healthy=True))
     assert set("ade") == set(shares(balancer, 200))

@@ -77,7 +77,7 @@ async def test_who_gives_up_breaks_it_for_those_who_wait_and_the_next_round_work
     await spin()
     clock.advance(5)
 
-    with pytest.raises(Busy, match="barrier epoch: 2 of 3 have come after 5 s"):
+    with pytest.raises(Busy, match="barrier epoch: timed out after 5 s; 2 of 3 parties have arrived"):
         await hasty
     with pytest.raises(BarrierBroken, match=r"barrier epoch: .+ \(pid \d+\) has died or given up"):
         await patient

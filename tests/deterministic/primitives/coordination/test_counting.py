@@ -40,7 +40,7 @@ async def test_who_waits_too_long_for_a_latch_hears_how_many_are_missing() -> No
     assert not waiting.done()
     clock.advance(0.1)
 
-    with pytest.raises(Busy, match="latch migrated is closed: 2 of 3 are still to come"):
+    with pytest.raises(Busy, match="latch migrated is still closed: 2 of 3 count_down calls are outstanding"):
         await waiting
     with pytest.raises(Busy, match="2 of 3"):
         await latch.wait(timeout=0)

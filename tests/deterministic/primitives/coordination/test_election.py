@@ -189,7 +189,7 @@ async def test_observers_see_each_leader_and_what_it_proclaims(here: InMemoryBac
         assert (term.token, "") == (elected.token, elected.note)
         assert (term.token, "10.0.0.7:8080") == (proclaimed.token, proclaimed.note)
         assert elected.who == proclaimed.who != ""
-        with pytest.raises(BadRequest, match="letters"):
+        with pytest.raises(BadRequest, match="characters"):
             await term.proclaim("x" * 1_001)
     assert await anext(leaders) is None
 
@@ -209,7 +209,7 @@ async def test_no_end_is_told_without_its_start(here: InMemoryBackend) -> None:
     match told:
         case [LeadershipStarted(_, a), LeadershipEnded(_, b, lost), LeadershipStarted(_, c), LeadershipEnded(_, d, "")]:
             assert (first.hold.token,) * 2 + (second.hold.token,) * 2 == (a, b, c, d)
-            assert "refused from now on" in lost
+            assert "is no longer valid" in lost
         case _:
             pytest.fail(f"{told}")
 

@@ -28,7 +28,7 @@ async def for_ever() -> None:
 
 
 async def test_the_block_ends_with_an_error_and_its_task_goes_on(here: InMemoryBackend) -> None:
-    with pytest.raises(LockLost, match="token 1 is refused from now on"):
+    with pytest.raises(LockLost, match="token 1 is no longer valid"):
         async with Lock("x", on=here):
             lose_soon(here)
             await for_ever()
@@ -212,7 +212,7 @@ async def test_who_waits_too_long_says_who_holds_it(here: InMemoryBackend) -> No
         await turns()
         assert not waiting.done()
         clock.advance(0.2)
-        with pytest.raises(TimeoutError, match=r"lock x is held by .* since 0 s"):
+        with pytest.raises(TimeoutError, match=r"lock x is held by .* \(for 0 s\)"):
             await waiting
 
 

@@ -70,7 +70,7 @@ async def test_a_job_whose_worker_is_cut_off_goes_to_another_and_the_block_ends(
     here.expire_leases()
 
     assert [(b"1", 2)] == await take_all(Queue("mail", on=here))
-    with pytest.raises(JobLost, match="queue mail: this process was cut off for 10 s"):
+    with pytest.raises(JobLost, match="queue mail: this process was disconnected for 10 s"):
         await working
 
 
@@ -112,7 +112,7 @@ async def test_a_full_queue_makes_its_writers_wait(here: InMemoryBackend, clock:
     queue = Queue("mail", on=here, maxsize=2)
     await queue.put("1")
     await queue.put("2")
-    with pytest.raises(Busy, match="queue mail is full: 2 jobs are not done"):
+    with pytest.raises(Busy, match="queue mail is full: it has 2 unfinished jobs"):
         await queue.put("3", timeout=0)
     late = asyncio.create_task(queue.put("3", timeout=5))
     await spin()

@@ -136,7 +136,7 @@ async def test_what_is_taken_away_goes_to_the_next_and_the_holder_is_told(tasks:
     await tasks.rest()
 
     assert grant.lost.is_set()
-    assert "taken away" in str(grant.loss())
+    assert "force-released" in str(grant.loss())
     assert (["next"], []) == (names((line := (await tasks.lines())["a"]).holders), names(line.waiting))
 
 

@@ -90,9 +90,9 @@ def test_damaged_and_foreign_bytes_are_refused_or_a_packet(foreign: bytes, at: i
         ([1, [5, "", 1, "10.0.0.7:7946", [], 1, 0, "a", 0]], "name"),
         ([1, [5, "a", 1, "0.0.0.0:7946", [], 1, 0, "a", 0]], "address"),
         ([1, [5, "a", 1, "10.0.0.7:7946", [["x", "y" * 600]], 1, 0, "a", 0]], "tags"),
-        ([1, [5, "a", 1, "10.0.0.7:7946", [], 1 << 63, 0, "a", 0]], "numbers"),
-        ([1, [6, 1, "flags", b"dark", 0, 1 << 63, 1 << 63, 1, b"\xa2on", 0]], "numbers"),
-        ([1, [6, 1, "flags", b"dark", 0, 1, 1, 1, b"\x90", 0]], "not tuple"),
+        ([1, [5, "a", 1, "10.0.0.7:7946", [], 1 << 63, 0, "a", 0]], "out of range"),
+        ([1, [6, 1, "flags", b"dark", 0, 1 << 63, 1 << 63, 1, b"\xa2on", 0]], "out of range"),
+        ([1, [6, 1, "flags", b"dark", 0, 1, 1, 1, b"\x90", 0]], "got tuple"),
         ([1, [6, 1, "flags", b"\xff", 0, 1, 1, 1, b"\xa2on", 0]], "utf-8"),
     ],
 )

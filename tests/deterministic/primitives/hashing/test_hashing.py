@@ -141,7 +141,7 @@ def test_a_key_stays_at_its_own_node_while_the_load_allows_it():
 @pytest.mark.parametrize("kind", MAPS)
 def test_without_nodes_a_key_has_no_place(kind):
     nodes = kind()
-    with pytest.raises(Unavailable, match="add one first"):
+    with pytest.raises(Unavailable, match="add a node first"):
         nodes.node("x")
     nodes.add("a")
     assert "a" == nodes.node("x")

@@ -30,7 +30,7 @@ def test_what_is_refused_says_when_to_come_back() -> None:
     limiter.require(cost=100)
     clock.advance(59.4)
 
-    with pytest.raises(RateLimited, match=r"^their-api allows 100/min; the next is free in 0\.6 s$") as refused:
+    with pytest.raises(RateLimited, match=r"^their-api allows 100/min; retry in 0\.6 s$") as refused:
         limiter.require()
     assert 0.6 == refused.value.retry_after
     assert {"Retry-After": "1"} == refused.value.headers()
@@ -89,7 +89,7 @@ async def test_who_would_wait_too_long_is_refused() -> None:
     limiter = RateLimiter("search", rate="10/s", burst=1, clock=clock)
     await limiter.wait()
 
-    with pytest.raises(RateLimited, match=r"free in 0\.1 s"):
+    with pytest.raises(RateLimited, match=r"retry in 0\.1 s"):
         await limiter.wait(timeout=0.09)
     first = asyncio.create_task(limiter.wait(timeout=0.1))
     second = asyncio.create_task(limiter.wait(timeout=0.1))
@@ -161,23 +161,23 @@ async def test_who_waits_again_and_again_is_one_event() -> None:
 
 
 def test_its_repr_says_the_worst_period_and_where_it_holds() -> None:
-    assert "<Limiter search 100/min burst=20 gcra: at most 119 in any minute, in this process>" == repr(
+    assert "<RateLimiter search 100/min burst=20 gcra: at most 119 in any minute, in this process>" == repr(
         RateLimiter("search", rate="100/min", burst=20)
     )
-    assert "<Limiter their-api 2/10s sliding-log: at most 2 in any 10 s, in this process>" == repr(
+    assert "<RateLimiter their-api 2/10s sliding-log: at most 2 in any 10 s, in this process>" == repr(
         RateLimiter("their-api", rate="2/10 s", exact=True)
     )
 
 
 @pytest.mark.parametrize("rate", ["100", "0/s", "1/0s", "5/fortnight", "-1/s", "1../s", "", "100/ms", "1/301day", "1" * 5_000 + "/s", 100])
 def test_a_rate_that_is_none_is_refused(rate: str) -> None:
-    with pytest.raises(BadRequest, match="a rate is "):
+    with pytest.raises(BadRequest, match=r"invalid rate |a rate must "):
         RateLimiter("search", rate=rate)
 
 
 @pytest.mark.parametrize(("count", "period_s"), [(0, 60), (-5, 1), (5, 0), (5, 0.5), (1 << 64, 1)])
 def test_a_rate_in_numbers_is_checked_too(count: int, period_s: int) -> None:
-    with pytest.raises(BadRequest, match="a rate is "):
+    with pytest.raises(BadRequest, match=r"invalid rate |a rate must "):
         Rate(count, period_s)
 
 
@@ -216,7 +216,7 @@ async def test_above_a_function_it_lets_calls_wait_or_refuses_them() -> None:
 def test_nothing_is_given_back_by_a_cost_below_0(algorithm: str) -> None:
     limiter = RateLimiter("search", rate="5/min", algorithm=algorithm)
 
-    with pytest.raises(BadRequest, match="a cost is 0 or more"):
+    with pytest.raises(BadRequest, match="cost must be at least 0"):
         limiter.allow(cost=-1)
     assert [True, False] == [limiter.allow(cost=5), limiter.allow()]
 
@@ -230,7 +230,7 @@ def test_a_full_limiter_refuses_new_keys_and_forgets_no_usage(algorithm: str, ca
     assert [True] * 2 + [False] * 998 == [limiter.allow(f"user/{number}") for number in range(1_000)]
     assert [False, True] == [limiter.allow("mallory"), limiter.allow("user/0")]
     assert len(limiter._refused) <= 103
-    assert ["limiter login: refusing new keys, because max_keys=3 are in use"] == caplog.messages
+    assert ["limiter login: rejecting new keys because the limit of max_keys=3 is reached"] == caplog.messages
     decision = limiter.take("late")
     assert (False, 0) == decision[:2]
     clock.advance(2 * decision.retry_after)

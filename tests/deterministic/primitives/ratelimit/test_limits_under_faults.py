@@ -160,5 +160,5 @@ def test_a_process_that_is_cut_off_goes_on_with_its_part_and_says_so() -> None:
         cluster.run_for(SECOND)
 
     assert 2 + 10 + 1 == sum(allowed)
-    assert ["no answer within 1 s"] == [str(error) for error in errors]
-    assert [LimiterDisconnected("no answer within 1 s", 2), LimiterReconnected()] == told
+    assert ["no response within 1 s"] == [str(error) for error in errors]
+    assert [LimiterDisconnected("no response within 1 s", 2), LimiterReconnected()] == told

@@ -35,7 +35,7 @@ async def test_a_client_over_its_limit_is_told_when_to_come_back_and_others_are_
         answers.append(await one.get("/e"))
 
     assert [200, 200, 429, 200, 200] == [answer.status_code for answer in answers]
-    assert ("30", "api allows 2/min; the next is free in 30 s") == (answers[2].headers["Retry-After"], answers[2].text)
+    assert ("30", "api allows 2/min; retry in 30 s") == (answers[2].headers["Retry-After"], answers[2].text)
     assert ["/a", "/b", "/d", "/e"] == handled
     assert "RateLimit" not in answers[0].headers
 

@@ -30,7 +30,7 @@ def test_the_usual_notations_are_understood(rate: Rate) -> None:
     ("text", "advice"),
     [
         ("1000/month", '"1000/30days"'),
-        ("1000 per year", "up to 300 days"),
+        ("1000 per year", "at most 300 days"),
         ("5/M", '"5/min" or "5/30days"'),
         ("1/500ms", '"2/s", with a burst of 1'),
         ("1/1.5s", '"2/3s"'),

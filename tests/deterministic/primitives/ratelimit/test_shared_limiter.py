@@ -69,7 +69,7 @@ async def test_who_waits_is_let_in_in_order_once_there_is_room() -> None:
         await spin(10)
 
     assert [(0, 0), (1, 0), (2, 1), (4, 1), (5, 2)] == entered
-    with pytest.raises(RateLimited, match=r"their-api allows 2/s; the next is free in 0\.05 s"):
+    with pytest.raises(RateLimited, match=r"their-api allows 2/s; retry in 0\.05 s"):
         for _ in range(3):
             await limiter.require()
 
@@ -87,7 +87,7 @@ async def test_a_cost_above_the_rate_is_refused_also_after_others_have_waited() 
     await limiter.take(cost=2)
     tasks = [asyncio.create_task(limiter.wait(cost=cost)) for cost in (1, 3, 1)]
     await spin()
-    with pytest.raises(RateLimited, match=r"the next is free in 0\.05 s"):
+    with pytest.raises(RateLimited, match=r"retry in 0\.05 s"):
         await limiter.wait(timeout=0)
     for _ in range(150):
         await spin(10)
@@ -176,5 +176,5 @@ async def test_above_a_function_it_lets_calls_wait() -> None:
         clock.advance(0.05)
         await spin()
     assert "asked that" == await asking
-    with pytest.raises(BadRequest, match="cannot wait for a cluster"):
+    with pytest.raises(BadRequest, match="cannot wait for the cluster"):
         limiter(lambda: None)

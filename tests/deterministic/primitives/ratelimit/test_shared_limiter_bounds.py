@@ -135,7 +135,7 @@ async def test_a_backlog_learns_of_an_outage_after_one_timeout(monkeypatch: pyte
     clock.advance(1)
     await spin()
 
-    assert ["no answer within 1 s"] * 6 == [str(error) for error in attempts.result()]
+    assert ["no response within 1 s"] * 6 == [str(error) for error in attempts.result()]
 
 
 @pytest.mark.parametrize("mode", ["owner", "strict"])
@@ -189,7 +189,7 @@ async def test_a_backlog_is_refused_after_30_s_although_the_cluster_keeps_answer
         await spin()
         assert not attempts.done()
         clock.advance(0.25)
-        await busy.answer(asyncio.sleep(0))
+        await busy.track(asyncio.sleep(0))
         clock.advance(0.25)
     await spin()
 

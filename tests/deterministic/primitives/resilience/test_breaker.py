@@ -46,7 +46,7 @@ def test_it_opens_when_half_of_the_last_calls_have_failed_and_says_so(clock):
     clock.advance(3)
     with pytest.raises(BreakerOpen) as refused:
         breaker.__enter__()
-    assert "billing failed 12 of the last 20 calls (last: ConnectionError); it is tried again in 27 s" == str(refused.value)
+    assert "billing failed 12 of the last 20 calls (last: ConnectionError); the next trial call is in 27 s" == str(refused.value)
     assert 27 == refused.value.retry_after
     assert {"Retry-After": "27"} == refused.value.headers()
 
@@ -150,11 +150,11 @@ def test_a_trial_that_hangs_opens_it_again(clock):
     hanging = breaker.call()
     hanging.__enter__()
     clock.advance(4.9)
-    with pytest.raises(BreakerOpen, match="it is being tried") as refused:
+    with pytest.raises(BreakerOpen, match="a trial call is in progress") as refused:
         breaker.__enter__()
     assert refused.value.retry_after is None
     clock.advance(1)
-    with pytest.raises(BreakerOpen, match=r"billing did not answer in time when it was tried; it is tried again in 29.1 s"):
+    with pytest.raises(BreakerOpen, match=r"billing did not respond to a trial call in time; the next trial call is in 29.1 s"):
         breaker.__enter__()
 
     hanging.__exit__(None, None, None)
@@ -283,7 +283,7 @@ def test_by_hand_it_lets_nothing_or_everything_through(clock):
     breaker = CircuitBreaker("x", minimum=1, clock=clock)
     breaker.switch("forced-open")
     clock.advance(1000)
-    with pytest.raises(BreakerOpen, match="x was switched to forced-open by hand") as refused:
+    with pytest.raises(BreakerOpen, match="x was switched to forced-open manually") as refused:
         breaker.__enter__()
     assert refused.value.retry_after is None
     for state in ("disabled", "metrics-only"):
@@ -301,7 +301,7 @@ def test_by_hand_it_is_tried_at_once(clock):
     breaker.switch("half-open")
     trial = breaker.call()
     trial.__enter__()
-    with pytest.raises(BreakerOpen, match="x was switched to half-open by hand; it is being tried"):
+    with pytest.raises(BreakerOpen, match="x was switched to half-open manually; a trial call is in progress"):
         breaker.__enter__()
     trial.__exit__(None, None, None)
 
@@ -312,7 +312,7 @@ def test_by_hand_it_is_tried_at_once(clock):
 def test_a_change_that_makes_no_sense_is_refused(before, after):
     breaker = CircuitBreaker("x")
     breaker.switch(before)
-    with pytest.raises(BadRequest, match=f"a breaker that is {before} does not become {after}"):
+    with pytest.raises(BadRequest, match=f"a circuit breaker cannot switch from {before} to {after}"):
         breaker.switch(after)
 
     assert before == breaker.state
@@ -343,7 +343,7 @@ async def test_functions_are_guarded_whether_they_are_async_or_not(clock):
 
 def test_without_parentheses_it_says_that_they_are_missing():
     for kind in (CircuitBreaker, Throttle):
-        with pytest.raises(BadRequest, match=r"write parentheses too: @Breaker\(\)"):
+        with pytest.raises(BadRequest, match=r"needs parentheses, as in @CircuitBreaker\(\)"):
 
             @kind
             def function():

@@ -70,13 +70,13 @@ def test_it_does_not_grow_while_little_is_asked() -> None:
         with limiter.request():
             pass
 
-    assert "<ConcurrencyLimiter server 0 of 20 under way, in this process>" == repr(limiter)
+    assert "<ConcurrencyLimiter server 0 of 20 in flight, in this process>" == repr(limiter)
 
 
 def test_more_than_the_limit_is_refused() -> None:
     limiter = ConcurrencyLimiter("server", initial=1)
 
-    with limiter.request(), pytest.raises(BulkheadFull, match="as it answers quickly at the time: 1"), limiter.request():
+    with limiter.request(), pytest.raises(BulkheadFull, match="current concurrency limit, with 1 in flight"), limiter.request():
         pass
 
 

@@ -76,7 +76,7 @@ async def test_a_bulkhead_lets_so_many_in_and_others_wait_in_their_order():
     tasks = [asyncio.create_task(use(number)) for number in range(5)]
     await turns()
     assert [0, 1] == entered
-    with pytest.raises(BulkheadFull, match="x has 2 calls under way, and 2 wait"):
+    with pytest.raises(BulkheadFull, match="x is full: 2 in flight, 2 waiting"):
         await tasks[4]
     tasks[2].cancel()
     ends[0].set()
@@ -196,7 +196,7 @@ async def test_a_cancellation_is_never_repeated(clock):
 async def test_what_may_have_happened_is_repeated_only_if_it_is_idempotent(clock):
     with pytest.raises(Uncertain) as raised:
         await retry(clock=clock)(Peer(Uncertain()).ask)()
-    assert ["attempt 1 of 3: it may have happened"] == raised.value.__notes__
+    assert ["attempt 1 of 3: not retried because the call may have taken effect"] == raised.value.__notes__
     ask = retry(idempotent=True, clock=clock)(Peer(Uncertain()).ask)
 
     assert "answer" == await finish(clock, asyncio.create_task(ask()))
@@ -214,7 +214,7 @@ async def test_a_refusal_is_repeated_when_it_is_over_or_not_at_all(clock):
 
     with pytest.raises(BreakerOpen) as raised:
         await retry(clock=clock)(Peer(BreakerOpen("x", retry_after=27)).ask)()
-    assert ["attempt 1 of 3: it would have to wait for too long"] == raised.value.__notes__
+    assert ["attempt 1 of 3: not retried because retry_after exceeds the maximum backoff"] == raised.value.__notes__
 
 
 def test_retries_are_a_fifth_of_the_calls_and_the_first_ten_are_free(clock):
@@ -277,7 +277,7 @@ def test_a_selection_that_cannot_work_is_refused(on):
 def test_a_misplaced_selection_is_refused():
     with pytest.raises(BadRequest, match=r"write retry\(on=OSError\)"):
         retry(OSError)
-    with pytest.raises(BadRequest, match="retry_on needs a number of attempts"):
+    with pytest.raises(BadRequest, match="retry_on requires attempts to be a number"):
         Guard("x", timeout=1, retry_on=OSError)
 
 
@@ -299,7 +299,7 @@ async def test_a_guard_nests_its_parts_in_one_order(clock):
 
     assert "answer" == await finish(clock, asyncio.create_task(ask()), seconds=0.05)
     assert 3 == peer.calls
-    assert "<Breaker x closed, 2 of 3 calls failed>" == repr(breaker)
+    assert "<CircuitBreaker x closed, 2 of 3 calls failed>" == repr(breaker)
 
     results = await finish(clock, asyncio.ensure_future(asyncio.gather(*(ask() for _ in range(3)), return_exceptions=True)), seconds=0.05)
     assert ["answer"] * 3 == results
@@ -309,7 +309,7 @@ async def test_a_guard_nests_its_parts_in_one_order(clock):
 async def test_the_timeout_covers_all_attempts(clock):
     peer = Peer(*[None] * 9)
     ask = Guard("x", timeout=2, attempts=9, attempt_timeout=0.75, clock=clock)(peer.ask)
-    with pytest.raises(TimeoutError, match="x took longer than 2 s"):
+    with pytest.raises(TimeoutError, match="x timed out after 2 s"):
         await finish(clock, asyncio.create_task(ask()), seconds=0.05)
 
     assert 3 == peer.calls
@@ -341,15 +341,15 @@ async def test_a_guard_around_a_block(clock):
         async with guard:
             await asyncio.Event().wait()
 
-    with pytest.raises(TimeoutError, match="x took longer than 1 s"):
+    with pytest.raises(TimeoutError, match="x timed out after 1 s"):
         await finish(clock, asyncio.create_task(block()))
-    assert "<Breaker x closed, 1 of 1 calls failed>" == repr(breaker)
+    assert "<CircuitBreaker x closed, 1 of 1 calls failed>" == repr(breaker)
     with pytest.raises(ValueError):
         async with guard:
             raise ValueError
     assert "open" == breaker.state
     for settings in ({"attempts": 3}, {"fallback": print}):
-        with pytest.raises(BadRequest, match="put it into a function"):
+        with pytest.raises(BadRequest, match="move the code into a function"):
             async with Guard("x", timeout=1, **settings):
                 raise AssertionError
 
@@ -362,7 +362,7 @@ def test_a_guard_names_its_parts_and_the_function_that_it_refuses():
     def plain():
         pass
 
-    with pytest.raises(BadRequest, match=r"\.plain is no `async def`"):
+    with pytest.raises(BadRequest, match=r"\.plain is synchronous"):
         guard(plain)
 
 
@@ -377,9 +377,9 @@ def test_plain_functions_are_guarded_by_what_works_for_them(clock):
 
     assert 42 == Guard("x", attempts=3, breaker=CircuitBreaker(clock=clock), rate="9/s", concurrency=1, clock=clock, rng=Random(1))(ask)()
     for settings in ({"timeout": 1}, {"attempt_timeout": 1}):
-        with pytest.raises(BadRequest, match="nothing can interrupt it"):
+        with pytest.raises(BadRequest, match="a timeout cannot interrupt it"):
             Guard("x", **settings)(ask)
-    with pytest.raises(BadRequest, match="nothing is guarded yet"):
+    with pytest.raises(BadRequest, match="a Guard requires at least one of"):
         Guard("x")
 
 

@@ -60,7 +60,7 @@ async def test_a_breaker_may_ignore_timeouts():
 async def test_a_timeout_in_the_queue_of_a_bulkhead_says_nothing_about_the_callee():
     breaker, bulkhead = CircuitBreaker("x", slow=1e-9), Bulkhead("x", concurrency=1)
     async with bulkhead:
-        with pytest.raises(TimeoutError, match="x took longer than 1 s"):
+        with pytest.raises(TimeoutError, match="x timed out after 1 s"):
             await Guard("x", timeout=1, breaker=breaker, concurrency=bulkhead)(hang)()
 
     assert "<Breaker x closed, 0 of 0 calls failed>" == repr(breaker)

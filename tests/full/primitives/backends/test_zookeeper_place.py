@@ -78,7 +78,7 @@ async def test_a_holder_learns_that_its_node_was_deleted(world: ZooKeeperWorld, 
 async def test_an_ensemble_that_does_not_answer_is_not_waited_for_longer_than_allowed(name: str, tmp_path) -> None:
     [port] = free_ports(1, tmp_path)
     async with ZooKeeperBackend(f"127.0.0.1:{port}") as place:
-        with pytest.raises(Busy, match="no answer"):
+        with pytest.raises(Busy, match="without a response"):
             await place.acquire(lock(name, timeout=0.1))
 
 

@@ -32,7 +32,7 @@ def test_a_command_is_found_while_it_runs(environment: dict[str, str]) -> None:
     [found] = json.loads(ran.stdout)
     assert found.pop("by")
     assert {"service": "billing", "address": "10.0.0.7:80", "healthy": True, "zone": "a", "weight": 1, "tags": ["v2"]} == found
-    assert "no instance is registered\n" == after.stdout
+    assert "no instances are registered\n" == after.stdout
 
 
 @pytest.mark.skipif(shutil.which("dig") is None, reason="needs dig (Debian: bind9-dnsutils)")

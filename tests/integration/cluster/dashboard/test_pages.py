@@ -182,7 +182,7 @@ async def test_each_user_sees_the_keys_and_locks_that_it_may_read_and_refusals_a
             assert expected == [status for status, _ in answers], path
             assert not any("payroll" in page for _, page in answers[1:]), path
 
-        assert "most for payroll, held by payroll" in (await n1.http(users["ada"], "/"))[1]
+        assert "the most contended is payroll, held by payroll" in (await n1.http(users["ada"], "/"))[1]
         assert ["billing-1"] == names((await n1.http(users["shop"], "/dashboard/locks"))[1])
         assert 'href="/dashboard/keys?group=default&amp;prefix=app/"' in (await n1.http(users["shop"], "/dashboard/keys"))[1]
         audited = [json.loads(line) for line in capsys.readouterr().err.splitlines() if '"audit"' in line]

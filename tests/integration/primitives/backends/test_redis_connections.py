@@ -106,7 +106,7 @@ async def test_neither_a_try_nor_a_release_waits_for_a_silent_server(world: Redi
     with world.cut_off(place), monkeypatch.context() as patch:
         patch.setattr("quorate.primitives.backends.inactivity.INACTIVITY_S", 0.02)
         await asyncio.wait_for(hold.release(), PATIENCE_S)
-        with pytest.raises(Unavailable, match="does not answer"):
+        with pytest.raises(Unavailable, match=r"did not respond|is not responding"):
             await asyncio.wait_for(place.acquire(lock(name, timeout=0)), PATIENCE_S)
     await take_turns(place, name, 1)
 
@@ -224,7 +224,7 @@ async def test_the_documented_rights_are_enough(world: RedisWorld, name: str, ca
 )
 async def test_a_missing_right_is_reported(world: RedisWorld, name: str, rules: str, missing: str) -> None:
     place = await place_of_user(world, name, rules)
-    with pytest.raises(Forbidden, match=f"denies this user a right.*({missing})"):
+    with pytest.raises(Forbidden, match=f"denied a permission.*({missing})"):
         await place.acquire(lock(name))
 
 

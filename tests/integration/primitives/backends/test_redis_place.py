@@ -151,7 +151,7 @@ async def test_a_client_that_decodes_answers_will_do(redis_server: Server, name:
 
 
 async def test_a_lock_says_what_redis_does_not_promise(world: RedisWorld, name: str) -> None:
-    assert "after a failover two may hold it" in repr(Lock(name, on=await world.place()))
+    assert "a failover can admit two holders" in repr(Lock(name, on=await world.place()))
 
 
 async def test_what_redis_cannot_do_is_refused_with_a_reason(world: RedisWorld, name: str) -> None:

@@ -146,7 +146,7 @@ async def test_what_the_cluster_has_not_confirmed_for_long_says_so_and_then_is_n
         over = await ask(server, "billing.internal", use_edns=0)
 
     assert ([], 2) == (list(fresh.options), len(answers(fresh)))
-    assert (dns.edns.EDECode.STALE_ANSWER, "the cluster has not confirmed it for 12 s") == (stale.options[0].code, stale.options[0].text)
+    assert (dns.edns.EDECode.STALE_ANSWER, "not confirmed by the cluster for 12 s") == (stale.options[0].code, stale.options[0].text)
     assert ["10.0.0.7", "10.0.0.8"] == answers(stale)
     assert (dns.rcode.SERVFAIL, []) == (over.rcode(), answers(over))
 

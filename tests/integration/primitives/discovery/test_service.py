@@ -143,7 +143,7 @@ async def test_a_call_that_may_have_happened_is_repeated_only_if_it_is_idempoten
 
     with pytest.raises(ConnectionResetError) as raised:
         await billing.call(breaks)
-    assert ["attempt 1 of 3: it may have happened"] == raised.value.__notes__
+    assert ["attempt 1 of 3: not retried because the call may have taken effect"] == raised.value.__notes__
     assert 1 == len(asked)
     asked.clear()
     await patiently(billing, billing.call(breaks, idempotent=True), ConnectionResetError)

@@ -195,7 +195,7 @@ async def test_what_cannot_be_sent_is_refused_with_the_reason() -> None:
     async with gossip("one") as one:
         with pytest.raises(BadRequest, match="not list"):
             one.map("flags")["dark"] = ["on"]  # type: ignore[assignment]
-        with pytest.raises(BadRequest, match="cannot be sent"):
+        with pytest.raises(BadRequest, match="cannot encode"):
             one.map("flags")["dark"] = 1 << 64
         with pytest.raises(BadRequest, match="name or key"):
             one.map("flags")[""] = "on"
@@ -216,7 +216,7 @@ async def test_mistakes_at_the_start_are_explained() -> None:
         Gossip("", listen="127.0.0.1:0")
     with pytest.raises(BadRequest, match="host:port"):
         Gossip("one", listen="127.0.0.1:0", join=["somewhere"])
-    with pytest.raises(BadRequest, match="tags are text"):
+    with pytest.raises(BadRequest, match="tag names and values must be strings"):
         Gossip("one", listen="127.0.0.1:0", tags={"port": 80})  # type: ignore[dict-item]
     with pytest.raises(BadRequest, match="async with"):
         _ = Gossip("one", listen="127.0.0.1:0").members

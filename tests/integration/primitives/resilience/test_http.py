@@ -152,7 +152,7 @@ async def test_an_instance_that_accepts_requests_and_never_answers_fails(library
         service = ServiceClient("x", on=[address], attempts=1, balancer=balancer, breaker=lambda _: breaker, clock=clock, **{setting: 1})
         http = httpx.AsyncClient(transport=service.httpx()) if library == "httpx" else aiohttp.ClientSession(connector=service.aiohttp())
         async with http:
-            with pytest.raises(TimeoutError, match="took longer than 1 s"):
+            with pytest.raises(TimeoutError, match="timed out after 1 s"):
                 await http.get("http://x/")
 
     assert "1 of 1 calls failed" in repr(breaker)
