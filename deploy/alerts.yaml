@@ -1,5 +1,5 @@
-# Rules for Prometheus: what needs a person, and what to do about it. Name the file under `rule_files` in prometheus.yml.
-# One job scrapes all nodes of one cluster, and has "quorate" in its name.
+# Prometheus alerting rules, each with a suggested action. List this file under `rule_files` in prometheus.yml.
+# The rules assume that one job scrapes all nodes of a cluster, and that the job's name contains "quorate".
 groups:
   - name: quorate
     rules:
@@ -8,8 +8,8 @@ groups:
         for: 10s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.job }}: nobody leads group {{ $labels.group }}, so it takes no writes"
-          action: "`quorate status` names the nodes that are missing. Start them."
+          summary: "{{ $labels.job }}: group {{ $labels.group }} has no leader and cannot accept writes"
+          action: "Run `quorate status` to find the missing nodes, and start them."
           runbook: docs/operations/runbooks.md#no-leader
 
       - alert: QuorateNodeDown
@@ -17,8 +17,8 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          action: "Its log says why in its last line. If its disk is lost: `quorate member replace NAME`."
+          summary: "{{ $labels.instance }} is not responding"
+          action: "Check the last line of the node's log. If its disk is lost, run `quorate member replace NAME`."
           runbook: docs/operations/runbooks.md#a-node-is-down
 
       - alert: QuorateNoneMayFail
@@ -26,16 +26,16 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.job }}: 0 more may fail: the next failure stops group {{ $labels.group }}"
-          action: "`quorate status` names who is down or behind, and the command that brings it back."
+          summary: "{{ $labels.job }}: no spare voters: the next failure will stop group {{ $labels.group }}"
+          action: "Run `quorate status` to see which node is down or behind, and how to bring it back."
           runbook: docs/operations/runbooks.md#a-node-is-down
 
       - alert: QuorateManyLeaders
         expr: max by (job, group) (increase(quorate_leader_changes_total[1h])) >= 3
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.job }}: group {{ $labels.group }} changes its leader again and again"
-          action: "Look for pauses of the machines and for slow disks; else set longer timings."
+          summary: "{{ $labels.job }}: group {{ $labels.group }} changes its leader frequently"
+          action: "Check for paused machines and slow disks. If there are none, increase the election timeout."
           runbook: docs/operations/runbooks.md#leaders-change-often
 
       - alert: QuorateSlowDisk
@@ -43,18 +43,18 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }}: one write to its log in a hundred takes over 100 ms"
-          action: "Move its data to a disk with fast syncs, or what else uses the disk elsewhere."
+          summary: "{{ $labels.instance }}: more than 1% of log writes take over 100 ms"
+          action: "Move the node's data to a disk with fast syncs, or move other workloads off the disk."
           runbook: docs/operations/runbooks.md#a-slow-disk
 
-      # Nodes are scraped at different moments: without the offset, a busy cluster would always have one behind.
+      # Nodes are scraped at different times. Without the offset, one node of a busy cluster would always appear to be behind.
       - alert: QuorateBehind
         expr: max by (job, group) (quorate_commit_index offset 1m) - on (job, group) group_right () quorate_applied_index > 1000
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} is {{ $value }} entries behind in group {{ $labels.group }}, and does not count"
-          action: "If it does not catch up: is it slower than the others, or its network?"
+          summary: "{{ $labels.instance }} is {{ $value }} entries behind in group {{ $labels.group }}, and does not count as a spare voter"
+          action: "If the node does not catch up, check whether it or its network is slower than the others."
           runbook: docs/operations/runbooks.md#a-node-is-behind
 
       - alert: QuorateDiskFull
@@ -62,16 +62,16 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }}: less than a fifth of its disk is free"
-          action: "Make room, or a larger disk: below disk.reserve_mib a majority refuses new data."
+          summary: "{{ $labels.instance }}: less than 20% of the disk is free"
+          action: "Free up space or enlarge the disk. New data is refused once a majority falls below disk.reserve_mib."
           runbook: docs/operations/runbooks.md#low-on-disk
 
       - alert: QuorateCorruptFrames
         expr: increase(quorate_peer_frames_corrupt_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} gets damaged messages from other nodes"
-          action: "Nothing is lost by it. Look for a faulty network card, or bad memory."
+          summary: "{{ $labels.instance }} is receiving corrupt messages from other nodes"
+          action: "No data is lost. Check for a faulty network card or bad memory."
           runbook: docs/operations/runbooks.md#corrupt-frames
 
       - alert: QuorateAllNodesDown
@@ -79,8 +79,8 @@ groups:
         for: 10s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.job }}: no node answers"
-          action: "Start the nodes, or mend the network between them and Prometheus."
+          summary: "{{ $labels.job }}: no node is responding"
+          action: "Start the nodes, or fix the network between them and Prometheus."
           runbook: docs/operations/runbooks.md#no-leader
 
       - alert: QuorateStoreNearQuota
@@ -88,8 +88,8 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }}: the store takes more than 80 % of the storage quota"
-          action: "Delete data or give the nodes more memory, before writes are refused."
+          summary: "{{ $labels.instance }}: the store is using more than 80% of the storage quota"
+          action: "Delete data or give the nodes more memory before writes are refused."
           runbook: docs/operations/runbooks.md#the-storage-quota-is-exceeded
 
       - alert: QuorateQuotaExceeded
@@ -97,7 +97,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.job }}: the storage quota is exceeded, so writes that add data are refused"
-          action: "Delete data or give the nodes more memory. Writes resume without further action."
+          action: "Delete data or give the nodes more memory. Writes then resume automatically."
           runbook: docs/operations/runbooks.md#the-storage-quota-is-exceeded
 
       - alert: QuorateLowOnDisk
@@ -106,15 +106,15 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has less free space than its reserve"
-          action: "`quorate status` names the directory. Make room: it ends by itself."
+          action: "Run `quorate status` to find the directory, and free up space. The node then recovers automatically."
           runbook: docs/operations/runbooks.md#low-on-disk
 
       - alert: QuorateWritesRefused
         expr: max by (job, group) (quorate_disk_refusing_writes) == 1
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.job }}: a majority is low on disk, so group {{ $labels.group }} takes no new data"
-          action: "Make room, or delete keys: it ends by itself."
+          summary: "{{ $labels.job }}: a majority of the voters is low on disk, so group {{ $labels.group }} refuses new data"
+          action: "Free up space or delete keys. Writes then resume automatically."
           runbook: docs/operations/runbooks.md#low-on-disk
 
       - alert: QuorateNoBackup
@@ -122,16 +122,16 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.job }}: no backup for 26 hours"
-          action: "Run `quorate backup FILE`, and see why the daily one fails."
+          summary: "{{ $labels.job }}: no backup in the last 26 hours"
+          action: "Run `quorate backup FILE`, and find out why the daily backup is failing."
           runbook: docs/operations/runbooks.md#no-recent-backup
 
       - alert: QuorateCertificateEnds
         expr: quorate_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }}: a certificate ends within 14 days"
-          action: "Replace the files; the node needs no restart."
+          summary: "{{ $labels.instance }}: a certificate expires within 14 days"
+          action: "Replace the certificate files. The node does not need a restart."
           runbook: docs/operations/runbooks.md#a-certificate-ends
 
       - alert: QuorateTlsFilesUnusable
@@ -140,7 +140,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} cannot use its new TLS files, and would not start with them"
-          action: "Its log says which file is wrong. Do not restart it before that is mended."
+          action: "The node's log identifies the invalid file. Do not restart the node until the file is fixed."
           runbook: docs/operations/runbooks.md#tls-files-are-unusable
 
       - alert: QuorateHandshakesFail
@@ -149,7 +149,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }}: TLS handshakes keep failing"
-          action: "Its log has address and reason."
+          action: "Check the node's log for the remote address and the reason."
           runbook: docs/operations/runbooks.md#handshakes-fail
 
       - alert: QuorateRequestsRefused
@@ -157,8 +157,8 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.job }}: requests keep being refused for want of rights"
-          action: "`quorate access refused` says whose."
+          summary: "{{ $labels.job }}: requests keep being denied for lack of permission"
+          action: "Run `quorate access refused` to see which users are affected."
           runbook: docs/operations/runbooks.md#requests-are-refused
 
       - alert: QuorateTransactionsStuck
@@ -166,6 +166,6 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.job }}: transactions are decided and do not finish"
-          action: "`quorate transactions` says who is awaited."
+          summary: "{{ $labels.job }}: transactions have been decided but are not finishing"
+          action: "Run `quorate transactions` to see which participants they are waiting for."
           runbook: docs/operations/runbooks.md#transactions-do-not-finish

@@ -1,4 +1,5 @@
-# Three nodes with TLS and access control, in the namespace `quorate`. docs/operations/deployment.md says how to make the image and the Secret.
+# Three nodes with TLS and access control, in the namespace `quorate`.
+# See docs/operations/deployment.md for how to build the image and create the Secret.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: quorate, namespace: quorate}
@@ -43,7 +44,7 @@ metadata: {name: quorate, namespace: quorate}
 spec:
   serviceName: nodes
   replicas: 3
-  # The first start needs all members at once: OrderedReady would wait for the first one for ever.
+  # The first start requires all members at once. OrderedReady would wait forever for the first pod.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:
@@ -53,7 +54,7 @@ spec:
       labels: {app.kubernetes.io/name: quorate}
     spec:
       automountServiceAccountToken: false
-      # A Service named quorate would add variables QUORATE_*, which nodes take for settings.
+      # A Service named quorate would add QUORATE_* variables, which nodes would interpret as settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -81,7 +82,7 @@ spec:
             - {name: client, containerPort: 7001}
             - {name: peer, containerPort: 7101}
             - {name: http, containerPort: 7201}
-          # /health does not depend on the others: losing the quorum restarts no pod.
+          # /health does not depend on the other nodes, so losing the quorum does not restart any pod.
           startupProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 2
@@ -94,7 +95,7 @@ spec:
             httpGet: {path: /ready, port: http}
             periodSeconds: 2
             timeoutSeconds: 2
-          # No limit on the CPU: a throttled leader misses its heartbeats. All data is in memory.
+          # There is no CPU limit, because a throttled leader misses its heartbeats. All data is kept in memory.
           resources:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 2Gi}
@@ -105,7 +106,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: config, mountPath: /etc/quorate/config, readOnly: true}
-            # Without subPath, so that renewed certificates reach a running pod.
+            # subPath is not used, so that renewed certificates reach a running pod.
             - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
       volumes:
         - name: config

@@ -1,9 +1,11 @@
-"""The HTTP port of a node: /health (it works), /ready (it has caught up with the leader of every group), /metrics (Prometheus).
+"""The HTTP server of a node, which serves /health (liveness), /ready (readiness) and /metrics (Prometheus).
 
-/health is for whoever restarts a node: it answers 503 only where nothing but a restart can help. /ready is for whoever sends it clients.
+/health is meant for process supervisors, and returns 503 only if nothing but a restart can help. /ready is meant for load balancers, and
+succeeds once the node has caught up with the leader of every group.
 
-Importing aiohttp takes about a third of the CPU time of a node's start. The port therefore answers plain GET requests for the two probes by
-itself until any other request arrives. That request waits while a thread imports application.py, which then serves every new connection.
+Importing aiohttp takes about a third of the CPU time of a node's startup. The server therefore handles plain GET requests for the two
+probes itself until any other request arrives. That request waits while a thread imports application.py, which then serves every new
+connection.
 """
 
 import asyncio
@@ -28,16 +30,18 @@ if TYPE_CHECKING:
 PATHS = (*PROBES, METRICS)
 NOT_LOADED = "the HTTP routes cannot be loaded"
 IDLE_S_MAX = 75.0
-"""Of a connection, which anybody can open. Load balancers commonly keep theirs for 60 s, and should be the first to close them."""
+"""The idle timeout of a connection, which anyone can open. Load balancers commonly keep theirs open for 60 s, and should close
+them first.
+"""
 LINE_BYTES_MAX = 16_384
-"""The limit of a request line. The key browser's addresses hold a key of up to 4 KiB, with three characters for each byte."""
+"""The maximum length of a request line. The key browser's URLs contain a key of up to 4 KiB, with three characters per byte."""
 PLAIN_PROBE = re.compile(rb"GET (?P<path>/health|/ready) HTTP/1\.[01]\r\n(?:[^\r\n]+\r\n)*(?P<end>\r\n)?")
-"""Matches a probe's request up to the end of any of its lines."""
+"""Matches a probe request that has been received up to the end of any of its lines."""
 PLAIN_PROBE_BYTES_MAX = 4_096
-"""Several times what a load balancer sends. A longer request is left to aiohttp, which has limits of its own."""
+"""The maximum size of a plain probe, several times what a load balancer sends. Longer requests go to aiohttp, which has its own limits."""
 
 Probe = Callable[[], tuple[bool, str]]
-"""Returns the answer of /health or /ready and its reason, which is empty where there is nothing to say."""
+"""A function that returns the result of /health or /ready and a reason, which may be empty."""
 
 
 class AdminServer:
@@ -54,8 +58,10 @@ class AdminServer:
         refusal: Callable[[int], str] = lambda descriptor: "",
         guard: HttpGuard | None = None,
     ) -> None:
-        """`routes` returns further routes, and is called after `modules` have been imported.
-        `refusal` says why the connection of this socket cannot be accepted; empty if it can."""
+        """`routes` returns additional routes, and is called after `modules` have been imported.
+
+        `refusal` takes a socket's file descriptor and returns the reason for refusing the connection, or an empty string to accept it.
+        """
         self._refusal = refusal
         self._guard = guard or HttpGuard()
         self._server: Listening | None = None
@@ -88,7 +94,7 @@ class AdminServer:
             await self._runner.cleanup()
 
     async def start_application(self) -> None:
-        """Builds the aiohttp application now. Imports that are still missing block the event loop."""
+        """Builds the aiohttp application immediately. Any imports that are still missing block the event loop."""
         self._import_modules()
         from aiohttp.web import AppRunner
 
@@ -111,14 +117,14 @@ class AdminServer:
             self._loading = asyncio.create_task(self._load())
 
     async def _load(self) -> None:
-        """Starts the application for the waiting connections. If that fails they get status 503, and the next request tries again."""
+        """Starts the application for the waiting connections. If that fails, they get status 503 and the next request tries again."""
         try:
             await asyncio.to_thread(self._import_modules)
             await self.start_application()
         except Exception as error:
             problem = f"{type(error).__name__}: {error}"
             structlog.get_logger().error(NOT_LOADED, problem=problem)
-            # The guard has not checked these callers, so the rule for the probes' reasons applies.
+            # The guard has not checked these callers, so details are hidden just as they are for the probes.
             shown = "see the node's log" if self._guard.requires_users else problem
             for connection in self._waiting():
                 connection.refuse(f"{NOT_LOADED}: {shown}")
@@ -146,7 +152,7 @@ class AdminServer:
 
 
 class _Accepted(asyncio.Protocol):
-    """A connection that has just been accepted. It is refused, gets the answer to a probe, or is handed over to aiohttp."""
+    """A newly accepted connection. It is either refused, sent the response to a probe, or handed over to aiohttp."""
 
     def __init__(self, server: AdminServer) -> None:
         self._server = server
@@ -155,7 +161,7 @@ class _Accepted(asyncio.Protocol):
         self.needs_application = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast, not a check: the TCP transports of uvloop are no subclasses of asyncio's.
+        # uvloop's TCP transports are not subclasses of asyncio's, so this is a cast rather than a check.
         self._transport = cast(asyncio.Transport, transport)
         if reason := self._server._refusal(descriptor(transport)):
             self.refuse(reason)
@@ -167,7 +173,7 @@ class _Accepted(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if self.needs_application or self._transport.is_closing():  # TLS may still deliver what it has already decrypted.
+        if self.needs_application or self._transport.is_closing():  # TLS may still deliver data that it has already decrypted.
             return
         probe = PLAIN_PROBE.fullmatch(self._received) if len(self._received) <= PLAIN_PROBE_BYTES_MAX else None
         if probe is None:
@@ -182,7 +188,7 @@ class _Accepted(asyncio.Protocol):
         self._release()
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """Makes `protocol` the connection's protocol, and gives it the bytes that have been read."""
+        """Switches the connection to `protocol`, and passes on the bytes that have already been read."""
         self._release()
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)

@@ -1,4 +1,4 @@
-"""The HTML pages' templates, and a content security policy that allows only the page's own script and style."""
+"""Loads the templates of HTML pages, and builds a content security policy that allows only a page's own script and style."""
 
 from base64 import b64encode
 from functools import cache
@@ -13,7 +13,7 @@ PACKAGE = "quorate.cluster.http"
 
 @cache
 def environment(*packages: str) -> Environment:
-    """Finds templates in these packages first, then in this one. Everything inserted into a template is escaped."""
+    """Returns a Jinja environment that looks for templates in `packages` first, then in this package. All inserted values are escaped."""
     jinja = Environment(
         loader=ChoiceLoader([PackageLoader(package, "templates") for package in (*packages, PACKAGE)]),
         autoescape=True,
@@ -26,14 +26,14 @@ def environment(*packages: str) -> Environment:
 
 
 def source(name: str, *packages: str) -> str:
-    """The text of a file in the template folders, not rendered."""
+    """Returns the unrendered text of a file in the template directories."""
     jinja = environment(*packages)
     assert jinja.loader is not None
     return jinja.loader.get_source(jinja, name)[0]
 
 
 def policy(style: str, script: str) -> str:
-    """The Content-Security-Policy of a page with this one style and script."""
+    """Returns the Content-Security-Policy for a page that has exactly this style and script."""
     return f"default-src 'none'; style-src {_hash(style)}; script-src {_hash(script)}"
 
 

@@ -1,1 +1,1 @@
-"""One node: it hosts groups and services, opens the three ports, and stops in order."""
+"""A cluster node, which hosts groups and services, listens on the peer, client and HTTP ports, and shuts down gracefully."""

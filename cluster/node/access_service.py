@@ -1,4 +1,4 @@
-"""The service whose group holds users and roles. Nobody but administrators reads or writes it, whatever a role says of its keys."""
+"""The service whose group stores users and roles. Only administrators can read or write the group, regardless of what roles grant."""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, ClassVar
@@ -13,7 +13,7 @@ if TYPE_CHECKING:  # see quorate.cluster.node.services
 
 
 class AccessService(Service):
-    """Its group is founded once access is controlled, and hosted from then on."""
+    """Provides the access group, which is created when access control is first enabled and is hosted from then on."""
 
     name = "access"
     groups: ClassVar[tuple[str, ...]] = (ACCESS_GROUP,)

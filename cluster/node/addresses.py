@@ -1,8 +1,8 @@
-"""Records where the members are, in the groups that this node leads.
+"""Records the current addresses of the members in the groups that this node leads.
 
-The rule: the default group takes a member's addresses from its hello, and the other groups take them from the default group. A leader
-takes each hello once, so `quorate member move` may come before the node is restarted at its new place. No link waits for any of this
-(peers.py): the record is for clients, and for nodes that have not heard from the member.
+The default group takes a member's addresses from its hello message, and the other groups take them from the default group. A leader uses
+each hello only once, so `quorate member move` can be run before the node is restarted at its new address. Peer links do not wait for any of
+this (peers.py). The recorded addresses are for clients, and for nodes that have not heard from the member.
 """
 
 import asyncio
@@ -20,18 +20,18 @@ from quorate.logs import logger
 from quorate.protocols.core import MoveMember, NodeId
 
 PAUSE_S = 0.2
-"""Before each look at all groups: the elections of a thousand cost one, and a change that was refused is not asked again at once."""
+"""The delay before each scan of all groups. It lets one scan cover a thousand elections, and spaces out retries of a refused change."""
 CHANGE_S = 5.0
 
 
 class AddressRecorder:
-    """Looks after each hello, election and change of the members, and again until nothing differs."""
+    """Updates the recorded addresses after each hello, election and membership change, and retries until they are all current."""
 
     def __init__(self, node: HostingNode, network: PeerNetwork) -> None:
         self._node = node
         self._network = network
         self._taken: dict[NodeId, tuple[str, int]] = {}
-        """The disk and incarnation of each member whose addresses this leader has seen recorded."""
+        """The storage id and incarnation of each member whose addresses this leader has confirmed as recorded."""
         self._wanted = asyncio.Event()
         network.on_heard = self._wanted.set
 
@@ -53,7 +53,7 @@ class AddressRecorder:
             await asyncio.gather(*(self._record(replica, its) for replica, its in moves.items() if its))
 
     async def _record(self, replica: Replica, moves: list[MoveMember]) -> None:
-        self._wanted.set()  # the next look shows what came of it
+        self._wanted.set()  # The next scan checks the outcome.
         with suppress(QuorateError):
             for move in moves:
                 await replica.reconfigure(move, timeout=CHANGE_S)
@@ -66,15 +66,18 @@ class AddressRecorder:
             if hello is None or hello.storage != member.storage or self._taken.get(member.name) == (hello.storage, hello.incarnation):
                 continue
             if (hello.address, hello.client_address) != member.addresses:
-                with suppress(ValueError):  # none is announced, or one of "any free port"
+                with suppress(ValueError):  # No address was announced, or its port is 0.
                     yield MoveMember(member.name, checked_dialable(hello.address), checked_dialable(hello.client_address))
-            elif default.serving:  # before that it may not know the newest configuration
+            elif default.serving:  # Until then, the leader may not know the latest configuration.
                 self._taken[member.name] = hello.storage, hello.incarnation
 
 
 def announces_addresses(config: NodeConfig, directory: DataDirectory) -> bool:
-    """Whether the addresses that this node advertises take the place of the recorded ones. Not where they have always differed from its
-    entry under `members`: that is a node behind a proxy or an address translation, not one that moved."""
+    """Returns whether this node's advertised addresses should replace the recorded ones.
+
+    They should not if they have always differed from its entry under `members`, because such a node is behind a proxy or NAT and has not
+    moved.
+    """
     advertised = config.peer_address, config.client_address
     has_moved = directory.record_addresses(" ".join(advertised))
     listed = config.members.get(config.node)

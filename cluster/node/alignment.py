@@ -1,9 +1,9 @@
-"""Keeps the members of a service's group those of the default group, where this node leads the service's group.
+"""Keeps the membership of each service group that this node leads in line with the default group.
 
-The rule: the default group decides, as of a read barrier. The two are compared again and again, and one change follows another, so what an
-interrupted command or a crashed leader leaves undone is done later. `quorate member` changes one group after the other, the default one
-last: a difference is left alone until it has lasted longer than such a command takes. A member that has just joined the default group
-cannot be the work of an unfinished command, so it is added at once.
+The default group, as of a read barrier, is authoritative. The two are compared periodically and changes are made one at a time, so work
+left unfinished by an interrupted command or a crashed leader is completed later. `quorate member` changes one group at a time, and the
+default group last. A difference is therefore left alone until it has lasted longer than such a command takes. A member that has just joined
+the default group cannot be the result of an unfinished command, so it is added immediately.
 """
 
 import asyncio
@@ -19,19 +19,21 @@ from quorate.protocols.core import AddLearner, Configuration, MembershipChange, 
 
 COMPARE_S = 5.0
 LOOKS_PER_COMPARISON = 10
-"""How often the default group is examined for a new member between two comparisons. Such a member is not ready until it is added."""
+"""How often the default group is checked for a new member between two comparisons. Such a member is not ready until it is added."""
 BARRIER_S = 2.0
 CHANGE_S = 5.0
 SAME_MIN = 3
-"""Comparisons in a row that show the same difference before it is removed."""
+"""The number of consecutive comparisons that must show the same difference before it is corrected."""
 CHANGES_MAX = 16
-"""Attempts in a row; what is left waits for the next comparisons."""
+"""The maximum number of consecutive change attempts. Any remaining changes wait for later comparisons."""
 UNHEARD_MAX = 6
-"""Failed barriers in a row after which another node should lead the service's group: this one may no longer be a member of the cluster."""
+"""The number of consecutive failed barriers after which this node transfers leadership, because it may have been removed from
+the cluster.
+"""
 
 
 class MemberAlignment(Service):
-    """Part of every node; no entry point names it."""
+    """The service that aligns memberships. It is built into every node and has no entry point."""
 
     name = "member alignment"
 
@@ -58,18 +60,18 @@ class MemberAlignment(Service):
             same = same + 1 if change == last else 1
             last = change
             if change is not None and (same >= SAME_MIN or _lacks_newcomer(replica, default, before)):
-                with suppress(QuorateError):  # the next comparison shows what came of it
+                with suppress(QuorateError):  # The next comparison checks the outcome.
                     await _align(replica, default.applier.configuration)
 
 
 def _lacks_newcomer(replica: Replica, default: Replica, before: Configuration) -> bool:
-    """Whether the default group has gained a member, or a member's new disk, since `before`, and the replica's group lacks it."""
+    """Returns whether the default group has gained a member or a replacement disk since `before` that the replica's group lacks."""
     known = {(member.name, member.storage) for member in (*before.members, *replica.core.configuration.members)}
     return any((member.name, member.storage) not in known for member in default.applier.configuration.members)
 
 
 async def _align(replica: Replica, default: Configuration) -> None:
-    """Make all outstanding changes in a row: a node that waits for one of them is not ready."""
+    """Makes all outstanding changes back to back, because a node that is waiting for one of them is not ready."""
     for _ in range(CHANGES_MAX):
         if (change := next_change(replica.core.configuration, default)) is None:
             return
@@ -78,14 +80,16 @@ async def _align(replica: Replica, default: Configuration) -> None:
         except ChangeRefused as refusal:
             if not refusal.retry_after:
                 raise
-            await asyncio.sleep(refusal.retry_after)  # the promotion of a member that was just added is in flight
+            await asyncio.sleep(refusal.retry_after)  # The promotion of a newly added member is in flight.
         else:
             logger().info("members aligned with the default group", group=replica.group, change=repr(change))
 
 
 def next_change(members: Configuration, default: Configuration) -> MembershipChange | None:
-    """The first of the changes that make `members` those of the default group; None if they are. For addresses see addresses.py."""
-    assert default.members, "a barrier was passed, and nobody is a member"
+    """Returns the next change that brings `members` in line with the default group, or None if they match. See addresses.py for
+    addresses.
+    """
+    assert default.members, "the default group has no members after a successful barrier"
     for wanted in default.members:
         known = members.get(wanted.name)
         if known is None:
@@ -94,7 +98,7 @@ def next_change(members: Configuration, default: Configuration) -> MembershipCha
                 continue
             return AddLearner(replace(wanted, number=number, voter=False, promote=wanted.voter or wanted.promote))
         if known.storage != wanted.storage or (known.voter and not wanted.voter):
-            return RemoveMember(known.name)  # and then it is added as it is wanted
+            return RemoveMember(known.name)  # It is then added again with the right disk and role.
         if wanted.voter and not known.voter and not known.promote:
             return PromoteLearner(known.name)
     return next((RemoveMember(member.name) for member in members.members if default.get(member.name) is None), None)

@@ -1,6 +1,6 @@
-"""How a node's configuration becomes the core of an engine. Each engine has a function here that returns its factory and options.
+"""Builds an engine's protocol core from a node's configuration. Each engine has an adapter function that returns its factory and options.
 
-Only the engine that a node runs is imported: all of them would make every start longer.
+Only the engine that a node runs is imported, because importing all of them would slow down every start.
 """
 
 from collections.abc import Mapping
@@ -16,35 +16,35 @@ from quorate.protocols.engines import ENGINES
 from quorate.protocols.shared.options import LogOptions
 
 ENVELOPED_BYTES_MAX = COMMAND_BYTES_MAX + 64
-"""A command of the largest size in its session envelope."""
+"""The size of the largest command, including its session envelope."""
 
 
 def load(engine: str) -> None:
-    """Import one engine. From then on the codec knows its messages: a node does this before it reads its log."""
+    """Imports an engine, which registers its messages with the codec. A node must do this before it reads its log."""
     import_module(f"quorate.protocols.{engine}")
 
 
 def known_messages() -> Mapping[int, type[Message]]:
-    """By tag, those of every engine: for who stands between nodes and does not know which one they run."""
+    """Returns the message types of all engines by tag, for proxies that do not know which engine the nodes run."""
     for engine in ENGINES:
         load(engine)
     return TAGS
 
 
 def options_of(config: NodeConfig) -> LogOptions:
-    """The options that this configuration gives its engine."""
+    """Returns the engine options for this configuration."""
     return _ADAPTERS[config.engine](config)[1]
 
 
 def make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
-    """The core of one group, fresh or from what the log gave back."""
+    """Creates the core of one group from the state recovered from the log, which may be empty."""
     factory, options = _ADAPTERS[config.engine](config)
     options = replace(options, storage=recovered.storage)
     return factory(config.node, initial, options, rng, incarnation, recovered.promise, recovered.snapshot, recovered.entries)
 
 
 def _log_options(config: NodeConfig) -> dict[str, Any]:
-    """Returns the options of every engine."""
+    """Returns the options that all engines share."""
     return {
         "heartbeat_ticks": config.timing.heartbeat_ms // TICK_MS,
         "entry_bytes_max": ENVELOPED_BYTES_MAX,
@@ -53,7 +53,7 @@ def _log_options(config: NodeConfig) -> dict[str, Any]:
 
 
 def _lease_options(config: NodeConfig) -> dict[str, Any]:
-    """Returns the options of every engine that elects its leader."""
+    """Returns the options shared by all engines that elect their leader."""
     return _log_options(config) | {
         "election_ticks": config.timing.election_timeout_ms // TICK_MS,
         "lease_ticks": config.timing.lease_ms // TICK_MS,
@@ -82,7 +82,8 @@ def _zab(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
         discovery_ticks=3 * shared["election_ticks"],
         notify_ticks_min=1,
         notify_ticks_max=max(1, shared["election_ticks"] // 5),
-        # Where nothing else is said, the next ping confirms: what is sent again sooner was seldom lost.
+        # If there is no other traffic, the next ping serves as the confirmation. An earlier retry would mostly resend messages that were
+        # not lost.
         retry_ticks=2 * shared["heartbeat_ticks"],
     )
 
@@ -93,7 +94,7 @@ def _kraft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     shared = _lease_options(config)
     return kraft, KRaftOptions(
         **shared,
-        # A fetch that the leader would have answered one heartbeat ago is lost.
+        # A fetch that the leader should have responded to one heartbeat ago is considered lost.
         fetch_retry_ticks=2 * shared["heartbeat_ticks"],
         starts_quickly=True,
         priority=config.priority,
@@ -114,9 +115,9 @@ def _fastpaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     return fastpaxos, FastPaxosOptions(
         **shared,
         starts_quickly=True,
-        # An acceptor that missed two heartbeats counts as down.
+        # An acceptor that has missed two heartbeats is considered down.
         live_ticks=3 * shared["heartbeat_ticks"],
-        # Some fsyncs of a busy disk fit.
+        # This is long enough for several fsyncs on a busy disk.
         recovery_ticks=10,
         repropose_ticks=20,
     )

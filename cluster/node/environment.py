@@ -1,6 +1,6 @@
-"""What a node takes from the machine that it runs on, besides the event loop.
+"""Everything that a node needs from its machine, apart from the event loop.
 
-The rule: all of it is handed in from here, so that a simulation can hand in another clock, disk and randomness.
+All of it is injected through `Environment`, so that a simulation can substitute its own clock, disk and randomness.
 """
 
 import gc
@@ -24,7 +24,7 @@ MakeCore = Callable[[NodeConfig, Configuration, Random, int, Recovered], Core]
 
 
 def _freeze_memory() -> None:
-    """What is loaded now stays until the process ends: the garbage collector need not examine it again."""
+    """Exempts all current objects from garbage collection, because they live until the process exits."""
     gc.collect()
     gc.freeze()
 
@@ -38,29 +38,29 @@ def _free_bytes(directory: Path) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The defaults are the real ones."""
+    """The dependencies of a node. The defaults are the real implementations."""
 
     clock: Clock = field(default_factory=BootClock)
     unix_ms: Callable[[], int] = unix_ms
     work_s: Callable[[], float] = perf_counter
-    """Seconds of work, so that long work can be cut into slices."""
+    """A timer in seconds that is used to split long work into slices."""
     files: Files = field(default_factory=RealFiles)
     free_bytes: Callable[[Path], int | None] = _free_bytes
-    """On the file system of a directory; None if that is gone."""
+    """Returns the free space on a directory's file system, or None if the directory no longer exists."""
     memory_limits: Callable[[], list[MemoryLimit]] = memory_limits
     rng: Random = field(default_factory=SystemRandom)
     resolve: Resolve = resolve
-    """Looks up the names of other nodes."""
+    """Resolves the host names of other nodes."""
     in_background: Callable[[Callable[[], None]], None] = start_thread
     """Runs slow disk work outside the event loop."""
     steps_journal: Callable[[Journal], None] | None = None
-    """In place of the log's threads: called for each write that is queued, it has to step the journal."""
+    """Replaces the log's threads if set. It is called for each queued write, and must step the journal."""
     make_core: MakeCore = make_core
     timer_ticks: int = 1
-    """How many ticks pass between two looks at what is due. Requests never wait for that; with peers, heartbeats and elections do."""
+    """The number of ticks between timer events. Requests never wait for the timer, but heartbeats and elections between peers do."""
     has_ports: bool = True
-    """Whether the node listens to peers, clients and HTTP. Without ports it serves the clients whose sockets `Ports.attach` is given."""
+    """True if the node listens on its peer, client and HTTP ports. Otherwise it serves only the sockets passed to `Ports.attach`."""
     records_activity: bool = True
-    """Whether a node with ports measures its requests and keeps the dashboard's history, which needs the real clock and a timer."""
+    """True if a node with ports measures its requests and keeps the dashboard's history. This requires the real clock and a timer."""
     on_hosting: Callable[[], None] = _freeze_memory
-    """Called once the node hosts its groups: what it has loaded stays."""
+    """Called once the node is hosting its groups, at which point everything that it has loaded is long-lived."""

@@ -1,8 +1,8 @@
-"""The groups that a node hosts, with one log, one scheduler and one connection to each peer.
+"""Hosts the groups of a node, which share one log, one scheduler and one connection to each peer.
 
-Every group begins with the members of the bootstrap, or those that it was founded with (own_groups.py), and has members, terms and a state
-machine of its own from then on. The default group says who belongs to the cluster, and so who may connect (handshake.py). All of them
-guard themselves against disks that they do not know.
+Every group starts with the cluster's bootstrap members, or with the members that it was created with (service_groups.py). From then on it
+has its own members, terms and state machine. The default group determines who belongs to the cluster, and therefore who may connect
+(handshake.py). Every group rejects messages from disks that it does not recognize.
 """
 
 import asyncio
@@ -30,11 +30,11 @@ from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
 
 HAND_OVER_S = 2.0
-"""How long a stopping leader waits for its successors."""
+"""How long a leader that is shutting down waits for its leadership transfers."""
 
 
 class Hosting:
-    """Makes the groups, starts them together, and takes to each what is for it."""
+    """Creates the replicas of all groups, starts them together, and routes messages to them."""
 
     def __init__(
         self,
@@ -48,13 +48,15 @@ class Hosting:
         groups: dict[str, Replica],
         on_members: Callable[[Configuration], None],
     ) -> None:
-        """`start` runs a coroutine in the node's task group; `on_members` is told whom the default group names."""
+        """`start` runs a coroutine in the node's task group. `on_members` is called with each new configuration of the default group."""
         self._config = config
         self._environment = environment
         self._directory = directory
         self._journal = journal
         self._held_back: dict[str, int] = {}
-        """Bytes of log that a group kept when it took a snapshot for that reason, for as long as they grow."""
+        """The bytes of log that each group was pinning when that last triggered a snapshot. An entry is kept while the amount keeps
+        growing.
+        """
         journal.on_held_back = self._on_held_back
         self._clock = clock
         self._scheduler = scheduler
@@ -63,20 +65,20 @@ class Hosting:
         self._on_members = on_members
         self._own = OwnGroups(config, directory, start, self._make_recovered, self._begin)
         self.on_hosted: Callable[[Replica], None] = lambda replica: None
-        """Told of each replica once it runs."""
+        """Called with each replica once it is running."""
         self.on_upgraded: Callable[[], None] = lambda: None
-        """Told when the log of a group has the version of this release."""
+        """Called when a group's log reaches the command version of this release."""
         self._network: PeerNetwork
         self._log = logger()
         self.unknown: dict[str, None] = {}
-        """Groups that peers speak of and that this node does not host."""
+        """The groups that peers send messages for but that this node does not host."""
         journal.on_failed = self._on_log_failed
 
     def connect(self, network: PeerNetwork) -> None:
         self._network = network
 
     async def host(self, initial: Configuration, recovered: Recovered) -> None:
-        """The default group from its beginnings, and all others from theirs."""
+        """Starts the default group from `initial` and `recovered`, and every other group from its own stored state."""
         made = [await self._make(DEFAULT_GROUP, initial, recovered)]
         for group in self._config.groups:
             if group not in self._own.names:
@@ -84,7 +86,9 @@ class Hosting:
                 await asyncio.sleep(0)
         made += await self._own.recorded()
         if left := [name for name in self._journal.names if name != DEFAULT_GROUP and name not in self._config.groups]:
-            self._log.warning("groups in the log that the configuration does not name: kept, but not hosted", groups=left)
+            self._log.warning(
+                "the log contains groups that are not in the configuration; their data is kept, but they are not hosted", groups=left
+            )
         self._begin(made)
         self._own.serve()
 
@@ -122,7 +126,8 @@ class Hosting:
             work,
             self._scheduler,
             environment.work_s,
-            # By chance, not from 1: where this directory was put back to an older copy, its last life had the same incarnation.
+            # The counter starts at random, not at 1. If this directory was rolled back to an older copy, an earlier run had the same
+            # incarnation.
             environment.rng.randint(1, COUNTER_MAX // 2),
         )
         entries = recovered.entries
@@ -132,8 +137,12 @@ class Hosting:
         return replica
 
     def _on_held_back(self, sizes: dict[str, int]) -> None:
-        """All groups share the log, so one that writes little keeps on the disk all that the others write. It takes a snapshot once that
-        is more than the snapshots would write; and where its engine has made no use of that one, again once that has doubled."""
+        """Triggers snapshots of groups that pin old log segments.
+
+        All groups share the log, so a group that rarely writes keeps everything that the others write on disk. It takes a snapshot once the
+        pinned log is larger than the snapshots would be. If its engine does not compact the log in response, it takes another one when the
+        amount has doubled.
+        """
         replicas = [self._groups[group] for group in sizes if group in self._groups]
         least = max(self._config.log.snapshot_mib << 20, sum(replica.snapshots.size for replica in replicas))
         self._held_back = {group: size for group, size in self._held_back.items() if sizes.get(group, 0) > size}
@@ -143,7 +152,7 @@ class Hosting:
                 replica.snapshots.take_soon()
 
     def _begin(self, made: list[Replica]) -> None:
-        """All at once: a hello speaks for every group."""
+        """Starts the replicas together, because one hello message covers all groups."""
         self._groups.update((replica.group, replica) for replica in made)
         if len(made) > 1:
             self._network.groups_known()
@@ -151,21 +160,21 @@ class Hosting:
         for replica in made:
             replica.start()
             if self._journal.failed is not None:
-                # Before there was anybody to tell.
+                # The log failed before this replica could be notified.
                 replica.fail(self._journal.failed)
             self.on_hosted(replica)
 
     @property
     def absent(self) -> list[str]:
-        """Groups of services that this node is going to host, and does not host yet."""
+        """The service groups that this node will host but does not host yet."""
         return [group for group in self._own.expected if group not in self._groups]
 
     def _present_members(self) -> Configuration:
-        """Of the default group, as far as they are decided."""
+        """Returns the committed members of the default group."""
         return self._groups[DEFAULT_GROUP].applier.configuration
 
     def configuration(self) -> Configuration:
-        """Of the default group; empty before it is there."""
+        """Returns the configuration of the default group, which is empty until the group is hosted."""
         replica = self._groups.get(DEFAULT_GROUP)
         return replica.core.configuration if replica is not None else Configuration()
 
@@ -192,25 +201,25 @@ class Hosting:
                 replica.receive(sender, message)
             except InvalidMessage as problem:
                 self._log.warning(
-                    "closes the connection of a peer that breaks the engine's rules",
+                    "closing the connection of a peer that violated the engine's protocol",
                     group=group,
                     peer=sender,
                     message=type(message).__name__,
                     problem=str(problem),
-                    remedy="see whether its data was lost or restored from a copy, and whether it runs this version",
+                    remedy="check whether the peer's data was lost or restored from a copy, and whether it runs the same version",
                 )
                 raise ProtocolError(f"{type(message).__name__}: {problem}") from None
         elif group in self._own.names:
-            pass  # founded, and soon hosted here too
+            pass  # The group has been created and will soon be hosted here too.
         elif self._groups and group not in self.unknown and len(self.unknown) < GROUPS_MAX:
             self.unknown[group] = None
             self._log.warning(
-                "a peer speaks of a group that is not hosted here",
+                "a peer sent a message for a group that is not hosted here",
                 group=group,
                 peer=sender,
-                remedy="install the service that brings it here too, and restart the node"
+                remedy="install the service that provides the group on this node too, and restart the node"
                 if group.startswith(OWN_GROUP)
-                else "name it under `groups` in this node's configuration and restart the node, or take it out of the peer's",
+                else "add the group under `groups` in this node's configuration and restart the node, or remove it from the peer's",
             )
 
     def on_lost(self, peer: NodeId) -> None:
@@ -218,18 +227,18 @@ class Hosting:
             replica.driver.unreachable(peer)
 
     def _on_log_failed(self, problem: LogFailed) -> None:
-        """The groups share the log: none of them can promise anything any more."""
+        """Stops all replicas. They share the log, so none of them can make anything durable."""
         for replica in self._groups.values():
             replica.fail(problem)
 
     def _on_failed(self, reason: str) -> None:
-        """A replica stopped for good. With the last one: break with the peers, so that they need no timeout to see it."""
+        """Closes the peer connections once every replica has failed, so that the peers detect the failure without waiting for a timeout."""
         if all(replica.failure for replica in self._groups.values()):
-            self._log.error("this node no longer takes part", reason=reason, remedy="mend the cause and restart the node")
+            self._log.error("this node has stopped participating", reason=reason, remedy="fix the cause and restart the node")
             self._start(self._network.close())
 
     async def stop(self) -> None:
-        """Hand over what this node leads, then stop."""
+        """Transfers leadership of the groups that this node leads, and then stops all replicas."""
         self._own.stop()
         replicas = list(self._groups.values())
         await asyncio.gather(*(replica.hand_over(HAND_OVER_S, self._network.is_up) for replica in replicas))

@@ -1,6 +1,6 @@
-"""The work that a service does only where this node leads: a task for each group, started and cancelled with the leadership.
+"""Runs a service's leader-only work as one task per group, which is started and cancelled as leadership changes.
 
-The rule: one at a time. A task that still ends (it may clean up) delays the next one of the same service and group on this node.
+On each node, only one task per service and group runs at a time. A cancelled task that is still cleaning up delays the next one.
 """
 
 import asyncio
@@ -10,14 +10,14 @@ from quorate.cluster.replica.replica import Replica
 from quorate.logs import logger
 
 BARRIER_S = 5.0
-"""For a new leader to apply what was committed before; a group that takes longer is tried again."""
+"""How long a new leader may take to apply the entries committed earlier. The barrier is retried if it takes longer."""
 RESTART_S = 1.0
-"""Between an error and the next attempt: what fails at once must not keep the node busy."""
-FAILED = "a service failed where this node leads; it starts again"
+"""The delay before a failed task is restarted, so that a task that fails immediately does not keep the node busy."""
+FAILED = "a service's leader task failed and will be restarted"
 
 
 class LeaderTask:
-    """`service.lead` for one group."""
+    """Runs `service.lead` for one group while this node is its leader."""
 
     def __init__(self, node: HostingNode, service: Service, replica: Replica) -> None:
         self._node = node
@@ -28,12 +28,12 @@ class LeaderTask:
         self._log = logger().bind(service=service.name, group=replica.group)
 
     def begin(self) -> None:
-        """Follow the leadership until the replica stops."""
+        """Follows leadership changes until the replica stops."""
         self._replica.on_leadership.append(self._on_leadership)
         self._on_leadership()
 
     def _on_leadership(self) -> None:
-        """Also for a new term of the same leader: another one may have led in between."""
+        """Restarts or cancels the task. A new term of the same leader also restarts it, because another node may have led in between."""
         if self._task is not None:
             self._task.cancel()
         self._task = self._node.start(self._lead()) if self._replica.is_leader else None

@@ -1,7 +1,9 @@
-"""The life cycle of a node: it opens its data, finds its cluster, hosts its groups and stops in good order. wiring.py has its parts.
+"""The life cycle of a node, which opens its data, finds its cluster, hosts its groups and shuts down gracefully. See wiring.py for its
+parts.
 
-Order of start: data directory, HTTP (so that /health answers), peers, forming or recovery, state, clients.
-Order of stop (SIGTERM, SIGINT): hand over leadership, stop the replicas, flush and mark the log clean, exit 0.
+Startup order: data directory, HTTP (so that /health responds), peers, bootstrap or recovery, state, clients.
+
+Shutdown order (SIGTERM, SIGINT): transfer leadership, stop the replicas, flush the log and mark it clean, exit with status 0.
 """
 
 import asyncio
@@ -29,14 +31,14 @@ from quorate.protocols.core import Configuration, Recovered
 
 
 class Node(WiredNode):
-    """One node, from `run` to `stop`."""
+    """A node, which runs from `run` until `stop`."""
 
     def __init__(self, config: NodeConfig, environment: Environment | None = None) -> None:
         super().__init__(config, environment or Environment())
         self.faulty_files: Files | None = None
         self._fault_methods: Mapping[str, Method] = {}
         if config.faults.files or config.faults.admin:
-            # This is the only import of the test kit by a node; the import rules in pyproject.toml list it.
+            # This is the only place where a node imports the test kit. The import rules in pyproject.toml allow it.
             from quorate.testkit.node_faults.fault_rpc import fault_injection
 
             self.faulty_files, self._fault_methods = fault_injection(config.faults, self.clock)
@@ -61,11 +63,11 @@ class Node(WiredNode):
 
     @property
     def is_serving(self) -> bool:
-        """False before it is ready for the first time; may be asked before `run`."""
+        """True if the node hosts its groups and is ready. It is safe to read before `run`."""
         return bool(self.groups) and self.ready()[0]
 
     async def run(self) -> int:
-        """Until `stop`. The exit code."""
+        """Runs the node until `stop` is called, and returns the exit code."""
         config = self.config
         files = self.faulty_files or self.environment.files
         engines.load(config.engine)
@@ -85,15 +87,15 @@ class Node(WiredNode):
         return 0
 
     def stop(self) -> None:
-        """Stop in good order, soon."""
+        """Requests a graceful shutdown."""
         self.stopping.set()
 
     def leave_to_parent(self) -> None:
-        """This is a forked child, and the node a copy: it does nothing here any more, and the parent's goes on undisturbed."""
+        """Deactivates the copy of the node in a forked child process, without disturbing the node in the parent."""
         for replica in self.groups.values():
             replica.driver.stop()
         self.opened.journal.leave_to_parent()
-        self.opened.directory.close()  # else it would be in use for as long as the child lives
+        self.opened.directory.close()  # Otherwise the directory would stay locked for as long as the child lives.
         for connection in self.ports.connections:
             connection.leave_to_parent("this node runs in the parent process")
 
@@ -103,7 +105,9 @@ class Node(WiredNode):
         journal = directory.open_journal(asyncio.get_running_loop(), options)
         self._log.info("log opened", batches=journal.recovery.batch_count, syncs_with=directory.sync_method)
         if (torn := journal.recovery.torn) is not None:
-            self._log.warning("torn tail cut: its write had not finished, nobody was told of it", file=torn.path, offset=torn.offset)
+            self._log.warning(
+                "torn tail truncated: the last write was incomplete and had not been acknowledged", file=torn.path, offset=torn.offset
+            )
         try:
             self.connect_parts(directory, journal, self._on_hosted, self._on_members)
             await self._listen_and_host()
@@ -132,11 +136,11 @@ class Node(WiredNode):
             for task in self._started:
                 task.cancel()
             for replica in self.groups.values():
-                replica.stop()  # also where an error or a cancellation ends the node: nothing of it stays behind in the event loop
+                replica.stop()  # This also runs after an error or cancellation, so that nothing is left behind in the event loop.
             await self.ports.close(self.opened.network)
 
     async def _host(self) -> None:
-        """Recover or form, then host the groups."""
+        """Recovers or bootstraps the cluster, and then hosts the groups."""
         directory, journal, network = self.opened.directory, self.opened.journal, self.opened.network
         recovered = journal.group(DEFAULT_GROUP).load()
         initial = await self._initial_configuration(recovered)
@@ -177,7 +181,7 @@ class Node(WiredNode):
                 directory.record_upgraded()
             directory.record_bootstrap(initial)
             describe_cluster(identity, directory)
-            self._log.info("part of the cluster", members=list(initial.names), cluster_id=self.cluster_id)
+            self._log.info("joined the cluster", members=list(initial.names), cluster_id=self.cluster_id)
         return initial
 
     def _forming_done(self) -> None:
@@ -187,10 +191,10 @@ class Node(WiredNode):
             self._detail = f"waiting to be added: run `quorate member add {self.config.node}`"
 
     def _on_members(self, configuration: Configuration) -> None:
-        """The default group says who belongs to the cluster."""
+        """Updates this node's membership state from the default group's configuration."""
         identity, mine = self.opened.network.identity, configuration.get(self.config.node)
         identity.member = mine is not None and mine.storage == self.opened.directory.storage
         if identity.member:
             self._forming = None
             node = self.config.node
-            self._detail = f"{node} was taken out of the cluster: stop it, or bring it back with `quorate member add {node}`"
+            self._detail = f"{node} was removed from the cluster: stop it, or add it again with `quorate member add {node}`"

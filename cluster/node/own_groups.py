@@ -1,7 +1,7 @@
-"""The groups that services bring: the log of the default group founds them, and names the members that each begins with.
+"""Hosts the groups that services provide. An entry in the default group's log creates each one and lists its initial members.
 
-The rule: a node notes durably how a group began before it takes part in it. After a restart it hosts the group at once, without waiting for
-the default group. What goes wrong in such a group never ends the node, nor any other group.
+A node durably records a group's initial members before it participates in the group. After a restart it can therefore host the group
+immediately, without waiting for the default group. A failure in a service group never stops the node or any other group.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from quorate.protocols.core import Configuration, StateMachine
 
 
 class OwnGroups:
-    """Hosts each group of the installed services as soon as it is founded."""
+    """Hosts each group of the installed services as soon as it is created."""
 
     def __init__(
         self,
@@ -28,10 +28,10 @@ class OwnGroups:
         make: Callable[[str, Configuration], Awaitable[Replica]],
         begin: Callable[[list[Replica]], None],
     ) -> None:
-        """`make` gives the replica of a group that begins with these members, or continues; `begin` sets replicas going."""
+        """`make` creates or recovers the replica of a group with the given initial members. `begin` starts replicas."""
         self.names = tuple(group for group in config.groups if group.startswith(OWN_GROUP))
         self._wanted = tuple(group for group in self.names if group != ACCESS_GROUP or config.access.mode != "open")
-        """Those that this node founds if it leads."""
+        """The groups that this node creates if it leads the default group."""
         self._node = config.node
         self._directory = directory
         self._start = start
@@ -39,43 +39,44 @@ class OwnGroups:
         self._begin = begin
         self._tried: set[str] = set()
         self._left_out: set[str] = set()
-        """Groups of other packages that could not be hosted. The node serves without them."""
+        """Third-party groups that could not be hosted. The node serves without them."""
         self._alone = asyncio.Lock()
         self._machine: GroupMachine | None = None
         self._is_serving = False
         self._log = logger()
         self._context = copy_context()
-        """The node's: replicas find out in it where their log lines go."""
+        """The node's context, which determines where the replicas' log lines go."""
 
     def default_machine(self, inner: StateMachine, members: Callable[[], Configuration]) -> GroupMachine:
-        """That of the default group, which founds the others. `members`: those it has now."""
+        """Returns the state machine of the default group, which creates the other groups. `members` returns its current members."""
         self._machine = GroupMachine(inner, self._wanted, members, self._on_founded)
         return self._machine
 
     async def recorded(self) -> list[Replica]:
-        """Of the groups that were hosted before."""
+        """Returns the replicas of the groups that were hosted before the restart."""
         return [replica for group in self.names if group in self._directory.founded for replica in await self._made(group)]
 
     @property
     def expected(self) -> list[str]:
-        """The groups that this node is going to host: those that are founded, and those that every leader founds.
+        """The groups that this node will host: those that have been created, and those that every leader creates.
 
-        Whether others are founded depends on the leader's settings and services, so waiting for them could block a rolling restart."""
+        Whether other groups are created depends on the leader's settings and services, so waiting for them could block a rolling restart.
+        """
         founded = self._machine.founded if self._machine is not None else {}
         return [group for group in self.names if (group in founded or group in OLDER_OWN_GROUPS) and group not in self._left_out]
 
     def serve(self) -> None:
-        """The default group is hosted: from now on its log and its snapshots are followed."""
+        """Starts hosting new groups as they appear in the default group's log and snapshots. The default group must be hosted already."""
         self._is_serving = True
         self._on_founded()
 
     def stop(self) -> None:
-        """Host no more groups."""
+        """Stops hosting new groups."""
         self._is_serving = False
 
     def _on_founded(self) -> None:
         if self._is_serving and self._machine is not None and self._machine.founded.keys() - self._tried:
-            # Applying may go on in a callback of the log's thread, which has no context of its own.
+            # Entries may be applied in a callback from the log thread, which does not have the node's context.
             self._context.run(self._start, self._host(self._machine.founded))
 
     async def _host(self, founded: Mapping[str, Configuration]) -> None:
@@ -95,11 +96,11 @@ class OwnGroups:
                     self._begin(replicas)
 
     async def _made(self, group: str) -> list[Replica]:
-        """Its replica; none if that cannot be made."""
+        """Returns a list with the group's replica, or an empty list if the replica cannot be created."""
         self._tried.add(group)
         members = self._directory.founded[group]
         mine = members.get(self._node)
-        # Who joined later, or has another disk since, begins with nobody and waits to be added.
+        # A node that joined later, or whose disk was replaced, starts without members and waits to be added.
         is_first = mine is not None and mine.storage == self._directory.storage
         try:
             return [await self._make(group, members if is_first else Configuration())]
@@ -111,9 +112,9 @@ class OwnGroups:
         if group not in BUILT_IN_GROUPS:
             self._left_out.add(group)
         self._log.error(
-            "a group of a service is not hosted",
+            "cannot host a service group",
             group=group,
             reason=f"{type(error).__name__}: {error}",
-            remedy="mend the cause and restart the node",
+            remedy="fix the cause and restart the node",
             exc_info=error,
         )

@@ -1,4 +1,4 @@
-"""The three ports of a node (HTTP, peers, clients), and the connections of its clients."""
+"""The HTTP, peer and client ports of a node, and its client connections."""
 
 import asyncio
 import socket
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from aiohttp.web import RouteDef
 
 CONNECTIONS_MAX = 10_000
-"""Client connections at once, however many files may be open: each takes memory."""
+"""The maximum number of client connections, regardless of the limit on open files, because each connection uses memory."""
 
 
 class Ports:
-    """An embedded node listens at none, and serves the clients that are attached."""
+    """The listeners of a node. An embedded node has none, and serves only the clients that are attached to it."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Ports:
         outbox: Outbox,
     ) -> None:
         self.methods: Mapping[str, Method] = {}
-        """What clients may call; set before the first of them comes."""
+        """The methods that clients may call. They are set before the first client connects."""
         self.connections: dict[ServerConnection, None] = {}
         self.limit = ConnectionLimit(group_count=1 + len(config.groups))
         self.meters = RequestMeters(boot_ns)
@@ -62,7 +62,7 @@ class Ports:
     async def listen(self, network: PeerNetwork, health: Probe, ready: Probe, samples: Callable[[], Iterable[Sample]]) -> None:
         config = self._config
         admin = self._admin = self._admin_server(health, ready, samples)
-        # Routes that do not declare their imports are built now: later, these imports would block a serving node.
+        # Routes that do not declare their imports are built now, because those imports would later block a serving node.
         if any(type(service).routes is not Service.routes and not service.http_modules for service in self._services):
             await admin.start_application()
         if why := exposure(config):
@@ -82,11 +82,11 @@ class Ports:
         )
 
     async def close(self, network: PeerNetwork) -> None:
-        """HTTP last: /health answers for as long as it can."""
+        """Closes all ports. The HTTP port is closed last, so that /health responds for as long as possible."""
         if self._clients is not None:
             self._clients.close()
         for connection in list(self.connections):
-            connection.close("this node stops")
+            connection.close("this node is shutting down")
         await network.close()
         if self._admin is not None:
             await self._admin.close()
@@ -99,7 +99,7 @@ class Ports:
                 for route in service.routes():
                     owner = "the node" if route.path in PATHS else owners.setdefault(route.path, service).name
                     if owner != service.name:
-                        why = f"the route {route.path} is that of {owner} already; choose another path"
+                        why = f"the route {route.path} is already used by {owner}; choose another path"
                         raise BadRequest(f"service {service.name!r}: {why}")
                     yield route
 
@@ -124,12 +124,12 @@ class Ports:
                 self.methods, outbox=self._outbox, on_open=self._on_open, on_closed=self._on_closed, meters=self.meters
             ),
             self._refusal_of_client,
-            closing_frame(Forbidden(f"{self._config.node} speaks TLS on this port: give --authority FILE, or set QUORATE_AUTHORITY")),
+            closing_frame(Forbidden(f"{self._config.node} requires TLS on this port; pass --authority FILE, or set QUORATE_AUTHORITY")),
         )
         return await listen(served, hosts, port, tls=self._security.tls, backlog=self.limit.backlog)
 
     async def attach(self, connected: socket.socket) -> None:
-        """Serve the client at the other end of this socket."""
+        """Serves the client at the other end of this socket."""
         await asyncio.get_running_loop().connect_accepted_socket(
             lambda: ServerConnection(self.methods, outbox=self._outbox, on_open=self._on_attached, on_closed=self._on_closed),
             connected,
@@ -141,7 +141,7 @@ class Ports:
     def _refusal_of_client(self, descriptor: int) -> str:
         pending_count = self._clients.pending_count if isinstance(self._clients, TlsListener) else 0
         if len(self.connections) + pending_count >= CONNECTIONS_MAX:
-            return self.limit.refuse(f"there are {CONNECTIONS_MAX} client connections already")
+            return self.limit.refuse(f"the limit of {CONNECTIONS_MAX} client connections has been reached")
         return self.limit.refusal("client", descriptor)
 
     def _on_open(self, connection: ServerConnection) -> None:
@@ -150,7 +150,7 @@ class Ports:
         if self._security.access is not None:
             self._security.access.guard(connection)
         if refusal:
-            connection.close(f"{self._config.node} takes no more clients: {refusal}")
+            connection.close(f"{self._config.node} cannot accept more clients: {refusal}")
 
     def _on_closed(self, connection: ServerConnection) -> None:
         self.connections.pop(connection, None)
@@ -160,9 +160,9 @@ class Ports:
 
 @contextmanager
 def _naming(section: str, address: str) -> Iterator[None]:
-    """An error about an address names the setting that it comes from."""
+    """Converts an OSError about an address into an error that names the corresponding setting."""
     try:
         yield
     except OSError as error:
         why = f"{section}.listen = {address}: {error.strerror or error}"
-        raise Unavailable(f"{why}; stop what uses that address, or choose another") from None
+        raise Unavailable(f"{why}; stop the process that is using the address, or choose another address") from None

@@ -1,12 +1,12 @@
-"""The first start of a node that was restored from a backup: each log begins after a snapshot of the group's state in the backup.
+"""Handles the first start of a node that was restored from a backup. Each group's log starts after a snapshot of its state in the backup.
 
 Revisions, lease ids and fencing tokens derive from the log index, and must exceed those of every earlier cluster, including clusters that
-were restored after the backup was taken. The backup knows nothing of those, so the logs begin at the Unix time in microseconds. Each member
-records the time of its first start in its storage id, and the initial configuration contains all storage ids. All members therefore
-compute the same index, however their clocks differ.
+were restored after the backup was taken. The backup has no record of those clusters, so the logs start at the Unix time in microseconds.
+Each member records the time of its first start in its storage id, and the initial configuration contains all storage ids. All members
+therefore compute the same index, even if their clocks differ.
 
-The initial configuration is durable before anything is installed, and the node takes part in nothing until all groups are installed. After
-a crash, the installation is repeated with the same result.
+The initial configuration is durable before anything is installed, and the node does not participate until all groups are installed. After a
+crash, the installation is repeated with the same result.
 """
 
 import asyncio
@@ -27,10 +27,12 @@ ENTRIES_PER_MS_MAX = 1_000
 """No group sustains a million log entries per second, so its index never overtakes the clock."""
 
 STEP = 1 << 40
-"""The distance from the backup's index when the clocks are unusable: a year of writes at 35,000 per second."""
+"""The offset from the backup's index when the clocks are unusable. It equals a year of writes at 35,000 per second."""
 
 START_INDEX_MAX = (1 << 53) - STEP
-"""Indexes must stay below 2^53, where caller-chosen lease ids begin and float64 loses precision. The clock gets there in the year 2255."""
+"""Indexes must stay below 2^53, where caller-chosen lease ids begin and float64 loses precision. The clock reaches this in the
+year 2255.
+"""
 
 
 @runtime_checkable
@@ -41,7 +43,7 @@ class _RenumbersBytes(Protocol):
 
 
 async def install_restored(directory: DataDirectory, journal: Journal, members: Configuration) -> bool:
-    """Install the backup that `quorate restore` left in the data directory. Returns False if there is none."""
+    """Installs the backup that `quorate restore` left in the data directory. Returns False if there is none."""
     if not directory.files.exists(directory.restored_path):
         return False
     for group, snapshot in (await asyncio.to_thread(_write_snapshots, directory, members)).items():
@@ -54,20 +56,22 @@ async def install_restored(directory: DataDirectory, journal: Journal, members: 
 
 
 def formed_unix_ms(members: Configuration) -> int | None:
-    """The median time of the members' first starts, which a minority of wrong clocks cannot move. None if they recorded no times."""
+    """Returns the median time of the members' first starts, which a minority of wrong clocks cannot skew, or None if no times were
+    recorded.
+    """
     times = [unix_ms for member in members.members if (unix_ms := first_start_unix_ms(member.storage)) is not None]
     return median_high(times) if times else None
 
 
 def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -> int:
-    """The index after which the log of a restored group begins."""
+    """Returns the index after which the log of a restored group starts."""
     by_clock = formed_unix_ms * ENTRIES_PER_MS_MAX
     # This exceeds the clock only if the cluster that was backed up had itself been restored with clocks that were ahead.
     reachable = backup_index + (formed_unix_ms - taken_unix_ms) * ENTRIES_PER_MS_MAX
     if formed_unix_ms > taken_unix_ms and max(by_clock, reachable) <= START_INDEX_MAX:
         return max(by_clock, reachable)
     logger().warning(
-        "the clocks contradict the time of the backup: revisions and fencing tokens of an earlier restore may be reused",
+        "the clocks are inconsistent with the time of the backup: revisions and fencing tokens of an earlier restore may be reused",
         taken_unix_ms=taken_unix_ms,
         formed_unix_ms=formed_unix_ms,
     )
@@ -77,9 +81,10 @@ def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -
 def renumbered_state(
     backup: BackupReader, group: GroupHeader, index: int, on_loaded: Callable[[str, GroupMachine], None] = lambda group, machine: None
 ) -> Iterator[bytes]:
-    """The encoded state of the backup's current group for a new cluster whose log begins after `index`. Raises DamagedBackup.
+    """Returns the encoded state of the backup's current group for a new cluster whose log starts after `index`. Raises DamagedBackup.
 
-    `on_loaded` sees the state before it forgets the old cluster."""
+    `on_loaded` is called with the state before the old cluster's data is reset.
+    """
     inner = make_machine(group.machine)
     machine = GroupMachine(inner.renumbering(index) if isinstance(inner, _RenumbersBytes) else inner)
     rebuild(backup, group, machine)
@@ -89,10 +94,10 @@ def renumbered_state(
 
 
 def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> None:
-    """Load the state of the backup's current group into `machine`. Raises DamagedBackup if the bytes are not those that were saved."""
+    """Loads the state of the backup's current group into `machine`. Raises DamagedBackup if the data is corrupt."""
     state = backup.state()
     try:
-        # Not `state` itself: a state machine that does not read to the end closes the generator that it was given.
+        # `state` is wrapped, because a state machine that stops reading early closes the generator that it was given.
         for _ in machine.restore(piece for piece in state):
             pass
     except ValueError as problem:
@@ -108,7 +113,8 @@ def _write_snapshots(directory: DataDirectory, members: Configuration) -> dict[s
         backup = BackupReader(file.read, directory.restored_path)
         for group in backup.groups():
             if formed is None:
-                # An older release prepared these directories. Its files hold the final index, and members may still run it.
+                # An older release prepared these directories. Its files contain the final index, and some members may still run that
+                # release.
                 index, state = group.index, backup.state()
             else:
                 index = start_index(group.index, taken_unix_ms=backup.header.taken_unix_ms, formed_unix_ms=formed)

@@ -1,4 +1,4 @@
-"""The security of one node, made of its settings: TLS, access control, the methods that go with them, and what they tell operators."""
+"""Sets up a node's TLS and access control from its settings, and provides the related RPC methods and status reports."""
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,32 +23,35 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.core import Member
 
 BARRIER_S, BARRIER_PAUSE_S = 5.0, 0.1
-"""For the users and roles of this node to catch up, and between two attempts."""
+"""The timeout for this node's users and roles to catch up, and the delay between attempts."""
 ALARM_S = 14 * 86_400
-"""A certificate that ends so soon is an alarm on the page, as it is in deploy/alerts.yaml."""
+"""A certificate that expires within this time raises an alarm on the dashboard, as it does in deploy/alerts.yaml."""
 CURES = (
     'set tls.mode and access.mode to "required" (docs/operations/security.md), listen on 127.0.0.1, '
-    "or set insecure = true if only machines that you trust reach it"
+    "or set insecure = true if only trusted machines can reach it"
 )
 
 
 def exposure(config: NodeConfig) -> str:
-    """Why strangers could use this node, with the cures; empty if they cannot, or if its settings accept that."""
+    """Returns a warning with remedies if the node is open to untrusted machines, or an empty string if it is not or `insecure` is set."""
     for section, listener in (("client", config.client), ("peer", config.peer)):
         if not (is_loopback(listener.listen) or config.access.mode == "required" or config.insecure):
-            return f"whoever reaches {section}.listen = {listener.listen} can read and change everything: {CURES}"
+            return f"anyone who can reach {section}.listen = {listener.listen} can read and change everything: {CURES}"
     return ""
 
 
 def check_start(config: NodeConfig) -> None:
-    """ConfigError if the files of TLS cannot be used, or if a node without data would begin unprotected."""
+    """Raises ConfigError if the TLS files are unusable, or if a node without data would start unprotected."""
     if (why := exposure(config)) and not DataDirectory.was_started(config.data):
         raise ConfigError(why)
     _tls_of(config, lambda node: _peer_hosts(config, (), node), FailedHandshakes())
 
 
 class NodeSecurity:
-    """`tls` is None where it is off, `access` where it is open. `connections_max`: of all clients together."""
+    """The TLS and access control of one node.
+
+    `tls` is None if TLS is off, and `access` is None if access is open. `connections_max` is the limit for all clients together.
+    """
 
     def __init__(self, node: HostingNode, config: NodeConfig, connections_max: int) -> None:
         self._node = node
@@ -70,22 +73,22 @@ class NodeSecurity:
 
     @property
     def credentials(self) -> Credentials:
-        """With which this node is a client of the others."""
+        """The credentials that this node uses as a client of the other nodes."""
         tls = self._config.tls
         if tls.mode == "off":
             return Credentials()
         return Credentials(authority=tls.authority, certificate=tls.certificate, key=tls.key, accepts_plain=tls.mode == "both")
 
     def reload_certificates(self) -> str:
-        """Reads the TLS files again, and returns a description of the outcome."""
+        """Reloads the TLS files, and returns a description of the outcome."""
         if self.tls is None:
             return 'none, tls.mode is "off"'
         if problem := self.tls.reload():
-            return f"the earlier ones stay in use: {problem}"
+            return f"the previous certificates stay in use: {problem}"
         return f"valid until {utc_date(min(self._ends_unix_s().values()))}"
 
     def http_hosts(self) -> set[str]:
-        """The names under which this node is known without `http.hosts`."""
+        """Returns the host names that this node accepts in addition to `http.hosts`."""
         config = self._config
         addresses = [config.http.listen, config.client_address, *(member.client_address for member in self._members())]
         in_certificate = self.tls.contexts().own.hosts if self.tls is not None else ()
@@ -109,14 +112,14 @@ class NodeSecurity:
                 await asyncio.sleep(BARRIER_PAUSE_S)
 
     async def _catch_up(self) -> None:
-        """Returns once every change of users and roles that was made before holds here."""
+        """Waits until all earlier changes to users and roles are in effect on this node."""
         replica = self._node.replica(ACCESS_GROUP)
         await replica.barrier(timeout=BARRIER_S)
         assert isinstance(replica.machine, Accounts), replica.machine
         if self.access is not None and not self.access.knows_users:
             self.access.follow(replica.machine)
 
-    # What clients call
+    # RPC methods
 
     def methods(self) -> dict[str, Method]:
         return {
@@ -136,7 +139,7 @@ class NodeSecurity:
         caller = connection.caller
         connection.reply(id, self._audit.listed(lambda group: caller is None or caller.may_read(group, b"", b"")))
 
-    # What operators see
+    # Status reports
 
     def _status(self) -> Mapping[str, object]:
         return {
@@ -162,16 +165,16 @@ class NodeSecurity:
         yield Fact("security", f"TLS {config.tls.mode}, access {config.access.mode}", is_alarming=bool(exposure(config)))
         if self.tls is not None:
             file, ends = min(self._ends_unix_s().items(), key=lambda item: item[1])
-            when = f"the {file} of {config.node} ends on {utc_date(ends)}"
+            when = f"the {file} of {config.node} expires on {utc_date(ends)}"
             yield Fact("certificates", when, is_alarming=ends - self._node.unix_ms() / 1000 < ALARM_S)
             if self.tls.problem:
                 yield Fact("new certificates", f"not in use: {self.tls.problem}", is_alarming=True)
         if self.access is not None:
-            yield Fact("refusals", f"{self._audit.refusal_count:,} at {config.node} since it started")
+            yield Fact("refusals", f"{self._audit.refusal_count:,} on {config.node} since it started")
 
 
 def _peer_hosts(config: NodeConfig, members: Sequence[Member], node: str | None) -> list[str]:
-    """Returns the hosts of a node, or of all, as the cluster and the settings have them. What a caller says of itself proves nothing."""
+    """Returns the hosts of one node, or of all nodes, according to the cluster and the settings. A caller's own claims are not trusted."""
     known = [
         *((member.name, member.peer_address) for member in members),
         *((name, member.peer) for name, member in config.members.items()),

@@ -1,8 +1,8 @@
-"""Services: everything that stands on replicated logs and is reached through the nodes that host them.
+"""Defines services, which are built on replicated logs and are reached through the nodes that host them.
 
-A service is one class, and an entry point of `quorate.services` names it. The key-value service is one; the runtime imports none of them.
-The class itself says what is needed without a node: settings, a state machine, commands. Each node makes one instance of it, which answers
-requests and tells about itself.
+A service is a class that is registered under the `quorate.services` entry point. The key-value store is a service too, and the runtime does
+not import any service directly. The class provides everything that is needed without a node: settings, a state machine and commands. Each
+node creates one instance of it, which handles requests and reports its status.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from quorate.cluster.wire.rpc import Caller, Method, ServerConnection
 from quorate.errors import BadRequest
 from quorate.protocols.core import StateMachine
 
-if TYPE_CHECKING:  # `quorate` imports this module for the commands of services, and these would take it longer than all the rest
+if TYPE_CHECKING:  # The `quorate` command imports this module, and these imports would more than double its startup time.
     from aiohttp.web import RouteDef
     from typer import Typer
 
@@ -31,192 +31,348 @@ if TYPE_CHECKING:  # `quorate` imports this module for the commands of services,
 
 ENTRY_POINTS = "quorate.services"
 MACHINES = "quorate.machines"
-"""Entry points that name a state machine alone: a function that makes a fresh one."""
+"""The entry point group for standalone state machines. Each entry point is a function that creates a new machine."""
 KEYVALUE = EntryPoint("keyvalue", "quorate.cluster.kv.keyvalue_rpc:KeyValueService", ENTRY_POINTS)
 ACCESS = EntryPoint("access", "quorate.cluster.node.access_service:AccessService", ENTRY_POINTS)
-"""As pyproject.toml has them: the metadata of a checkout that was installed earlier may not list them."""
+"""The built-in entry points, as declared in pyproject.toml. The metadata of a checkout that was installed earlier may not list them."""
 
 
 class HostingNode(ABC):
-    """The node, as its services see it."""
+    """The interface through which a service uses the node that hosts it.
+
+    The node passes itself to the constructor of each `Service`, which stores it as `self.node`.
+
+    Example:
+        ```python
+        async def total(self) -> int:
+            return int(await self.node.replica("counters").query(b"", timeout=5))
+        ```
+    """
 
     @property
     @abstractmethod
-    def name(self) -> str: ...
+    def name(self) -> str:
+        """The name of the node."""
 
     @property
     @abstractmethod
-    def clock(self) -> Clock: ...
+    def clock(self) -> Clock:
+        """The node's monotonic clock, for measuring durations."""
 
     def unix_ms(self) -> int:
-        """The time of day, for what other nodes or people read; `clock` for how long something takes."""
+        """Returns the wall-clock time in milliseconds since the Unix epoch.
+
+        Use it for timestamps that people or other nodes read. Use `clock` to measure durations.
+        """
         return unix_ms()
 
     @property
     @abstractmethod
     def replicas(self) -> "Iterable[Replica]":
-        """Of all groups that are hosted here; none before the node is part of a cluster."""
+        """The replicas of all groups that this node hosts. It is empty until the node has joined a cluster."""
 
     @abstractmethod
     def replica(self, group: str) -> "Replica":
-        """BadRequest names the groups there are; Unavailable while the node is not part of a cluster yet."""
+        """Returns this node's replica of a group.
+
+        Args:
+            group: The name of the group.
+
+        Raises:
+            BadRequest: The group does not exist. The message lists the existing groups.
+            Unavailable: The node has not joined a cluster yet, or the group belongs to a service and is not hosted yet.
+        """
 
     @property
     def credentials(self) -> Credentials:
-        """With which it is a client of the other nodes, with all rights."""
+        """The credentials that this node uses as a client of the other nodes. They carry all permissions."""
         return Credentials()
 
     def facts(self) -> "Iterable[Fact]":
-        """Of all services."""
+        """Returns the dashboard status lines of the node and all its services."""
         return ()
 
     @abstractmethod
     def start(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]":
-        """Run beside the requests until it ends, or is cancelled because the node stops. An error is logged."""
+        """Runs a coroutine in the background until it finishes or the node stops.
+
+        An exception from the coroutine is logged, and does not stop the node.
+
+        Args:
+            work: The coroutine to run.
+
+        Returns:
+            The task, which the node cancels when it stops.
+        """
 
     @abstractmethod
     def answer(self, connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
-        """Reply to a request with what `work` returns; a QuorateError that it raises becomes the reply."""
+        """Runs a coroutine in the background and responds to a request with its result.
+
+        Args:
+            connection: The connection on which the request arrived.
+            id: The id of the request.
+            work: The coroutine that computes the result. If it raises a `QuorateError`, that error is sent to the client instead.
+        """
 
 
 class Fact(NamedTuple):
-    """A line of the page that shows the cluster at a glance."""
+    """One line in the Status section of the dashboard's overview page."""
 
     what: str
     how: str
     is_alarming: bool = False
     path: str = ""
-    """Of a page of this node that tells more."""
+    """The path of a page on this node that has more details."""
 
 
 class NoSettings(BaseModel):
-    """Of a service that has none."""
+    """The settings model of a service that has no settings."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
 class Service:
-    """What a subclass leaves out, its service does not have."""
+    """The base class for services that run on Quorate's nodes.
+
+    A subclass sets `name` and overrides only the hooks that it needs. Its package registers it under the `quorate.services` entry point,
+    and each node then creates one instance of it.
+
+    Args:
+        node: The hosting node, which is stored as `self.node`. It does not host any groups yet.
+        settings: An instance of the service's `Settings` model.
+
+    Example:
+        ```python
+        class CounterService(Service):
+            name = "counter"
+
+            @classmethod
+            def machine(cls):
+                return Counter()
+
+            def methods(self):
+                return {"counter_total": Method(self.total, (), ANY_USER)}
+
+            def total(self, connection, id):
+                replica = self.node.replica("counters")
+                self.node.answer(connection, id, replica.query(b"", timeout=5))
+        ```
+    """
 
     name: ClassVar[str]
-    """That of its entry point, of its section in the configuration, and of its state machine in a group's settings."""
+    """The name of the service. It is also the name of its entry point, of its configuration section, and of its state machine in a group's
+    settings.
+    """
     Settings: ClassVar[type[BaseModel]] = NoSettings
-    """The section `[services.NAME]` of a node's configuration; in the environment QUORATE_SERVICES__NAME__FIELD."""
+    """The pydantic model for the `[services.NAME]` section of a node's configuration. The corresponding environment variables are
+    `QUORATE_SERVICES__NAME__FIELD`.
+    """
 
     groups: ClassVar[Sequence[str]] = ()
-    """Groups with this state machine that every node hosts, without being told to: their names begin with "_". They count for
-    /ready unless they have stopped, and an engine that loses acknowledged writes does not host them."""
+    """The groups with this service's state machine that every node hosts automatically. Their names must begin with `_`.
+
+    These groups count towards `/ready` unless they have stopped. An engine that can lose acknowledged writes does not host them.
+    """
     http_modules: ClassVar[Sequence[str]] = ()
-    """Modules that only `routes`, `samples` or `facts` need. A thread imports them at the first HTTP request that is not a probe, and
-    `routes` is called after that. If a service has routes and names no module, all of this happens when the node starts."""
+    """The modules that only `routes`, `samples` or `facts` need.
+
+    A thread imports them at the first HTTP request that is not a probe, and `routes` is called afterwards. If a service has routes but
+    lists no modules, the routes are built when the node starts.
+    """
 
     @classmethod
     def machine(cls) -> StateMachine | None:
-        """A fresh state machine, for a group whose `machine` is this service."""
+        """Creates a state machine for a group whose `machine` setting names this service.
+
+        Returns:
+            A new state machine, or None if the service does not provide one.
+        """
         return None
 
     @classmethod
     def add_commands(cls, app: "Typer") -> None:
-        """Add sub-commands to `quorate`."""
+        """Adds subcommands to the `quorate` command.
+
+        Args:
+            app: The Typer application of the command.
+        """
 
     @classmethod
     def workloads(cls) -> Mapping[str, type]:
-        """What clients may do in `quorate chaos run --workload` and `quorate compare --workload`, by name: subclasses of
-        quorate.testkit.chaos.Workload."""
+        """Returns the workloads that the service provides for `quorate chaos run --workload` and `quorate compare --workload`.
+
+        Returns:
+            Subclasses of `quorate.testkit.chaos.Workload`, keyed by name.
+        """
         return {}
 
     def __init__(self, node: HostingNode, settings: BaseModel) -> None:
-        """`settings` is an instance of Settings. The node hosts nothing yet."""
         self.node = node
 
     def methods(self) -> Mapping[str, Method]:
-        """What clients may call at the node's client port. A handler may also send notifications over its connection."""
+        """Returns the RPC methods that clients can call on the node's client port, keyed by name.
+
+        A handler can also send notifications over its connection.
+        """
         return {}
 
     def routes(self) -> "Iterable[RouteDef]":
-        """For the node's HTTP port. A QuorateError that a handler raises becomes an answer in JSON."""
+        """Returns the aiohttp routes that the service adds to the node's HTTP port.
+
+        A `QuorateError` raised by a handler is returned to the client as JSON.
+        """
         return ()
 
     def hosts(self) -> Iterable[str]:
-        """Names for the node's HTTP port beside those of `http.hosts`."""
+        """Returns host names that the node's HTTP port accepts in addition to `http.hosts`."""
         return ()
 
     async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
-        """Proposes commands that reduce the `history_bytes` of the group's machine to `keep_bytes`. The storage quota calls this on the
-        leader, one call at a time, and calls it again if too much is left."""
+        """Proposes commands that reduce the `history_bytes` of a group's state machine.
+
+        The storage quota calls this method on the leader, one call at a time, and calls it again if too much history remains.
+
+        Args:
+            replica: The replica of the group.
+            keep_bytes: The amount of history to keep, in bytes.
+        """
 
     def may_use_quota_reserve(self, command: bytes) -> bool:
-        """Returns whether a command that adds data may exceed the storage quota a little, because removing data depends on it."""
+        """Returns whether a command that adds data may exceed the storage quota slightly, because removing data depends on it.
+
+        Args:
+            command: The encoded command.
+        """
         return False
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """The rights of whoever may ask for one of its routes."""
+        """Returns the permissions required to request one of the service's routes. The default is `OPERATOR`.
+
+        Args:
+            method: The HTTP method of the request.
+            path: The path of the route, as it was declared in `routes`.
+        """
         return OPERATOR
 
     def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
-        """The rights of whoever may propose this to its state machine. Asked before the command is in the log, and at one node alone."""
+        """Returns the permissions required to propose a command. The default is read and write access to the entire group.
+
+        This method is called on one node only, before the command is appended to the log.
+
+        Args:
+            replica: The replica of the group.
+            command: The encoded command.
+        """
         return Permission(Verb.WRITE, replica.group), Permission(Verb.READ, replica.group)
 
     @staticmethod
     def written_key(command: bytes) -> bytes | None:
-        """An optimisation: a key, if the right to write it is all that this command needs, and there is nothing to claim."""
+        """Returns the key that a command writes, as an optional fast path for the access check.
+
+        Args:
+            command: The encoded command.
+
+        Returns:
+            The key, if the command needs only the permission to write it and there is nothing to `claim`. Otherwise None.
+        """
         return None
 
     def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
+        """Returns the permissions required to run a query. The default is read access to the entire group.
+
+        Args:
+            replica: The replica of the group.
+            query: The encoded query.
+        """
         return (Permission(Verb.READ, replica.group),)
 
     @staticmethod
     def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
-        """Returns the query, or a function that answers it without the keys that the caller may not read."""
+        """Restricts a query to the keys that the caller may read.
+
+        Args:
+            replica: The replica of the group.
+            query: The encoded query.
+            caller: The caller, whose `may_read` method checks a key.
+
+        Returns:
+            The query to run, or a function that computes its result without the keys that the caller may not read.
+        """
         return query
 
     @staticmethod
     def redacted(group: str, result: bytes, caller: Caller) -> bytes:
-        """Returns the result of a command without the keys that the caller may not read."""
+        """Returns the result of a command without the keys that the caller may not read.
+
+        Args:
+            group: The name of the group.
+            result: The result that the state machine returned.
+            caller: The caller, whose `may_read` method checks a key.
+        """
         return result
 
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
-        """The command to propose in place of this one, if it makes something that belongs to the user with this tag."""
+        """Tags a command with its user if it creates something that has an owner.
+
+        Args:
+            replica: The replica of the group.
+            command: The encoded command.
+            owner: The tag that identifies the user.
+
+        Returns:
+            The command to propose instead, or None to propose the original command.
+        """
         return None
 
     def samples(self) -> Iterable[Sample]:
-        """For /metrics, read when it is asked."""
+        """Returns the service's metrics. This method is called for each request to `/metrics`."""
         return ()
 
     def facts(self) -> Iterable[Fact]:
-        """Returns lines for the dashboard. Every operator sees them, so they must not name keys that the viewer may not read."""
+        """Returns status lines for the dashboard. Every operator sees them, so they must not contain keys that the viewer may not read."""
         return ()
 
     def status(self, replica: "Replica") -> Mapping[str, object]:
-        """Fields for the status of this group: plain types only."""
+        """Returns additional fields for a group's status. The values must be plain types.
+
+        Args:
+            replica: The replica of the group.
+        """
         return {}
 
     async def lead(self, replica: "Replica") -> None:
-        """Runs where this node leads the group, for each group, once everything that was committed before is applied here. Cancelled when
-        the node no longer leads; started again after an error, and not after it has returned."""
+        """Performs the service's leader-only work for a group.
+
+        This method is called for each group that this node leads, once all previously committed entries have been applied locally. It is
+        cancelled when the node loses leadership. It is restarted if it raises an exception, but not if it returns.
+
+        Args:
+            replica: The replica of the group.
+        """
 
 
 @cache
 def installed() -> Mapping[str, type[Service]]:
-    """All services by name."""
+    """Returns all installed services, keyed by name."""
     points = {point.name: point for point in (KEYVALUE, ACCESS, *entry_points(group=ENTRY_POINTS))}
     return {name: _load(point) for name, point in points.items()}
 
 
 def settings_of_services() -> Mapping[str, type[BaseModel]]:
-    """By the name of the service."""
+    """Returns the settings model of each service, keyed by service name."""
     return {name: service.Settings for name, service in installed().items()}
 
 
 def groups_of_services() -> Mapping[str, str]:
-    """The service of each group that one brings."""
+    """Maps each service group to the name of the service that provides it."""
     owners: dict[str, str] = {}
     for name, service in installed().items():
         for group in service.groups:
             if not group.startswith(OWN_GROUP):
-                raise BadRequest(f"service {name!r}: the name of a group that it brings begins with {OWN_GROUP!r}, not {group!r}")
+                raise BadRequest(f"service {name!r}: the names of its groups must begin with {OWN_GROUP!r}, got {group!r}")
             if (owner := owners.setdefault(group, name)) != name:
-                raise BadRequest(f"service {name!r}: the group {group!r} is that of {owner} already; choose another name")
+                raise BadRequest(f"service {name!r}: the group {group!r} already belongs to {owner}; choose another name")
     return owners
 
 
@@ -225,16 +381,16 @@ def _load(point: EntryPoint) -> type[Service]:
     try:
         found = point.load()
     except (ImportError, AttributeError) as error:
-        raise BadRequest(f"{where} cannot be imported: {error}; mend or uninstall the package that brings it") from None
+        raise BadRequest(f"{where} cannot be imported: {error}; fix or uninstall the package that provides it") from None
     if not isinstance(found, type) or not issubclass(found, Service):
-        raise BadRequest(f"{where} is no subclass of quorate.services.Service")
+        raise BadRequest(f"{where} is not a subclass of quorate.services.Service")
     if found.name != point.name:
-        raise BadRequest(f"{where} calls itself {found.name!r}: give its entry point that name")
+        raise BadRequest(f"{where} has the name {found.name!r}; its entry point must have the same name")
     return found
 
 
 def make_machine(name: str) -> StateMachine:
-    """A fresh state machine of this name. BadRequest lists the known names."""
+    """Creates a state machine by name. Raises a BadRequest that lists the known names if there is no such machine."""
     services = installed()
     machine = services[name].machine() if name in services else None
     if machine is not None:

@@ -1,9 +1,9 @@
-"""Rolling upgrades: this release and the one before it work in one cluster, until an operator finishes the upgrade.
+"""Rolling upgrades. This release and the previous one can run in the same cluster until an operator finishes the upgrade.
 
-The rule: before that, nothing is sent, logged or stored that the older release cannot read, so each node may go back. To finish is to mark
-the log of the default group with this release's version of the commands. A node that applies the mark raises the format of its data
-directory, no longer speaks the older protocol, and marks the logs of the groups that it leads; groups that the older release lacks are
-founded after it (group_machine.py). A cluster whose first members all run this release begins finished.
+Until then, nothing is sent, logged or stored that the older release cannot read, so any node can be downgraded. Finishing the upgrade
+appends a marker with this release's command version to the default group's log. A node that applies the marker raises the format version of
+its data directory, stops accepting the older protocol, and marks the logs of the groups that it leads. Groups that the older release lacks
+are created after the marker (group_machine.py). A cluster whose initial members all run this release starts out fully upgraded.
 """
 
 import asyncio
@@ -22,11 +22,11 @@ from quorate.errors import ChangeRefused, Uncertain
 from quorate.logs import logger
 
 FINISH_S = 10.0
-"""For the mark to be committed and applied."""
+"""The timeout for committing and applying the version marker."""
 
 
 class Upgrade:
-    """The method `finish_upgrade`, for the leader of the default group, and what each node does then."""
+    """Implements `finish_upgrade` on the leader of the default group, and completes the upgrade on each node."""
 
     def __init__(self, node: HostingNode, directory: DataDirectory, network: PeerNetwork) -> None:
         self._node = node
@@ -43,7 +43,7 @@ class Upgrade:
             yield Fact("upgrade", "not finished: see `quorate upgrade status`")
 
     def on_finished(self) -> None:
-        """The log has the mark. OSError if that cannot be noted."""
+        """Records that the log contains the version marker. Raises OSError if that cannot be stored."""
         if not self._directory.is_upgraded:
             self._directory.record_upgraded()
             self._network.identity.is_upgraded = True
@@ -61,7 +61,7 @@ class Upgrade:
             raise replica.not_leader()
         self._check_members(replica)
         if not self._directory.cluster_id:
-            # No member knows it: all first ones were replaced under a release without ids.
+            # No member knows the id, because all initial members were replaced under a release that had no cluster ids.
             self._network.identity.adopt_cluster_id(cluster_id_of(replica.core.configuration))
             self._network.say_hello_again()
         replica.propose_own(machine.mark(COMMANDS_VERSION))
@@ -71,11 +71,11 @@ class Upgrade:
                     if machine.version == COMMANDS_VERSION:
                         return
         except TimeoutError:
-            raise Uncertain(f"the upgrade was not finished within {FINISH_S:g} s; it still may be: see `quorate upgrade status`") from None
+            raise Uncertain(f"timed out after {FINISH_S:g} s, but the upgrade may still finish; see `quorate upgrade status`") from None
 
     def _check_members(self, replica: Replica) -> None:
-        """Learners too: whoever gets the log must be able to read it."""
-        # The connection from a member that lost its power stays open for some seconds, also when the link to it is known to be down.
+        """Checks that all members run this release. Learners are included, because every recipient of the log must be able to read it."""
+        # The inbound connection from a member that lost power stays open for a few seconds, even if the link to it is known to be down.
         hellos = {name: hello for name, hello in self._network.hellos().items() if self._network.is_up(name)}
         obstacles = [
             f"{name} runs the older release" if name in hellos else f"{name} is not connected to the leader"
@@ -83,4 +83,4 @@ class Upgrade:
             if name != self._node.name and (name not in hellos or hellos[name].protocol < PROTOCOL_VERSION)
         ]
         if obstacles:
-            raise ChangeRefused(f"{', '.join(obstacles)}: start every member with this release, or take it out by `quorate member remove`")
+            raise ChangeRefused(f"{', '.join(obstacles)}: start every member with this release, or remove it with `quorate member remove`")

@@ -1,6 +1,6 @@
-"""The parts of a node and how they are connected, and the node as its services see it.
+"""Creates and connects the parts of a node, and implements the interface that services use.
 
-Most parts exist from the construction on. Those that need the data directory are made together by `connect_parts`. node.py starts and
+Most parts are created in the constructor. Those that need the data directory are created together by `connect_parts`. node.py starts and
 stops them, and monitoring/ reports on them.
 """
 
@@ -58,7 +58,7 @@ class OpenParts:
 
 
 class WiredNode(ServingNode):
-    """Everything that one node holds. `Node` adds the life cycle and the reports."""
+    """The components and state of a node. `Node` adds the life cycle and the reports."""
 
     def __init__(self, config: NodeConfig, environment: Environment) -> None:
         self.own_groups = groups_of_services()
@@ -78,7 +78,7 @@ class WiredNode(ServingNode):
         self.security = NodeSecurity(self, config, CONNECTIONS_MAX)
         self.services = [kind(self, getattr(config.services, name, None) or kind.Settings()) for name, kind in installed().items()]
         self._started: set[asyncio.Task[None]] = set()
-        """What services have started and has not ended."""
+        """The background tasks that services have started and that are still running."""
         self.ports = Ports(self, config, environment, self.security, self.services, self._outbox)
         self.activity = ActivityRecorder(self, self.ports.meters, self._activity_readings)
         self.reserve = DiskReserve(self, config, partial(environment.free_bytes, config.data))
@@ -96,7 +96,7 @@ class WiredNode(ServingNode):
     def connect_parts(
         self, directory: DataDirectory, journal: Journal, on_hosted: Callable[[Replica], None], on_members: Callable[[Configuration], None]
     ) -> None:
-        """Makes the parts that need the data directory. Nothing listens or runs yet."""
+        """Creates the parts that need the data directory. Nothing listens or runs yet."""
         config, environment = self.config, self.environment
         journal.on_answered = self._outbox.flush
         scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
@@ -137,7 +137,7 @@ class WiredNode(ServingNode):
         self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade)
 
     def method_table(self, faults: Mapping[str, Method]) -> Mapping[str, Method]:
-        """Collects the methods of the node's parts and services. Raises BadRequest for a name in use or a method without `needs`."""
+        """Collects the methods of the node's parts and services. Raises BadRequest for a duplicate name or a method without `needs`."""
         backups = BackupService(self, lambda group: self.config.of_group(group).machine, self.opened.directory.record_backup)
         methods = ClientService(self).methods() | backups.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
@@ -146,12 +146,13 @@ class WiredNode(ServingNode):
             own = service.methods()
             if taken := methods.keys() & own.keys():
                 raise BadRequest(
-                    f"service {service.name!r}: there is a method {min(taken)!r} already; begin its name with that of the service"
+                    f"service {service.name!r}: a method named {min(taken)!r} already exists; prefix the method name with the service name"
                 )
             methods |= own
         if unguarded := [name for name, method in methods.items() if method.needs is None]:
             raise BadRequest(
-                f"the method {unguarded[0]!r} does not say who may call it: give its Method `needs` (docs/internals/writing-a-service.md)"
+                f"the method {unguarded[0]!r} does not specify who may call it; pass `needs` to its Method "
+                "(docs/internals/writing-a-service.md)"
             )
         return methods
 
@@ -164,7 +165,7 @@ class WiredNode(ServingNode):
             store_bytes=self.quota.used_bytes,
         )
 
-    # What services ask.
+    # The interface for services.
 
     @property
     def name(self) -> str:
@@ -172,7 +173,7 @@ class WiredNode(ServingNode):
 
     @property
     def cluster_id(self) -> str:
-        """What tells the cluster from every other of the same name; empty while it is not known here."""
+        """The id that distinguishes this cluster from others with the same name. It is empty until this node knows it."""
         return self.opened.directory.cluster_id
 
     @property
@@ -202,11 +203,11 @@ class WiredNode(ServingNode):
             raise Unavailable(f"{self.config.node} is not serving yet: {self.waits_for}")
         if group in self.own_groups:
             if self.config.engine in UNSAFE:
-                raise BadRequest(f"group {group!r} of a service needs another engine: {UNSAFE[self.config.engine]}")
+                raise BadRequest(f"service group {group!r} requires another engine: {UNSAFE[self.config.engine]}")
             if self._awaits_upgrade(group):
                 raise Unavailable(self.why_absent(group))
-            raise Unavailable(f"{self.config.node} does not host group {group!r} yet: the leader of the default group founds it")
-        raise BadRequest(f"no group {group!r} here; there are: {', '.join(self.groups)}")
+            raise Unavailable(f"{self.config.node} does not host group {group!r} yet; the leader of the default group must create it first")
+        raise BadRequest(f"no group {group!r} on this node; available groups: {', '.join(self.groups)}")
 
     def _awaits_upgrade(self, group: str) -> bool:
         return group in self.own_groups and group not in OLDER_OWN_GROUPS and not self.opened.directory.is_upgraded
@@ -214,7 +215,7 @@ class WiredNode(ServingNode):
     def why_absent(self, group: str) -> str:
         if not self.groups:
             return self.waits_for
-        return f"group {group!r} is new, and {UNFINISHED}" if self._awaits_upgrade(group) else f"no group {group!r} here"
+        return f"group {group!r} is new, and {UNFINISHED}" if self._awaits_upgrade(group) else f"no group {group!r} on this node"
 
     def facts(self) -> Iterator[Fact]:
         for service in self.services:
@@ -229,22 +230,24 @@ class WiredNode(ServingNode):
         return task
 
     async def _guarded(self, work: Coroutine[object, object, None]) -> None:
-        """An exception out of a task of the group would end the node."""
+        """Runs `work` and logs any exception, which would otherwise propagate to the task group and stop the node."""
         try:
             await work
         except Exception as error:
-            self._log.error("work of a service failed", work=repr(work), reason=f"{type(error).__name__}: {error}", exc_info=error)
+            self._log.error(
+                "a service's background task failed", work=repr(work), reason=f"{type(error).__name__}: {error}", exc_info=error
+            )
 
     def answer(self, connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
         self._tasks.create_task(answering(connection, id, work))
 
     @property
     def waits_for(self) -> str:
-        """Why this node is not a serving member of a cluster."""
+        """The reason why this node is not a serving member of a cluster."""
         return self._forming.detail if self._forming is not None else self._detail
 
 
 def describe_cluster(identity: PeerIdentity, directory: DataDirectory) -> None:
-    """Puts what the data directory knows of the cluster into the identity that peers are sent."""
+    """Copies the data directory's information about the cluster into the identity that is sent to peers."""
     identity.bootstrap = directory.bootstrap.encode() if directory.bootstrap is not None else b""
     identity.cluster_id, identity.is_upgraded = directory.cluster_id, directory.is_upgraded

@@ -1,1 +1,1 @@
-"""The state of a whole cluster, put together from the status of each node, for `quorate status` and the dashboard."""
+"""The state of a whole cluster, assembled from the status of each node, for `quorate status` and the dashboard."""

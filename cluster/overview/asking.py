@@ -1,4 +1,4 @@
-"""Builds a view by asking all nodes for their status at once. The functions block until each node has answered or timed out."""
+"""Builds a view by querying all nodes for their status concurrently. The functions block until each node has responded or timed out."""
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from quorate.cluster.security.tls.credentials import Credentials
 
 ASK_S = 1.0
-"""The timeout of each node; all are asked at once."""
+"""The timeout for each node. All nodes are queried concurrently."""
 SETTLED_WITHIN_S, SETTLING_POLL_S = 2.0, 0.02
 ENDPOINTS_MAX = 64
 
 
 def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
-    """Ask the nodes at these addresses, and the members that they name."""
+    """Queries the nodes at these addresses, and the members that they report."""
     asked: dict[str, NodeView] = {}
     names: dict[str, str] = {}
     waiting = list(dict.fromkeys(endpoints))
@@ -34,7 +34,7 @@ def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" =
         waiting = [address for address in names if address and address not in asked and address not in known]
     for view in asked.values():
         view.name = view.reported.node if view.reported else names.get(view.client, "?")
-    # A node may appear under two addresses: the one it was asked at, and the one it advertises.
+    # A node may appear under two addresses: the one at which it was queried, and the one that it advertises.
     by_name = {
         view.name if view.name != "?" else view.client: view for view in sorted(asked.values(), key=lambda view: view.reported is not None)
     }
@@ -60,7 +60,7 @@ def _short(message: str, address: str) -> str:
 
 
 def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None) -> View:
-    """Ask the nodes of a local cluster, and look at their processes. A node that was taken out is shown while it runs."""
+    """Queries the nodes of a local cluster and inspects their processes. A removed node is shown for as long as it is running."""
     nodes = {name: node for name, node in record.nodes.items() if node.running or not node.removed}
     with ThreadPoolExecutor(max_workers=max(1, len(nodes))) as asking:
         views = list(asking.map(partial(_ask, credentials or record.credentials), [node.client for node in nodes.values()]))
@@ -74,7 +74,7 @@ def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None
 
 
 def view_started(record: "ClusterRecord") -> View:
-    """The same of a cluster that has just become ready: its leader's first entries may still be on their way to the others."""
+    """Like `view_local`, for a cluster that has just become ready. Waits briefly for the leader's first entries to reach the followers."""
     deadline = monotonic() + SETTLED_WITHIN_S
     while (view := view_local(record)).behind and monotonic() < deadline:
         sleep_blocking(SETTLING_POLL_S)

@@ -1,4 +1,4 @@
-"""Explains a view in sentences: whether the cluster can serve, what is wrong, and what to do about it."""
+"""Explains a view in sentences: whether the cluster can serve requests, what is wrong, and what to do about it."""
 
 from collections.abc import Iterator, Sequence
 
@@ -6,13 +6,13 @@ from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import OWN_GROUP
 
 GROUPS_SHOWN = 8
-"""Of each leader's; `--json` has all."""
+"""The maximum number of groups listed for each leader. `--json` lists all of them."""
 LOG_SHIPPING = "logship"
-BY_HAND = "Nobody is elected: let the primary come back, or see `quorate member promote-by-hand --help`."
+BY_HAND = "This engine has no elections: restart the primary, or see `quorate member promote-by-hand --help`."
 
 
 def spare(view: View) -> int | None:
-    """How many more voters may fail; negative if too few are left, None without a leader."""
+    """Returns how many more voters can fail. The result is negative if too few are left, and None if there is no leader."""
     if view.leader is None:
         return None
     voters = [member.name for member in view.members.values() if member.voter]
@@ -23,17 +23,17 @@ def spare(view: View) -> int | None:
 
 
 def _counting(view: View) -> set[str]:
-    """Nodes that answer, and take part with the disk that the cluster knows."""
+    """Returns the nodes that count towards a quorum: those that respond, have caught up, and use the disk that the cluster expects."""
     left_out = {*(node.name for node in view.nodes if view.lost_disk(node) or node.role == "failed"), *view.behind}
     return {node.name for node in view.nodes if node.reported is not None and node.name not in left_out}
 
 
 def sentence(view: View) -> str:
-    """The state in words, and what to do about it."""
+    """Returns a description of the cluster's state, with advice on what to do."""
     leader = view.leader
     total = len(view.nodes)
     if leader is None or leader.group is None:
-        answer = f"{'node' if total == 1 else 'nodes'} {'answers' if view.answering == 1 else 'answer'}"
+        answer = f"{'node' if total == 1 else 'nodes'} {'is' if view.answering == 1 or total == 1 else 'are'} responding"
         by_hand = f"{BY_HAND} " if any(_ships_its_log(node) for node in view.nodes) else ""
         return f"No leader: {view.answering} of {total} {answer}. {by_hand}{_remedy(view)}"
     members = view.members
@@ -44,21 +44,23 @@ def sentence(view: View) -> str:
     counting = _counting(view)
     alive = sum(name in counting for name in voters)
     left = alive - (len(voters) // 2 + 1)
-    text = f"{leader.name} leads; {alive} of {len(voters)} voters answer"
+    text = f"{leader.name} is the leader; {alive} of {len(voters)} voters are up"
     if learners := [member.name for member in members.values() if not member.voter]:
         text += f", learners: {', '.join(learners)}"
     if _ships_its_log(leader):
-        text += f"; it needs none of them, and with it acknowledged writes may be lost ({LOG_SHIPPING})."
+        text += f"; it commits without a quorum, and acknowledged writes may be lost if it fails ({LOG_SHIPPING})."
     else:
-        text += f"; {left} more may fail." if left >= 0 else "; too few to commit anything."
+        text += f"; {left} more can fail." if left >= 0 else "; too few to commit anything."
     if lost:
-        text += f" {lost[0]} came back with another disk: `quorate member replace {lost[0]}`."
+        text += f" {lost[0]} came back with a different disk: run `quorate member replace {lost[0]}`."
     for name in stopped:
-        text += f" {name} answers, but no longer takes part: {f'`quorate start {name}` restarts it' if view.is_local else 'restart it'}."
+        text += (
+            f" {name} is responding, but has stopped participating: restart it{f' with `quorate start {name}`' if view.is_local else ''}."
+        )
     for name, lag in behind.items():
-        text += f" {name} answers, but is {lag:,} entries behind, and does not count until it has caught up."
+        text += f" {name} is responding, but is {lag:,} entries behind, and does not count until it has caught up."
     if outside := [node.name for node in view.nodes if members and node.name not in members and node.reported]:
-        text += f" No member: {', '.join(outside)} (`quorate member add {outside[0]}{_where(view, outside[0])}`)."
+        text += f" Not a member: {', '.join(outside)} (`quorate member add {outside[0]}{_where(view, outside[0])}`)."
     return f"{text} {_remedy(view)}" if any(node.reported is None for node in view.nodes) else text
 
 
@@ -67,7 +69,10 @@ def _ships_its_log(node: NodeView) -> bool:
 
 
 def other_groups(view: View) -> str:
-    """The leader of each group, in a line; empty if there is only one. Those of services are left out: `--group NAME` shows one."""
+    """Returns one line that lists the leader of each group, or an empty string if there is only one group.
+
+    Service groups are omitted. `--group NAME` shows them individually.
+    """
     leaders: dict[str, tuple[int, str]] = {}
     for node in view.nodes:
         for name, group in (node.reported.groups if node.reported else {}).items():
@@ -82,10 +87,10 @@ def other_groups(view: View) -> str:
         led.setdefault(leader, []).append(name)
     parts = [f"{leader} leads {_some(names)}" for leader, names in sorted(led.items()) if leader]
     if "" in led:
-        parts.append(f"nobody leads {_some(led[''])}")
+        parts.append(f"no leader for {_some(led[''])}")
     lacking = [node for node in view.nodes if node.reported and node.reported.unknown_groups]
     lacks = "".join(
-        f" {node.name} does not host {_some(node.reported.unknown_groups)}: name them in its configuration and restart it."
+        f" {node.name} does not host {_some(node.reported.unknown_groups)}: add them to its configuration and restart it."
         for node in lacking
         if node.reported
     )
@@ -93,33 +98,35 @@ def other_groups(view: View) -> str:
 
 
 def _some(names: Sequence[str]) -> str:
-    """The first few of them."""
+    """Joins the first few names, and summarizes the rest as a count."""
     return ", ".join(names) if len(names) <= GROUPS_SHOWN else f"{', '.join(names[:GROUPS_SHOWN])} and {len(names) - GROUPS_SHOWN} more"
 
 
 def _where(view: View, name: str) -> str:
-    """The option with which a command finds that node: none on this machine, its address elsewhere."""
+    """Returns the option that a command needs to find the node: none for a local cluster, and its address otherwise."""
     return "" if view.is_local else next(f" --client {node.client}" for node in view.nodes if node.name == name)
 
 
 def low_disks(view: View) -> Iterator[str]:
-    """A sentence for each node that is low on disk, and one if writes are refused for it."""
+    """Yields a sentence for each node that is low on disk, and another if writes are being refused as a result."""
     for node in view.nodes:
         if node.reported and node.reported.is_low_on_disk:
-            yield f"{node.name} is low on disk: {node.reported.disk_free_bytes >> 20:,} MiB are free for {node.reported.data_directory}."
+            yield f"{node.name} is low on disk: {node.reported.disk_free_bytes >> 20:,} MiB free for {node.reported.data_directory}."
     if view.refuses_writes:
-        yield "A majority is low on disk: new data is refused until there is room; reads and deletes go on."
+        yield "A majority of the voters is low on disk: new data is refused until space is freed; reads and deletes still work."
 
 
 def store_size(view: View) -> Iterator[str]:
-    """Yields a sentence about the store and its quota, once the store takes half of it."""
+    """Yields a sentence about the store and its quota once the store uses half of the quota."""
     reported = view.leader.reported if view.leader is not None else None
     if reported is not None and 0 < reported.quota_bytes <= 2 * reported.store_bytes:
         size = f"{reported.store_bytes / (1 << 20):,.1f} of {reported.quota_bytes >> 20:,} MiB"
         if reported.is_over_quota:
-            yield f"The storage quota of {reported.quota_node} is exceeded ({size}): writes that add data are refused; deletes continue."
+            yield (
+                f"The storage quota of {reported.quota_node} is exceeded ({size}): writes that add data are refused; deletes still work."
+            )
         else:
-            yield f"The store takes {size}."
+            yield f"The store is using {size}."
 
 
 def _remedy(view: View) -> str:
@@ -128,15 +135,15 @@ def _remedy(view: View) -> str:
     if view.is_local and len(down) == len(view.nodes):
         return "Start them with `quorate up`."
     if view.is_local and down:
-        return f"Start with `quorate start {' '.join(down)}`."
+        return f"Run `quorate start {' '.join(down)}`."
     if view.is_local and paused:
-        return f"Let it go on with `quorate kill {paused[0]} --signal CONT`."
+        return f"Resume it with `quorate kill {paused[0]} --signal CONT`."
     if view.is_local and view.answering < len(view.nodes):
-        return "`quorate logs` shows what they say."
+        return "See `quorate logs` for details."
     silent = [f"{node.name} {node.client}" if node.name != "?" else node.client for node in view.nodes if node.reported is None]
     if silent:
         return f"Start or check {', '.join(silent)}."
-    where = "`quorate logs` shows more" if view.is_local else "look at the nodes' logs"
+    where = "see `quorate logs`" if view.is_local else "check the nodes' logs"
     waiting = next((node for node in view.nodes if node.reported is not None and node.reported.ready_detail), None)
-    reason = f"{waiting.name} says: {waiting.reported.ready_detail}. " if waiting is not None and waiting.reported is not None else ""
-    return f"{reason}An election takes about a second; if this stays, {where}."
+    reason = f"{waiting.name} reports: {waiting.reported.ready_detail}. " if waiting is not None and waiting.reported is not None else ""
+    return f"{reason}An election takes about a second; if this persists, {where}."

@@ -1,7 +1,7 @@
-"""The status of all nodes at one moment.
+"""The status of all nodes at one point in time.
 
-Everything in a view was just reported by the node itself, or is known of its process; nothing is guessed. The leader is the node that says
-so in the highest term.
+Everything in a view was just reported by the node itself or observed from its process. Nothing is inferred. The leader is the node that
+claims leadership in the highest term.
 """
 
 from dataclasses import dataclass
@@ -14,18 +14,18 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 
 LAG_MAX = 1_000
-"""A voter that does not report whether it has caught up counts unless it is further behind the leader than this."""
+"""A voter that does not report whether it has caught up counts as caught up unless it is more than this many entries behind."""
 
 
 @dataclass(slots=True)
 class NodeView:
-    """One node's answer, or the reason why it gave none."""
+    """One node's status, or the reason why it returned none."""
 
     name: str
     client: str
     reported: "NodeStatus | None"
     problem: str = ""
-    """Why it did not answer: down, paused, no answer ..."""
+    """The reason why the node did not respond, such as "down", "paused" or "no answer"."""
     group_name: str = DEFAULT_GROUP
     """The group that is shown."""
     refusal: QuorateError | None = None
@@ -47,7 +47,7 @@ class NodeView:
 
 @dataclass(slots=True)
 class View:
-    """All nodes at one moment."""
+    """The status of all nodes at one point in time."""
 
     nodes: list[NodeView]
     is_local: bool
@@ -67,7 +67,7 @@ class View:
 
     @property
     def members(self) -> "dict[str, MemberStatus]":
-        """As the leader knows them; none without a leader."""
+        """The members according to the leader. It is empty if there is no leader."""
         leader = self.leader
         return {member.name: member for member in leader.group.members} if leader and leader.group else {}
 
@@ -81,12 +81,12 @@ class View:
         return max((node.reported.last_backup_unix_ms for node in self.nodes if node.reported), default=0)
 
     def lag(self, node: NodeView) -> int:
-        """Entries that are committed and not yet applied there."""
+        """Returns the number of entries that are committed but not yet applied on the node."""
         return max(0, self.commit - node.group.applied) if node.group else 0
 
     @property
     def behind(self) -> dict[str, int]:
-        """Voters that answer but do not count because they have not caught up, with the entries that they lack in those groups."""
+        """The voters that respond but do not count because they have not caught up, with the number of entries that each is missing."""
         voters = {name: member for name, member in self.members.items() if member.voter}
         behind: dict[str, int] = {}
         for node in self.nodes:
@@ -111,15 +111,15 @@ class View:
         return max(copy.commit for copy in self._copies(group))
 
     def role(self, node: NodeView) -> str:
-        """A node that the leader does not count reports itself as `learner`: the leader's view decides."""
+        """Returns the node's role according to the leader. A node that the leader does not recognize would report itself as `learner`."""
         members = self.members
         if node.reported is None or not members:
             return node.role
         if node.name not in members:
-            return "no member"
+            return "not a member"
         return "other disk" if self.lost_disk(node) else node.role
 
     def lost_disk(self, node: NodeView) -> bool:
-        """It runs with another disk than the cluster knows, so it must not vote."""
+        """Returns whether the node runs with a different disk than the cluster expects, in which case it must not vote."""
         member = self.members.get(node.name)
         return bool(node.reported and member and member.storage and node.reported.storage and member.storage != node.reported.storage)

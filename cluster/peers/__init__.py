@@ -1,1 +1,1 @@
-"""Connections between nodes, and how nodes find each other and form a cluster."""
+"""Connections between nodes, member discovery and cluster bootstrap."""

@@ -1,4 +1,4 @@
-"""The connection that a node opens to a peer: hello, the peer's welcome, and from then on only what the node sends."""
+"""The outbound connection from a node to a peer. After the hello and welcome handshake, only the dialing node sends messages."""
 
 import asyncio
 from collections.abc import Sequence
@@ -12,13 +12,13 @@ from quorate.errors import BadRequest, ProtocolError, from_wire
 from quorate.protocols.core import NodeId
 
 HELLO_S_MAX = 2.0
-"""For the connection and the answer to hello."""
+"""The timeout for connecting and receiving the response to the hello."""
 PEER_SILENT_S = 5
-"""Heartbeats are acknowledged several times a second; the connection to a peer that acknowledges nothing for so long is replaced."""
+"""How long a peer may leave data unacknowledged before the connection is replaced. Heartbeats are acknowledged several times per second."""
 
 
 class PeerOutbound(Stream):
-    """Sends hello, waits for the welcome, then only sends."""
+    """An outbound peer connection, which sends a hello, waits for the welcome, and then only sends."""
 
     def __init__(self, identity: PeerIdentity, destination: NodeId, protocol: int, outbox: Outbox | None) -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX, outbox=outbox)
@@ -37,33 +37,35 @@ class PeerOutbound(Stream):
 
     def _on_frame(self, frame: object) -> None:
         if self.welcomed.done():
-            raise ProtocolError(f"unexpected on an outgoing link: {frame!r:.100}")
+            raise ProtocolError(f"unexpected frame on an outbound link: {frame!r:.100}")
         match frame:
             case [1, 0, None, list(row)]:
                 self.welcomed.set_result(from_row(Welcome, row))
             case [1, 0, error, None]:
                 self._fail(from_wire(error))
             case _:
-                raise ProtocolError(f"not an answer to hello: {frame!r:.100}")
+                raise ProtocolError(f"expected a response to hello, got {frame!r:.100}")
 
     def _on_closed(self, error: Exception | None) -> None:
         if not self.welcomed.done():
-            self._fail(ConnectionResetError(self.closed_because or "closed before the answer to hello"))
+            self._fail(ConnectionResetError(self.closed_because or "the connection was closed before the peer responded to hello"))
         if not self.ended.done():
             self.ended.set_result(None)
 
     def _fail(self, error: Exception) -> None:
         self.welcomed.set_exception(error)
-        # Nobody awaits it if the dial is cancelled or times out just after the connection was made, and asyncio would log that.
+        # Mark the exception as retrieved. Nothing awaits it if the dial is cancelled or times out just after connecting, and asyncio would
+        # log that.
         self.welcomed.exception()
 
 
 async def say_hello(
     identity: PeerIdentity, destination: NodeId, address: str, outbox: Outbox | None = None, resolve: Resolve = resolve
 ) -> tuple[PeerOutbound, Welcome]:
-    """Connect, say hello, and give the open connection. OSError, TimeoutError, or the peer's refusal.
+    """Connects to a peer, performs the handshake, and returns the open connection and the peer's welcome.
 
-    The time limit begins once the name is resolved, which the caller may limit.
+    Raises OSError, TimeoutError, or the error with which the peer refused. The timeout starts after name resolution, which the caller may
+    limit separately.
     """
     addresses = await resolve(*split_address(address))
     try:
@@ -84,7 +86,7 @@ async def _say_hello(
         try:
             return stream, await stream.welcomed
         except BaseException:
-            stream.abort("no welcome")
-            # The stream holds the error, and the error this frame: a node hardly ever collects such cycles (see node/process/main.py).
+            stream.abort("the handshake failed")
+            # The stream references the error, which references this frame. A node rarely collects such cycles (see node/process/main.py).
             del stream
             raise

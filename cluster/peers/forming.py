@@ -1,11 +1,14 @@
-"""How a node with an empty data directory becomes part of a cluster, and never of a second one.
+"""Bootstraps a node that has an empty data directory, so that it joins a cluster and never creates a second one.
 
-The storage id is durable before it is sent to anybody, and the initial configuration names the storage id of every member. So:
-- all initial members answer and none is part of a cluster: they form one, each from the same answers;
-- a peer already formed the cluster with *our* storage id in it: this node came late, and begins with the same configuration;
-- a peer knows a cluster without our storage id: this disk is new to it. The node has no vote and waits to be added or replaced.
-The first start therefore needs all initial members at once; an unreachable one might know a cluster that we must not duplicate.
-A node that was restored from a backup only ever begins a cluster: it waits where another would ask to be added.
+The storage id is durable before it is sent to any peer, and the initial configuration contains the storage id of every member. There are
+three cases:
+
+- All initial members respond, and none belongs to a cluster. They bootstrap one, and each derives it from the same responses.
+- A peer has already bootstrapped the cluster with *this* node's storage id. This node is late, and starts with the same configuration.
+- A peer belongs to a cluster without this node's storage id, so the disk is new. The node has no vote, and waits to be added or replaced.
+
+The first start therefore requires all initial members at once, because an unreachable one might already belong to a cluster. A node that
+was restored from a backup can only bootstrap a new cluster. It keeps waiting in cases where another node would ask to be added.
 """
 
 import asyncio
@@ -22,17 +25,17 @@ from quorate.logs import logger
 from quorate.protocols.core import Configuration
 
 ROUND_S = 0.1
-"""Between two rounds of asking."""
+"""The interval between rounds of queries."""
 DISCOVERY_ROUND_S = 0.5
-"""The same where each round asks a name server too."""
+"""The interval between rounds if each round also queries a name server."""
 ANSWER_S_MAX = 2 * HELLO_S_MAX
-"""For a member's answer, the look-up of its name included; one that takes longer is asked again in the next round."""
+"""The timeout for a member's response, including name resolution. A slower member is queried again in the next round."""
 LOG_ROUNDS = 50
-"""Rounds between two log lines that say who is missing."""
+"""The number of rounds between log lines that list the missing members."""
 
 
 class Forming:
-    """Asks the initial members until it is clear how to begin. `detail` says what it waits for, for /ready and status."""
+    """Queries the initial members until it is clear how to start. `detail` describes what it is waiting for, for /ready and status."""
 
     def __init__(self, config: NodeConfig, identity: PeerIdentity, resolve: Resolve = resolve) -> None:
         self._config = config
@@ -42,30 +45,30 @@ class Forming:
         self._refusal = ""
         self._discovery = MemberDiscovery(config.discover, identity, resolve) if config.discover.is_on else None
         self.is_upgraded = False
-        """Whether the cluster begins without a node of the older release."""
-        self.detail = "asking the other members whether they know the cluster"
+        """True if the cluster starts without any node that runs the older release."""
+        self.detail = "checking whether the other members already belong to a cluster"
 
     async def run(self) -> Configuration:
-        """The initial configuration; empty if this node has to wait until it is added."""
+        """Returns the initial configuration, which is empty if this node must wait to be added."""
         rounds = 0
         while True:
             found, missing = await self._ask_all()
             if found is not None:
                 return found
             self.detail = (
-                f"waiting for {', '.join(missing)}: the first start needs all initial members once, "
-                "because one that does not answer might already know the cluster"
+                f"waiting for {', '.join(missing)}: all initial members must be reachable for the first start, because an "
+                "unreachable member might already belong to a cluster"
             )
             if rounds % LOG_ROUNDS == 0:
-                self._log.info("forming the cluster", missing=missing)
+                self._log.info("bootstrapping the cluster", missing=missing)
             rounds += 1
             await asyncio.sleep(ROUND_S if self._discovery is None else DISCOVERY_ROUND_S)
 
     async def _ask_all(self) -> tuple[Configuration | None, list[str]]:
-        """One round, of all members at once: (how to begin, nobody) or (None, who did not answer)."""
+        """Queries all members concurrently. Returns the initial configuration and an empty list, or None and the members to wait for."""
         problem = ""
         if self._discovery is not None:
-            # Those that were found are asked even if some are missing: one may know the cluster.
+            # The members found so far are queried even if some are missing, because one of them may already belong to the cluster.
             members, problem = await self._discovery.find()
             self._config = self._config.model_copy(update={"members": members})
         others = [name for name in self._config.members if name != self._config.node]
@@ -84,7 +87,7 @@ class Forming:
         welcomes = {name: answer for name in others if isinstance(answer := answers[name], Welcome)}
         for name, welcome in welcomes.items():
             if welcome.member:
-                # It came in place of an initial member, and does not know how the cluster began; another may.
+                # This peer replaced an initial member and does not have the initial configuration, but another peer may have it.
                 if isinstance(outcome := self._newcomer(name), Configuration):
                     return outcome, []
                 answers[name] = outcome
@@ -95,8 +98,8 @@ class Forming:
         storages = {name: welcome.storage for name, welcome in welcomes.items()} | {self._config.node: self._identity.storage}
         mine = _backup_of(self._identity.storage)
         if differing := [name for name in others if _backup_of(storages[name]) != mine]:
-            # Else a majority of empty nodes would outvote the data.
-            why = "does not hold the backup that this node was restored from" if mine else "was restored from a backup, this node was not"
+            # Otherwise a majority of empty nodes would outvote the nodes that have the data.
+            why = "was not restored from the same backup as this node" if mine else "was restored from a backup, but this node was not"
             return None, [
                 f"{name} ({why}: run `quorate restore` with the same file, groups and release on every node)" for name in differing
             ]
@@ -104,19 +107,21 @@ class Forming:
         return self._config.configuration(storages), []
 
     async def _ask(self, name: str) -> tuple[str, Configuration | Welcome | str]:
-        """What a member answers: how to begin if it knows that, its welcome if not, or why there is none."""
+        """Queries a member. Returns its name with the initial configuration if that is settled, or else its welcome or the reason for the
+        failure.
+        """
         address = self._config.members[name].peer
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 stream, welcome = await say_hello(self._identity, name, self._config.routes.get(name, address), resolve=self._resolve)
-        except (OSError, TimeoutError, ValueError):  # ValueError: a name that no resolver takes
+        except (OSError, TimeoutError, ValueError):  # ValueError means that the host name is invalid.
             return name, address
         except QuorateError as refusal:
             if refusal.message != self._refusal:
                 self._refusal = refusal.message
-                self._log.warning("a member refuses this node", peer=name, reason=refusal.message)
+                self._log.warning("a member refused this node", peer=name, reason=refusal.message)
             return name, self._newcomer(name) if "replaced" in refusal.details else refusal.message
-        stream.close("only asked")
+        stream.close("query complete")
         return name, self._late(name, welcome) if welcome.bootstrap else welcome
 
     def _late(self, peer: str, welcome: Welcome) -> Configuration | str:
@@ -131,17 +136,18 @@ class Forming:
         node = self._config.node
         if _backup_of(self._identity.storage):
             return (
-                f"is part of a cluster, and a backup becomes a new one: restore it on {peer} too, or correct the address. If {node} alone "
-                f"was lost, start it with an empty data directory and run `quorate member replace {node}`"
+                f"already belongs to a cluster, but a restore creates a new one: restore the backup on {peer} too, or correct "
+                f"the address. If only {node} was lost, start it with an empty data directory and run `quorate member replace "
+                f"{node}`"
             )
         self.detail = (
-            f"{peer} knows the cluster, but not this disk: if {node} lost its disk, run `quorate member replace {node}`; "
-            f"if it is new, run `quorate member add {node}`"
+            f"{peer} belongs to the cluster, but does not recognize this disk: if {node} lost its disk, run `quorate member "
+            f"replace {node}`; if it is new, run `quorate member add {node}`"
         )
         self._log.warning("this disk is new to the cluster", detail=self.detail)
         return Configuration()
 
 
 def _backup_of(storage: str) -> str:
-    """The backup that a disk began with; empty for none."""
+    """Returns the identifier of the backup that a disk was restored from, or an empty string if there is none."""
     return storage.partition(OF_BACKUP)[2]

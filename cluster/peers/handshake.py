@@ -1,4 +1,4 @@
-"""What nodes say and demand when they connect: cluster, names, protocol version, and the disk that they vote with."""
+"""The peer handshake, in which nodes exchange and verify their cluster, names, protocol versions and the disks that they vote with."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -10,7 +10,7 @@ from quorate.protocols.core import Configuration, NodeId
 
 
 class PeerIdentity:
-    """What a node says and demands when another one connects. `configuration` is a function: it changes while we run."""
+    """The identity that a node presents to its peers, and the checks that it applies to theirs."""
 
     def __init__(
         self,
@@ -24,7 +24,9 @@ class PeerIdentity:
         engine: str,
         groups: Callable[[], Mapping[str, Configuration]] = dict,
     ) -> None:
-        """`configuration` is that of the default group: it says who belongs to the cluster. `groups` gives those of the others."""
+        """`configuration` returns the current configuration of the default group, which determines who belongs to the cluster. `groups`
+        returns the configurations of the other groups.
+        """
         self.cluster, self.node, self.storage, self.incarnation, self.address = cluster, node, storage, incarnation, address
         self.configuration = configuration
         self.engine = engine
@@ -32,21 +34,21 @@ class PeerIdentity:
         self.bootstrap = b""
         self.member = False
         self.client_address = ""
-        """Empty where the addresses of this node are not to be recorded."""
+        """The advertised client address. It is empty if this node's addresses must not be recorded."""
         self.quota_bytes = 0
         self.is_upgraded = False
-        """Whether the cluster has finished its upgrade to this release."""
+        """True if the cluster has finished its upgrade to this release."""
         self.cluster_id = ""
         self.record_cluster_id: Callable[[str], None] = lambda cluster_id: None
-        """Makes one durable that was learned from a peer. OSError."""
+        """Durably stores a cluster id that was learned from a peer. May raise OSError."""
         self.tls: NodeTls | None = None
-        """By which nodes prove their names to each other."""
+        """The TLS setup with which nodes authenticate each other."""
         self._claims: dict[NodeId, tuple[str, tuple[int, ...]]] = {}
-        """What members said of themselves when they were last let in: (storage, claim)."""
+        """The (storage, claim) that each member presented when it was last admitted."""
 
     @property
     def protocols(self) -> range:
-        """The versions that this node speaks now."""
+        """The protocol versions that this node currently supports."""
         return range(PROTOCOL_VERSION if self.is_upgraded else OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
 
     def hello_to(self, destination: NodeId, protocol: int = PROTOCOL_VERSION) -> Hello:
@@ -72,16 +74,19 @@ class PeerIdentity:
         return list(configuration.place) if mine is not None and mine.storage == self.storage else []
 
     def welcome(self, hello: Hello) -> Welcome:
-        """Let in, or refuse with an error that names both sides."""
+        """Admits a peer and returns the welcome message, or raises an error that names both nodes."""
         protocol = self.common_protocol(hello.source, hello.protocols)
         if hello.cluster != self.cluster:
-            raise BadRequest(f"{hello.source} belongs to cluster {hello.cluster!r}, {self.node} to {self.cluster!r}; check the addresses")
+            raise BadRequest(
+                f"{hello.source} belongs to cluster {hello.cluster!r}, but {self.node} belongs to {self.cluster!r}; check the addresses"
+            )
         if hello.destination not in (self.node, ANY_NODE):
-            raise BadRequest(f"{hello.source} looks for {hello.destination} here, but this is {self.node}; check the addresses")
+            raise BadRequest(f"{hello.source} expected {hello.destination} at this address, but this is {self.node}; check the addresses")
         if hello.engine != self.engine:
             raise BadRequest(
-                f"{hello.source} runs the engine {hello.engine}, {self.node} runs {self.engine}: all nodes of a cluster must run the same; "
-                "correct `engine` in the files, and start the corrected nodes with empty data directories"
+                f"{hello.source} runs the engine {hello.engine}, but {self.node} runs {self.engine}: all nodes of a cluster "
+                "must run the same engine; correct `engine` in the configuration files, and start the corrected nodes with "
+                "empty data directories"
             )
         if hello.destination != ANY_NODE:
             self.check_hello(hello)
@@ -93,43 +98,44 @@ class PeerIdentity:
         )
 
     def common_protocol(self, peer: NodeId, theirs: range) -> int:
-        """The highest version that both speak; BadRequest if there is none."""
+        """Returns the highest protocol version that both nodes support. Raises BadRequest if there is none."""
         ours = self.protocols
         highest = min(ours.stop, theirs.stop) - 1
         if highest in ours and highest in theirs:
             return highest
-        remedy = "only a release and the one before it work in one cluster, until `quorate upgrade finish`"
+        remedy = "only two consecutive releases can run in one cluster, and only until `quorate upgrade finish`"
         if highest == OLDER_PROTOCOL_VERSION:
-            remedy = f"the cluster of {self.node} has finished its upgrade, so install its release on {peer}. {_if_foreign(peer)}"
+            remedy = f"the cluster of {self.node} has finished its upgrade, so install the same release on {peer}. {_if_foreign(peer)}"
         raise BadRequest(f"{peer} speaks peer protocol {_versions(theirs)}, {self.node} speaks {_versions(ours)}: {remedy}")
 
     def check_hello(self, hello: Hello) -> None:
-        """What has to hold for as long as its connection lasts."""
+        """Checks the conditions that must hold for as long as the peer's connection is open."""
         self.common_protocol(hello.source, hello.protocols)
         self._check_cluster_id(hello.source, hello.storage, hello.cluster_id)
         self.check_storage(hello.source, hello.storage, hello.claim)
         is_anonymous_member = hello.claim and not hello.cluster_id
         if is_anonymous_member and self.is_upgraded and not self._is_member(hello.source, hello.storage):
-            # By the end of an upgrade all members know the id. This one joined some cluster under the older release.
+            # All members know the id by the end of an upgrade, so this peer joined some other cluster under the older release.
             raise BadRequest(f"{hello.source} is a member of a cluster whose id it does not know. {_if_foreign(hello.source)}")
 
     def check_welcome(self, peer: NodeId, welcome: Welcome) -> None:
-        """Before anything is sent to the peer."""
+        """Checks a peer's welcome before anything is sent to that peer."""
         self._check_cluster_id(peer, welcome.storage, welcome.cluster_id)
         self.check_storage(peer, welcome.storage)
         self.check_bootstrap(peer, welcome.bootstrap)
 
     def _check_cluster_id(self, peer: NodeId, storage: str, cluster_id: str) -> None:
-        """A node that joined later learns the id here, from a peer whose disk its own log names."""
+        """Checks the peer's cluster id. A node that joined later learns the id here, from a peer whose disk is listed in its own log."""
         if cluster_id in ("", self.cluster_id):
             return
         if self.cluster_id:
             raise BadRequest(
-                f"{peer} and {self.node} belong to two clusters named {self.cluster!r}, with the ids {cluster_id} and {self.cluster_id}: "
-                f"one was restored from a backup, or they began with different members. {_if_foreign(peer)}"
+                f"{peer} and {self.node} belong to different clusters named {self.cluster!r}, with the ids {cluster_id} and "
+                f"{self.cluster_id}: one was restored from a backup, or they were bootstrapped with different members. "
+                f"{_if_foreign(peer)}"
             )
         if self._is_member(peer, storage):
-            with suppress(OSError):  # the next hello brings it again
+            with suppress(OSError):  # The next hello carries the id again.
                 self.adopt_cluster_id(cluster_id)
 
     def adopt_cluster_id(self, cluster_id: str) -> None:
@@ -141,34 +147,37 @@ class PeerIdentity:
         return known is not None and known.storage == storage
 
     def check_bootstrap(self, peer: NodeId, bootstrap: bytes) -> None:
-        """Two nodes whose files named different initial members stand in two clusters of one name, and must not become one."""
+        """Rejects a peer that was bootstrapped with different members. It belongs to another cluster with the same name, and the two must
+        not merge.
+        """
         if not bootstrap or not self.bootstrap or bootstrap == self.bootstrap:
             return
         ours, theirs = (Configuration.decode(data, 0) for data in (self.bootstrap, bootstrap))
         if {(member.name, member.number) for member in ours.members} != {(member.name, member.number) for member in theirs.members}:
             raise BadRequest(
-                f"{peer} began its cluster with {', '.join(theirs.names)}, {self.node} with {', '.join(ours.names)}: their files named "
-                "different members. Correct the members in the files, and wipe the nodes that have begun a cluster of their own"
+                f"{peer} bootstrapped its cluster with {', '.join(theirs.names)}, but {self.node} with {', '.join(ours.names)}: "
+                "their configuration files listed different members. Correct the members in the files, and wipe the nodes that "
+                "have bootstrapped a separate cluster"
             )
 
     def unrecognized_in(self, hello: Hello) -> set[str]:
-        """The groups in which the peer's disk has no standing; what it says there is not heard."""
+        """Returns the groups that do not recognize the peer's disk. The peer's messages for those groups are dropped."""
         return {group for group, configuration in self._groups().items() if self.is_unrecognized(configuration, group, hello)}
 
     def is_unrecognized(self, configuration: Configuration, group: str, hello: Hello) -> bool:
-        """Whether the group knows this peer with another disk, and the peer knows nothing newer.
+        """Returns whether the group lists this peer with a different disk, and the peer claims no newer configuration.
 
-        A change of members is made group by group: a new disk that the default group has let in already may still stand
-        in for the lost one elsewhere, where it has forgotten what that one promised.
+        Membership changes are made one group at a time. A new disk that the default group has already admitted could otherwise act for the
+        lost disk in another group, without knowing what the lost disk promised.
         """
         known = configuration.get(hello.source)
         return known is not None and known.storage != hello.storage and tuple(hello.group_claims.get(group, ())) <= configuration.place
 
     def check_storage(self, peer: NodeId, storage: str, claim: Sequence[int] = ()) -> None:
-        """A node whose disk was replaced must not vote under its old name, unless a newer configuration than ours says so.
+        """Rejects a node whose disk was replaced, unless a newer configuration admits it. Such a node must not vote under its old name.
 
-        What a peer claimed when it was let in holds for dialling it too. A joiner that reads old configurations in the log it is
-        given meets its own leader's former disk there: it must still answer that leader, or it never gets to the newer one.
+        The claim that a peer made when it was admitted also applies when dialing it. A joining node that replays old configurations may
+        find its own leader's previous disk in them. It must still respond to that leader, or it would never reach the newer configuration.
         """
         configuration = self.configuration()
         disk, claimed = self._claims.get(peer, ("", ()))
@@ -177,8 +186,8 @@ class PeerIdentity:
         if known is None or known.storage == storage or newest > configuration.place:
             return
         raise BadRequest(
-            f"{peer} comes with storage {storage}, but the cluster knows it with {known.storage}: its disk was wiped or exchanged. "
-            f"Its votes and acks do not count; run `quorate member replace {peer}` to bring it back as a learner",
+            f"{peer} presents storage {storage}, but the cluster expects {known.storage}: its disk was wiped or replaced. Its "
+            f"votes and acknowledgements do not count; run `quorate member replace {peer}` to bring it back as a learner",
             replaced=peer,
         )
 
@@ -188,4 +197,4 @@ def _versions(spoken: range) -> str:
 
 
 def _if_foreign(peer: NodeId) -> str:
-    return f"If {peer} is left from a former cluster, start it with an empty data directory and run `quorate member replace {peer}`"
+    return f"If {peer} is left over from a previous cluster, start it with an empty data directory and run `quorate member replace {peer}`"

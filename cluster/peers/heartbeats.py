@@ -1,11 +1,13 @@
-"""Coalesced heartbeats: those that all groups send to one peer in the same turn are one frame.
+"""Coalesces the heartbeats that all groups send to one peer in the same turn into one frame.
 
-The rule: a row carries all that its message carries alone (term, commit, round ...), and is given to the core of its own group exactly as
-if it had come alone, to be judged by that group's term. Nothing follows from whether a group is in a frame.
+Each row carries every field of its message (term, commit, round and so on). It is delivered to its group's core exactly as if it had
+arrived alone, and is checked against that group's term. The presence or absence of a group in a frame has no meaning.
 
-CockroachDB coalesces the heartbeats of its ranges in this way; there they wait for the next timer of their store. Here nothing waits:
-all groups count the same ticks and send heartbeats at the same ones (TermOptions.heartbeats_aligned), so a turn of the node (turns.py)
-has all of them. On the wire: ["b", [tag, crc32, rows]], rows = msgpack [[group, *fields of the message], ...].
+CockroachDB coalesces the heartbeats of its ranges in the same way, but there they wait for the store's next timer. Here nothing waits. All
+groups count the same ticks and send heartbeats on the same ticks (TermOptions.heartbeats_aligned), so one turn of the node (turns.py) has
+all of them.
+
+Wire format: ["b", [tag, crc32, rows]], where rows = msgpack [[group, *fields of the message], ...].
 """
 
 import asyncio
@@ -19,13 +21,13 @@ from quorate.cluster.wire.rpc import NOTIFICATION, Outbox, pack
 from quorate.protocols.core import TAGS, Message
 
 ROWS_MAX = 4096
-"""In one frame: some 100 kB, which delay what follows them by less than a millisecond on a slow network."""
+"""The maximum number of rows in one frame. That is about 100 kB, which delays later frames by less than a millisecond on a slow network."""
 
 _pack_rows: Callable[[object], bytes] = Packer(autoreset=True).pack
 
 
 class HeartbeatBatch:
-    """The heartbeats to one peer in this turn, and the answers to its own: a frame for each kind of message."""
+    """Collects the heartbeats and heartbeat responses for one peer during a turn, and sends one frame per message type."""
 
     def __init__(self, outbox: Outbox, send: Callable[[bytes], None]) -> None:
         self._outbox = outbox
@@ -46,27 +48,27 @@ class HeartbeatBatch:
 
 
 def pack_message(group: str, message: Message) -> bytes:
-    """A message in a frame of its own."""
+    """Packs a single message into its own frame."""
     payload = encode(message)
     return pack((NOTIFICATION, "m", (group, zlib.crc32(payload), payload)))
 
 
 def pack_heartbeats(kind: type[Message], rows: list[tuple[str, Message]]) -> bytes:
-    """One frame of messages of one kind, each with its group."""
+    """Packs messages of one type, each with its group, into one frame."""
     row = schema_of(kind).row
     payload = _pack_rows([(group, *row(message)) for group, message in rows])
     return pack((NOTIFICATION, "b", (kind.tag, zlib.crc32(payload), payload)))
 
 
 def unpack_heartbeats(tag: int, payload: bytes) -> Iterator[tuple[str, Message]]:
-    """The messages of a frame, with their groups; ValueError if they are none."""
+    """Yields the messages of a frame with their groups. Raises ValueError if the frame is malformed."""
     kind = TAGS.get(tag)
     if kind is None or not kind.is_heartbeat:
-        raise ValueError(f"messages of tag {tag} do not travel together")
+        raise ValueError(f"messages with tag {tag} cannot be coalesced")
     try:
         rows = unpackb(payload, use_list=False, raw=False)
     except ValueError as problem:
-        raise ValueError(f"not msgpack rows: {problem or type(problem).__name__}") from None
+        raise ValueError(f"the rows are not valid msgpack: {problem or type(problem).__name__}") from None
     if type(rows) is not tuple:
         raise ValueError("expected rows of [group, *fields]")
     build = schema_of(kind).build

@@ -1,7 +1,8 @@
-"""Finds the members by the setting `discover`: in SRV records (RFC 2782), or in a file that something else writes.
+"""Discovers the members according to the `discover` setting, from SRV records (RFC 2782) or from a file that another program writes.
 
-The rule: what is found is complete only with exactly the expected number of nodes, this one among them. Nodes are counted, not records:
-each address is asked who is there. Numbers follow from the order of the names, so all that find the same members give them the same.
+A result is complete only if it has exactly the expected number of nodes, including this one. Nodes are counted rather than records, by
+asking each address which node is there. Member numbers follow the order of the names, so all nodes that find the same members assign the
+same numbers.
 """
 
 import asyncio
@@ -24,15 +25,15 @@ if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
 
 AGAIN_S = 2.0
-"""Between two searches of a member that does not reach all the others."""
+"""The interval between searches by a member that cannot reach all other members."""
 
 
 class Found(NamedTuple):
-    """The members so far."""
+    """The members that have been found so far."""
 
     members: dict[NodeId, MemberConfig]
     problem: str = ""
-    """Why no cluster may be formed of them; empty if one may."""
+    """The reason why these members cannot bootstrap a cluster, or an empty string if they can."""
 
 
 class MembersFile(Section):
@@ -40,7 +41,7 @@ class MembersFile(Section):
 
 
 class MemberDiscovery:
-    """Each search asks anew; none raises."""
+    """Finds the members. Searches are never cached, and report problems in their result instead of raising them."""
 
     def __init__(self, config: DiscoverConfig, identity: PeerIdentity, resolve: Resolve) -> None:
         self._config = config
@@ -51,20 +52,20 @@ class MemberDiscovery:
         config = self._config
         members, problem = await (self._from_dns(str(config.dns)) if config.file is None else asyncio.to_thread(_from_file, config.file))
         if not problem and config.expect not in (None, len(members)):
-            problem = f"names {', '.join(members) or 'nobody'}, but discover.expect is {config.expect}"
+            problem = f"lists {', '.join(members) or 'no members'}, but discover.expect is {config.expect}"
         if not problem and self._identity.node not in members:
-            problem = f"names {', '.join(members) or 'nobody'}, but not {self._identity.node}"
+            problem = f"lists {', '.join(members) or 'no members'}, but not {self._identity.node}"
         return Found(members, problem and f"{config.file or config.dns} ({problem})")
 
     async def keep_finding(self, network: PeerNetwork) -> None:
-        """For a node that is part of the cluster: where all members moved at once, nothing else tells where they are."""
+        """Repeats the search while any link is down. If all members moved at once, this is the only way to find them."""
         while True:
             await asyncio.sleep(AGAIN_S)
             if not all(link.is_up for link in network.links.values()):
                 network.set_listed({name: member.peer for name, member in (await self.find()).members.items()})
 
     async def _from_dns(self, service: str) -> Found:
-        from dns.exception import DNSException  # a node without `discover` starts faster without it
+        from dns.exception import DNSException  # Imported lazily, so that a node without `discover` starts faster.
 
         try:
             resolver = self._resolver()
@@ -73,14 +74,14 @@ class MemberDiscovery:
             return Found({}, str(error))
         targets = sorted({(record.target.to_text(omit_final_dot=True), record.port) for record in records})
         if len(targets) > NUMBER_MAX:
-            return Found({}, f"has {len(targets)} records, more than a cluster has members")
+            return Found({}, f"has {len(targets)} records, which exceeds the maximum cluster size")
         nodes: dict[NodeId, Welcome] = {}
         problems: list[str] = []
         for target, answer in zip(targets, await asyncio.gather(*(self._ask(resolver, *target) for target in targets))):
             if isinstance(answer, str):
                 problems.append(f"{join_address(*target)}: {answer}")
             elif nodes.setdefault(answer.node, answer).storage != answer.storage:
-                problems.append(f"two nodes call themselves {answer.node}")
+                problems.append(f"two nodes are named {answer.node}")
         members = {
             name: MemberConfig(number=number, peer=nodes[name].address, client=nodes[name].client_address)
             for number, name in enumerate(sorted(nodes), 1)
@@ -98,7 +99,7 @@ class MemberDiscovery:
         return resolver
 
     async def _ask(self, resolver: "Resolver", host: str, port: int) -> Welcome | str:
-        """Who is there, or why that is not known."""
+        """Returns the welcome of the node at this address, or the reason why it could not be obtained."""
         from dns.exception import DNSException
 
         async def by_server(host: str, port: int) -> list[Address]:
@@ -107,16 +108,16 @@ class MemberDiscovery:
         resolve = self._resolve if self._config.server is None else by_server
         try:
             stream, welcome = await say_hello(self._identity, ANY_NODE, join_address(host, port), resolve=resolve)
-            stream.close("only asked")
+            stream.close("query complete")
             checked_dialable(welcome.address)
             checked_dialable(welcome.client_address)
         except (OSError, ValueError, DNSException, QuorateError) as error:
-            return str(error) or "no answer"
+            return str(error) or "no response"
         return welcome
 
 
 def member_file_problems(config: DiscoverConfig) -> list[str]:
-    """Returns one sentence for each mistake in `discover.file`. A file that does not exist is none, because it may appear later."""
+    """Returns a message for each error in `discover.file`. A missing file is not an error, because it may be created later."""
     if config.file is None or not os.path.exists(config.file):
         return []
     found = _from_file(config.file)

@@ -1,10 +1,10 @@
-"""Connections between nodes: one outgoing link to each peer, and one incoming connection from each.
+"""Connections between nodes. Each node has one outbound link to each peer, and one inbound connection from each.
 
-A node sends to a peer on the connection that it opened itself, and receives on the one that the peer opened. A link opens with `hello`
-(hello.py); afterwards it carries notifications ["m", [group, crc32, payload]], and heartbeats of many groups together (heartbeats.py).
-Best effort: a full or closed link drops and counts, it never blocks.
+A node sends on the connection that it opened, and receives on the one that the peer opened. A link starts with a `hello` (hello.py). It
+then carries notifications of the form ["m", [group, crc32, payload]], and coalesced heartbeats (heartbeats.py). Delivery is best effort. A
+full or closed link never blocks, but drops the message and counts it.
 
-A link tries each address that its peer may have, in turn. Any is safe, because hello checks the cluster, the name and the disk.
+A link tries each known address of its peer in turn. This is safe because the handshake verifies the cluster, the name and the disk.
 """
 
 import asyncio
@@ -28,28 +28,28 @@ from quorate.logs import logger
 from quorate.protocols.core import Configuration, Message, NodeId
 
 LINK_QUEUE_MAX = 32 << 20
-"""Unsent bytes of one link beyond which messages are dropped: two full windows of the engine."""
+"""The number of unsent bytes on a link above which messages are dropped. It equals two full replication windows."""
 REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
-"""Between attempts to connect; a peer that connects to this node is connected to at once."""
+"""The backoff between connection attempts. A peer that connects to this node is dialed back immediately."""
 REFUSED_PAUSE_S = 2.0
-"""After a refusal, which mostly lasts until an operator has done something."""
+"""The delay after a refusal, which usually persists until an operator intervenes."""
 UNFINISHED_S_MAX = 4.0
-"""For one frame; the largest are snapshot chunks and full batches."""
+"""The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
 LOW_DISK_PROTOCOL = 6
-"""The version that brought the notification "low_disk"."""
+"""The protocol version that introduced the "low_disk" notification."""
 NONMEMBERS_MAX = 64
-"""Links to nodes that connected to this one and are in no configuration known here yet."""
+"""The maximum number of links to nodes that have connected but are not yet in any configuration that this node knows."""
 
 
 class PeerInbound(Stream):
-    """A connection that a peer opened: hello first, then messages."""
+    """A connection that a peer opened. It carries a hello, followed by messages."""
 
     def __init__(self, network: "PeerNetwork") -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX)
         self._network = network
         self.hello: Hello | None = None
         self.unrecognized_in: set[str] = set()
-        """Groups whose members do not include its disk: messages for these are not delivered."""
+        """The groups that do not recognize the peer's disk. Messages for these groups are not delivered."""
         self._hello_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -64,7 +64,7 @@ class PeerInbound(Stream):
 
     def _end_without_hello(self) -> None:
         if self.hello is None:
-            self.close(f"no hello within {HELLO_S_MAX:g} s")
+            self.close(f"no hello received within {HELLO_S_MAX:g} s")
 
     def _on_closed(self, error: Exception | None) -> None:
         if self._hello_timer is not None:
@@ -79,12 +79,12 @@ class PeerInbound(Stream):
             case [2, "m", [str(group), int(crc), bytes(payload)]]:
                 if zlib.crc32(payload) != crc:
                     self._network.corrupt_count += 1
-                    raise ProtocolError(f"a message of {len(payload)} bytes from {self.hello.source} has a wrong checksum")
+                    raise ProtocolError(f"a message of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
                 self._receive(self.hello.source, group, decode(payload))
             case [2, "b", [int(tag), int(crc), bytes(payload)]]:
                 if zlib.crc32(payload) != crc:
                     self._network.corrupt_count += 1
-                    raise ProtocolError(f"messages of {len(payload)} bytes from {self.hello.source} have a wrong checksum")
+                    raise ProtocolError(f"a heartbeat frame of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
                 for group, message in unpack_heartbeats(tag, payload):
                     self._receive(self.hello.source, group, message)
             case [2, "low_disk", _]:
@@ -107,16 +107,18 @@ class PeerInbound(Stream):
                     self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
                     self.close(refusal.message)
             case _:
-                raise ProtocolError(f"a peer connection opens with hello, not {frame!r:.100}")
+                raise ProtocolError(f"a peer connection must start with hello, got {frame!r:.100}")
 
     def _read_hello(self, version: int, row: list[object]) -> Hello:
         try:
             hello = from_row(Hello, row)
         except ProtocolError:
-            self._network.identity.common_protocol("the caller", range(version, version + 1))  # the likelier reason, and it is told
+            self._network.identity.common_protocol("the caller", range(version, version + 1))  # A version mismatch is the likelier cause.
             raise
         if not hello.is_sound:
-            raise ProtocolError(f"a hello claims places of configurations, not {hello.claim!r:.50} and {hello.group_claims!r:.100}")
+            raise ProtocolError(
+                f"the claims in a hello must be (term, index) pairs, got {hello.claim!r:.50} and {hello.group_claims!r:.100}"
+            )
         return hello
 
     def _let_in(self, request_id: int, hello: Hello) -> None:
@@ -130,7 +132,7 @@ class PeerInbound(Stream):
             raise
         self.send(pack((RESPONSE, request_id, None, to_row(replace(welcome, connected=self._network.announced())))))
         if hello.destination == ANY_NODE:
-            self.close("only asked")
+            self.close("query complete")
             return
         self.hello = hello
         self.unrecognized_in = identity.unrecognized_in(hello)
@@ -138,24 +140,24 @@ class PeerInbound(Stream):
 
 
 class PeerLink:
-    """The outgoing link to one peer: connects, reconnects, drops what it cannot send."""
+    """The outbound link to one peer. It reconnects automatically, and drops messages that it cannot send."""
 
     def __init__(self, network: "PeerNetwork", peer: NodeId, addresses: list[str]) -> None:
         self._network = network
         self._queue_max = network.link_queue_max
         self.peer = peer
         self.addresses = addresses
-        """Where the peer may be, the likeliest first."""
+        """The candidate addresses of the peer, with the most likely one first."""
         self.address = addresses[0]
-        """The one that is connected, being tried, or next."""
+        """The address that is connected, is being tried, or will be tried next."""
         self._stream: PeerOutbound | None = None
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
         self.protocol = 0
-        """The version that is spoken while it is up."""
+        """The protocol version in use while the link is up."""
         self.dropped_count = 0
         self.refusal = ""
-        """Why the peer refuses this node, or this node refuses the peer; empty if neither."""
+        """The reason why either node refuses the other, or an empty string if neither does."""
         self.task = asyncio.get_running_loop().create_task(self._keep_connected(), name=f"link to {peer}")
 
     @property
@@ -175,7 +177,7 @@ class PeerLink:
         self._dial_now.set()
 
     def drop(self, because: str) -> None:
-        """Close the connection; a new one is opened and checked."""
+        """Closes the connection, so that a new one is opened and verified."""
         if self._stream is not None:
             self._stream.abort(because)
 
@@ -192,7 +194,7 @@ class PeerLink:
                 pass
 
     async def _try_addresses(self, pause: float) -> float:
-        """Until one gave a connection, and that has ended. The pause that follows `pause`."""
+        """Tries each address until one connects, and waits for that connection to close. Returns the backoff that follows `pause`."""
         refusals: list[str] = []
         for address in self.addresses:
             self.address = address
@@ -202,7 +204,7 @@ class PeerLink:
             except (OSError, TimeoutError):
                 continue
             except (QuorateError, ValueError) as error:
-                # ValueError: an address that no resolver takes. Not caught, it would end this task, and the link for ever.
+                # ValueError means that the address is invalid. If it were not caught, it would end this task and the link permanently.
                 refusals.append(str(error))
         if not refusals:
             return REDIAL_BACKOFF_S.after(pause)
@@ -222,13 +224,13 @@ class PeerLink:
             await stream.ended
         finally:
             was_up, self._stream = self._stream is not None, None
-            stream.abort("link given up")
+            stream.abort("the link was closed")
             if was_up:
                 self._network.on_link(self.peer, False)
 
 
 class PeerNetwork:
-    """All peer connections of a node, for all its groups."""
+    """All peer connections of a node, shared by all its groups."""
 
     def __init__(
         self,
@@ -244,12 +246,14 @@ class PeerNetwork:
         coalesces: bool = True,
         refusal: Callable[[int], str] = lambda descriptor: "",
     ) -> None:
-        """`refusal` says why the connection of this socket cannot be accepted; empty if it can."""
+        """`refusal` takes a socket's file descriptor and returns the reason for refusing the connection, or an empty string to
+        accept it.
+        """
         self.identity = identity
         self.refusal = refusal
         self.coalesces = coalesces
         self._routes = routes or {}
-        """Where to connect to a peer in place of its advertised address."""
+        """The addresses to dial instead of the peers' advertised addresses."""
         self.rng = rng or Random()
         self.resolve = resolve
         self.outbox = outbox or Outbox()
@@ -259,19 +263,19 @@ class PeerNetwork:
         self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
         self.links: dict[NodeId, PeerLink] = {}
         self.inbound: dict[PeerInbound, None] = {}
-        """Connections that peers opened, oldest first."""
+        """The connections that peers opened, oldest first."""
         self._wanted: dict[NodeId, str] = {}
-        """The members, with their recorded addresses."""
+        """The members and their recorded addresses."""
         self._listed: Mapping[NodeId, str] = {}
         self._last_hellos: dict[NodeId, Hello] = {}
-        """Of the peers that have links."""
+        """The last hello from each peer that has a link."""
         self._told: dict[NodeId, str] = {}
         """The latest address of each peer as reported by other nodes."""
         self.on_heard: Callable[[], None] = lambda: None
         """Called after each hello."""
         self.corrupt_count = 0
         self.strange_count = 0
-        """Messages not delivered, because their sender's disk is not a member of their group."""
+        """The number of messages that were dropped because their group does not recognize the sender's disk."""
         self.sent_count = 0
         self.frame_count = 0
         self.byte_count = 0
@@ -284,17 +288,17 @@ class PeerNetwork:
     async def listen(self, address: str, *, backlog: int = 100) -> None:
         host, port = split_address(address)
         hosts = await hosts_to_listen_on(host, self.resolve)
-        refusal = BadRequest(f"{self.identity.node} speaks TLS to its peers: set tls.mode and the files of [tls] on every node")
+        refusal = BadRequest(f"{self.identity.node} requires TLS from its peers; set tls.mode and the [tls] files on every node")
         served = Port(lambda: PeerInbound(self), self.refusal, pack((RESPONSE, 0, to_wire(refusal), None)), needs_certificate=True)
         self._server = await listen(served, hosts, port, tls=self.identity.tls, backlog=backlog)
 
     @property
     def port(self) -> int | None:
-        """Where this node listens; None if it does not."""
+        """The port that this node listens on, or None if it is not listening."""
         return self._server.sockets[0].getsockname()[1] if self._server is not None and self._server.sockets else None
 
     async def close(self) -> None:
-        """Close all connections in both directions."""
+        """Closes all inbound and outbound connections."""
         if self._server is not None:
             self._server.close()
         tasks = [link.task for link in self.links.values()]
@@ -303,10 +307,10 @@ class PeerNetwork:
         await asyncio.gather(*tasks, return_exceptions=True)
         self.links.clear()
         for connection in list(self.inbound):
-            connection.close("this node stops")
+            connection.close("this node is shutting down")
 
     def connect(self, peers: Mapping[NodeId, str]) -> None:
-        """Keep links to these peers (name -> address), and to nonmembers while they are connected."""
+        """Maintains links to these peers, given as a map from name to address, and to nonmembers for as long as they are connected."""
         self._wanted = {name: address for name, address in peers.items() if name != self.identity.node}
         connected = self.hellos()
         for name in [name for name in self.links if name not in self._wanted and name not in connected]:
@@ -315,20 +319,20 @@ class PeerNetwork:
             self._update_link(name)
 
     def set_listed(self, peers: Mapping[NodeId, str]) -> None:
-        """Where this node's settings say that peers are."""
+        """Sets the peer addresses that come from this node's settings."""
         self._listed = peers
         self.connect(self._wanted)
 
     def hellos(self) -> dict[NodeId, Hello]:
-        """The newest of each peer that is connected."""
+        """Returns the latest hello of each connected peer."""
         return {connection.hello.source: connection.hello for connection in self.inbound if connection.hello is not None}
 
     def quotas(self) -> dict[NodeId, int]:
-        """Returns the storage quota that each peer announced last. It outlasts the connection, because the peer has to catch up later."""
+        """Returns the storage quota that each peer last announced. It is kept after a disconnect, because the peer must catch up later."""
         return {name: hello.quota_bytes for name, hello in self._last_hellos.items()}
 
     def announced(self) -> dict[NodeId, str]:
-        """The addresses of the connected peers. Peers behind a proxy announce none, because their own addresses would bypass it."""
+        """Returns the addresses of the connected peers. Peers behind a proxy announce none, because their own addresses would bypass it."""
         return {name: hello.address for name, hello in self.hellos().items() if hello.client_address}
 
     def on_told(self, addresses: Mapping[NodeId, object]) -> None:
@@ -339,7 +343,7 @@ class PeerNetwork:
 
     def _addresses_of(self, peer: NodeId) -> list[str]:
         if peer in self._routes:
-            return [self._routes[peer]]  # and no other: a proxy that refuses connections must not be bypassed
+            return [self._routes[peer]]  # Use only the route, because a proxy that refuses connections must not be bypassed.
         addresses = [known[peer] for known in (self._wanted, self._listed, self._told) if peer in known]
         if (hello := self._last_hellos.get(peer)) is not None:
             is_first = hello.client_address or peer not in self._wanted
@@ -347,7 +351,7 @@ class PeerNetwork:
         return list(dict.fromkeys(addresses))
 
     def _update_link(self, peer: NodeId, *, is_heard: bool = False) -> None:
-        """A link begins anew where another address has become the likeliest: at the one before, it might wait for a timeout."""
+        """Creates or updates the link to a peer. A link restarts if its preferred address changes, because it could hang on the old one."""
         addresses, link = self._addresses_of(peer), self.links.get(peer)
         if link is not None:
             has_news = addresses[0] != link.addresses[0] or (is_heard and not link.is_up)
@@ -363,7 +367,7 @@ class PeerNetwork:
         self._told.pop(peer, None)
 
     def groups_known(self) -> None:
-        """The further groups are loaded: find out whose messages they accept, and say hello again where that was done before."""
+        """Updates which peers each group accepts after the additional groups are loaded, and repeats the handshake on existing links."""
         for connection in self.inbound:
             if connection.hello is not None:
                 connection.unrecognized_in = self.identity.unrecognized_in(connection.hello)
@@ -371,10 +375,10 @@ class PeerNetwork:
 
     def say_hello_again(self) -> None:
         for link in self.links.values():
-            link.drop("its hello is out of date")
+            link.drop("the hello on this link is out of date")
 
     def group_changed(self, group: str, configuration: Configuration) -> None:
-        """A further group has another configuration: find out whose messages it accepts."""
+        """Updates which peers an additional group accepts after its configuration has changed."""
         for connection in self.inbound:
             if connection.hello is None:
                 continue
@@ -384,7 +388,7 @@ class PeerNetwork:
                 connection.unrecognized_in.discard(group)
 
     def configuration_changed(self) -> None:
-        """Close what the default group's new configuration no longer accepts; refused links are tried again at once."""
+        """Closes the connections that the default group's new configuration does not accept, and retries refused links immediately."""
         for connection in list(self.inbound):
             if connection.hello is not None:
                 try:
@@ -395,12 +399,12 @@ class PeerNetwork:
             link.dial_now()
 
     def is_up(self, peer: NodeId) -> bool:
-        """Whether the link to this peer is open."""
+        """Returns whether the link to this peer is open."""
         link = self.links.get(peer)
         return link is not None and link.is_up
 
     def send(self, group: str, to: NodeId, message: Message) -> None:
-        """Best effort. The same message object to several peers is encoded once."""
+        """Sends a message on a best-effort basis. A message object that is sent to several peers in a row is encoded only once."""
         link = self.links.get(to)
         if link is None:
             return
@@ -414,13 +418,17 @@ class PeerNetwork:
         link.send(self._last_frame)
 
     def tell_low_disk(self) -> None:
-        """See disk_reserve.py. A peer of the older protocol would close the connection."""
+        """Notifies the peers that this node is low on disk (disk_reserve.py). Older peers are skipped, because they would close the
+        connection.
+        """
         for link in self.links.values():
             if link.is_up and link.protocol >= LOW_DISK_PROTOCOL:
                 link.send(pack((NOTIFICATION, "low_disk", ())))
 
     def on_hello(self, hello: Hello) -> None:
-        """A peer connected, so it is up: connect to it now. It may be no member known here, such as a leader that adds this node."""
+        """Dials a peer that has just connected, since it is evidently up. It may be unknown here, such as a leader that is adding this
+        node.
+        """
         if hello.source in self.links or len(self.links) < len(self._wanted) + NONMEMBERS_MAX:
             self._last_hellos[hello.source] = hello
             self._update_link(hello.source, is_heard=True)
@@ -430,11 +438,11 @@ class PeerNetwork:
     def on_inbound_closed(self, connection: PeerInbound) -> None:
         self.inbound.pop(connection, None)
         source = connection.hello.source if connection.hello is not None else None
-        # A peer that came back after a silent partition has a newer connection, and needs answers to that one.
+        # A peer that returns after a silent partition has a newer connection, and still needs responses.
         stays = any(other.hello is not None and other.hello.source == source for other in self.inbound)
         link = self.links.get(source) if source is not None and not stays else None
         if link is not None and not link.is_up:
-            # Its last messages may have come after the link to it was lost, so that the groups count it as alive.
+            # The peer's last messages may have arrived after the link to it was lost, so the groups may consider it alive.
             self._on_lost(link.peer)
         if link is not None and link.peer not in self._wanted:
             self._forget(link.peer)
@@ -449,7 +457,7 @@ class PeerNetwork:
 
 
 class GroupTransport:
-    """One group's Transport over the node's peer connections."""
+    """The Transport of one group, which uses the node's peer connections."""
 
     def __init__(self, network: PeerNetwork, group: str) -> None:
         self._network = network

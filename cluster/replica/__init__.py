@@ -1,1 +1,1 @@
-"""One member of one group: it drives the engine, applies committed entries, answers requests and takes snapshots."""
+"""A replica is one member of one group. It drives the engine, applies committed entries, handles requests and takes snapshots."""

@@ -1,7 +1,7 @@
-"""Applies what is committed, in order, in slices, and answers reads once the state is new enough.
+"""Applies committed entries in order and in short slices, and serves reads once the state is recent enough.
 
-A slice is about 2 ms, so that a long catch-up never costs an election. An unexpected exception of the machine stops the
-replica at once: if it skipped an entry, its state would differ from that of the others.
+A slice lasts about 2 ms, so that a long catch-up never causes an election. An unexpected exception from the state machine stops the replica
+immediately, because skipping an entry would make its state diverge from the other replicas.
 """
 
 import asyncio
@@ -15,20 +15,20 @@ from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
 
 SLICE_S = 0.002
-# Entries between two looks at the time.
+# The number of entries to apply between checks of the clock.
 STRIDE = 32
 ENTRY_BYTES = 230
-"""The memory that a log entry takes beyond its data."""
+"""The memory overhead of a log entry, in addition to its data."""
 
 
 class Responder(Protocol):
-    """Where an answer goes: a client's connection, or a local caller. Late answers to a closed connection are dropped there."""
+    """The recipient of a response: a client connection or a local caller. A closed connection discards late responses."""
 
     @property
     def takes_more(self) -> bool: ...
 
     def defer(self, work: Callable[[], None]) -> None:
-        """Do `work` once it takes more."""
+        """Calls `work` once the responder can accept more responses."""
 
     def reply(self, request_id: int, result: object) -> None: ...
 
@@ -36,11 +36,11 @@ class Responder(Protocol):
 
 
 Waiter = tuple[Responder, int, int]
-"""A proposal that waits for its answer, its id, and its memory in bytes. A named tuple would be much slower to make."""
+"""A pending proposal: its responder, its request id and its memory size in bytes. A named tuple would be much slower to create."""
 
 
 class Read(NamedTuple):
-    """One read that waits for its barrier: bytes for the machine's `query`, or a function to call."""
+    """A read that is waiting for its barrier. `query` is either the input to the state machine's `query` or a function to call."""
 
     responder: Responder
     request_id: int
@@ -48,7 +48,7 @@ class Read(NamedTuple):
 
 
 class _Steps:
-    """An iterator's steps, and afterwards what it returned, if it is a generator that returned something."""
+    """Iterates over a generator and keeps its return value, if any."""
 
     def __init__(self, steps: Iterator[None]) -> None:
         self._steps = cast("Generator[None, None, Iterator[None] | None]", steps)
@@ -59,7 +59,7 @@ class _Steps:
 
 
 class Applier:
-    """The state machine of one replica and the two queues before it: entries, and reads that wait for an index."""
+    """The state machine of one replica, with its queues of committed entries and of reads that are waiting for an index."""
 
     def __init__(
         self,
@@ -73,16 +73,16 @@ class Applier:
         self.machine = machine
         self._work_s = work_s
         self.waiting: dict[Token, Waiter] = {}
-        """Proposals of this node by origin, oldest first."""
+        """This node's pending proposals by origin, oldest first."""
         self.waiting_reads = 0
-        """Reads whose index is not applied yet."""
+        """The number of reads whose index has not been applied yet."""
         self.unreported_bytes = 0
-        """The memory of what was applied since the owner last reset this count."""
+        """The memory size of the entries applied since the owner last reset this count."""
         self.index = 0
-        """Everything up to here is applied."""
+        """The index of the last applied entry."""
         self.term = 0
         self._initial = self.configuration = initial
-        """As of `index`: the bootstrap one until an entry or a snapshot brings another."""
+        """The configuration as of `index`. It is the bootstrap configuration until an entry or a snapshot replaces it."""
         self._queue: deque[Entry] = deque()
         self._queued_index = 0
         self._reads: deque[tuple[int, list[Read]]] = deque()
@@ -90,20 +90,20 @@ class Applier:
         self._on_failed = on_failed
         self._wake = wake
         self._holds = 0
-        """Restorations and freezes under way: meanwhile nothing is applied, commits queue."""
+        """The number of restores and freezes in progress. While there are any, committed entries are queued instead of applied."""
         self._released = asyncio.Event()
         self._expected: Snapshot | None = None
-        """The newest snapshot that the state is to become."""
+        """The newest snapshot that the state is being restored from."""
         self._stopped = False
 
     @property
     def backlog(self) -> int:
-        """Entries committed and not yet applied."""
+        """The number of entries that are committed but not yet applied."""
         return len(self._queue)
 
     @property
     def waiting_bytes(self) -> int:
-        """The memory of this node's proposals that have no outcome yet."""
+        """The memory size of this node's pending proposals."""
         return sum([size for _, _, size in self.waiting.values()])
 
     def enqueue(self, entries: list[Entry]) -> None:
@@ -111,12 +111,12 @@ class Applier:
         self._queued_index = entries[-1].index
 
     def read(self, index: int, reads: list[Read]) -> None:
-        """Answer these once `index` is applied."""
+        """Serves the reads once `index` has been applied."""
         self._reads.append((index, reads))
         self.waiting_reads += len(reads)
 
     def run(self) -> None:
-        """One slice; asks to be woken for the next. The driver calls it at the end of every turn."""
+        """Applies one slice of entries, and requests another turn if more remain. The driver calls this at the end of every turn."""
         if self._stopped or self._holds:
             return
         if self._queue:
@@ -138,7 +138,7 @@ class Applier:
             for _ in range(min(STRIDE, len(queue))):
                 entry = queue.popleft()
                 self.unreported_bytes += len(entry.data) + ENTRY_BYTES
-                if entry.kind == 0:  # Kind.COMMAND, spelled out: this line runs for every write
+                if entry.kind == 0:  # Kind.COMMAND, inlined because this line runs for every write.
                     result = apply(entry)
                     if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
                         responder, request_id, _ = waiter
@@ -151,7 +151,7 @@ class Applier:
                 return
 
     def _apply_own(self, entry: Entry) -> None:
-        """An entry that is no command: a configuration, or empty."""
+        """Applies an entry that is not a command, meaning a configuration or an empty entry."""
         if entry.kind == Kind.CONFIGURATION:
             self.configuration = Configuration.decode(entry.data, entry.index)
         if entry.origin != NO_ORIGIN and (waiter := self.waiting.pop(entry.origin, None)) is not None:
@@ -170,7 +170,7 @@ class Applier:
         self._reads = later
 
     def answer(self, read: Read) -> None:
-        """From the state as it is now; for a client that does not take its answers, from the state as it is when it does."""
+        """Serves a read from the current state. If the client is not reading its responses, the read is deferred until it does."""
         if not read.responder.takes_more:
             read.responder.defer(lambda: self.answer(read))
             return
@@ -181,42 +181,47 @@ class Applier:
         except QuorateError as error:
             read.responder.fail(read.request_id, error)
         except Exception as error:
-            # A query changes nothing, so a broken one harms only its caller.
+            # A query changes nothing, so a failing query affects only its caller.
             read.responder.fail(read.request_id, BadRequest(f"the query failed: {error!r}"))
 
     def needs(self, snapshot: Snapshot) -> bool:
-        """Whether the snapshot is ahead of everything that was committed here."""
+        """Returns whether the snapshot is ahead of everything that has been committed on this node."""
         return snapshot.index > max(self.index, self._queued_index)
 
     def start_again(self, snapshot: Snapshot) -> None:
-        """As `expect`, for a snapshot that may be older than what is applied. Waiting reads fail: their index is of another history."""
+        """Like `expect`, for a snapshot that may be older than the applied state. Pending reads fail, because their indexes refer to
+        another history.
+        """
         self.expect(snapshot)
         self.index, self.term = snapshot.index, snapshot.term
         given_up, self._reads = self._reads, deque()
         for _, reads in given_up:
             self.waiting_reads -= len(reads)
             for read in reads:
-                read.responder.fail(read.request_id, Unavailable("this node gave up its history; ask again"))
+                read.responder.fail(read.request_id, Unavailable("this node has discarded its log history; retry the read"))
 
     def expect(self, snapshot: Snapshot) -> None:
-        """The state will be this snapshot's: what is queued is part of it, what is committed from now on comes after it."""
+        """Prepares to restore this snapshot. Queued entries are dropped because it contains them, and later commits are applied
+        after it.
+        """
         self._hold()
         self._expected = snapshot
         self._queue.clear()
         self._queued_index = snapshot.index
-        # Their entries may be part of the snapshot, and are then never applied here one by one: their callers would wait for ever.
-        self._fail_waiting(Uncertain(f"a snapshot up to entry {snapshot.index} took the place of the log; it may have been written"))
+        # The snapshot may contain the entries of pending proposals. Those would never be applied individually, so their callers would wait
+        # forever.
+        self._fail_waiting(Uncertain(f"a snapshot up to entry {snapshot.index} replaced the log; the command may have been applied"))
 
     async def restore(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
-        """Replace the state by that of the snapshot expected, stepwise; stale reads of the old state go on until the swap."""
-        assert self._holds, "expect the snapshot first"
+        """Replaces the state with the expected snapshot, in steps. Stale reads use the old state until the swap."""
+        assert self._holds, "expect() must be called first"
         steps = _Steps(self.machine.restore(chunks))
         for _ in steps:
             await asyncio.sleep(0)
             if self._stopped:
                 return
             if snapshot is not self._expected:
-                # A newer one is being restored at the same time: the older must not end last.
+                # A newer snapshot is being restored concurrently, and the older one must not finish last.
                 self._release()
                 return
         self.index, self.term = snapshot.index, snapshot.term
@@ -239,11 +244,11 @@ class Applier:
 
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
-        """Nothing is applied inside; commits and reads queue."""
+        """Pauses applying inside the block. Commits and reads are queued."""
         while self._holds and not self._stopped:
             await self._released.wait()
         if self._stopped:
-            raise Unavailable("this replica stopped")
+            raise Unavailable("this replica has stopped")
         self._hold()
         try:
             yield
@@ -257,7 +262,7 @@ class Applier:
             responder.fail(request_id, error)
 
     def give_up_until(self, token: Token, why: str) -> None:
-        """Proposals up to this origin have waited too long: they may still commit, and their callers should know."""
+        """Fails the proposals up to this origin as Uncertain, because they have waited too long but may still commit."""
         while self.waiting:
             oldest = next(iter(self.waiting))
             if oldest > token:
@@ -265,7 +270,7 @@ class Applier:
             self.give_up(oldest, Uncertain(why))
 
     def fail_all(self, error: QuorateError) -> None:
-        """The replica stops: nothing that waits will be answered otherwise."""
+        """Fails all pending proposals and reads, because the replica is stopping."""
         self._stopped = True
         self._released.set()
         self._fail_waiting(error)

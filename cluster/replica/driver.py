@@ -1,13 +1,13 @@
-"""Drives one core: events in, effects out, once per turn of the node (turns.py).
+"""Drives one protocol core. It feeds events to the core and executes its effects once per turn of the node (turns.py).
 
-A turn begins when something arrived: sockets are drained first, then the clock is read, then the core is asked for the turn's reads, and
-the effects of all that are taken and carried out at once. Messages that must follow a sync wait in `_held`.
+A turn begins when something has arrived. The sockets are drained first, then the clock is read, then the core is given the turn's reads.
+The effects of all of these are then executed together. Messages that must follow a sync wait in `_held`.
 
-A turn that begins a write which a peer waits for leaves applying to the next turn. Applying holds the interpreter lock, so the log's thread
-could not begin, and the leader would wait for the follower's state machine as well as for its disk.
+A turn that starts a write that a peer is waiting for defers applying to the next turn. Applying holds the GIL, so the log thread could not
+start, and the leader would wait for the follower's state machine as well as for its disk.
 
-A core that says for how long nothing is due gets no ticks so long, and then all of them at once. They come before any other event, so that
-the core's state is the same as if it had been given each.
+A core that reports how long it will be idle gets no ticks during that time, and then gets all of them at once. They are delivered before
+any other event, so the core's state is the same as if it had received each tick individually.
 """
 
 from collections import deque
@@ -22,23 +22,23 @@ class EffectHandler(Protocol):
     """Handles the effects of a core on the state machine and on requests."""
 
     def start_reads(self) -> None:
-        """Ask the core for the read barriers of this turn."""
+        """Requests the read barriers for this turn from the core."""
 
     def handle_effects(self, effects: Effects) -> None:
-        """The committed, reads, done, refused, snapshot, transfers and notes of one batch."""
+        """Handles the committed entries, reads, completions, refusals, snapshot, transfers and notes of one batch."""
 
     def fail(self, error: Exception) -> None:
-        """The core broke one of its own rules, or its effects cannot be carried out: stop for good."""
+        """Stops the replica permanently, because the core violated an invariant or its effects cannot be executed."""
 
     def apply(self) -> None:
-        """Apply committed entries for a slice of time; the messages of this turn have left."""
+        """Applies committed entries for one time slice. It is called after the messages of this turn have been sent."""
 
     def check_deadlines(self) -> None:
-        """Ten times a second: propose what is due, and end what has waited too long."""
+        """Proposes the commands that are due and fails overdue requests. It is called ten times per second."""
 
 
 class _Held(NamedTuple):
-    """Sends of batch `serial` that leave once the write `after` is durable."""
+    """The messages of batch `serial`, which are sent once the write `after` is durable."""
 
     after: int
     serial: int
@@ -46,7 +46,7 @@ class _Held(NamedTuple):
 
 
 class Driver:
-    """One core, its share of the log, and its transport."""
+    """Connects one core to its part of the log and to its transport."""
 
     def __init__(self, core: Core, storage: Storage, transport: Transport, scheduler: TurnScheduler, handler: EffectHandler) -> None:
         self.core = core
@@ -56,29 +56,31 @@ class Driver:
         self._scheduler = scheduler
         self._handler = handler
         self._ticked = scheduler.ticks
-        """The ticks that the core has been given."""
+        """The number of ticks that have been delivered to the core."""
         self._timer_count = scheduler.timer_count
         self.due = 0
         self._is_idle = False
         self.is_woken = False
         self._held: deque[_Held] = deque()
         self._written = 0
-        """Serial of the last batch given to the log."""
+        """The serial of the last batch that was passed to the log."""
         self._durable = 0
-        """Serial of the last batch that the log made durable."""
+        """The serial of the last batch that the log has made durable."""
         self._applies_later = False
-        """This turn leaves applying to the next one: after the sync, or at the next tick. Never two turns running."""
+        """True if this turn defers applying to the next one, which follows the sync or the next tick. It is never true for two turns in a
+        row.
+        """
         self._stopped = False
         self.turn_count = 0
 
     def start(self) -> None:
-        """The core is given ticks from now on."""
+        """Starts delivering ticks to the core."""
         self._ticked, self._timer_count = self._scheduler.ticks, self._scheduler.timer_count
         self._scheduler.add(self)
         self.wake()
 
     def stop(self) -> None:
-        """No event reaches the core any more; nothing more is sent or acknowledged."""
+        """Stops the driver. No more events reach the core, and nothing more is sent or acknowledged."""
         self._stopped = True
         self._scheduler.remove(self)
 
@@ -87,12 +89,12 @@ class Driver:
         return self._stopped
 
     def wake(self) -> None:
-        """Something was fed to the core: take its effects at the end of this turn."""
+        """Schedules the driver to collect the core's effects at the end of this turn."""
         if not self.is_woken and not self._stopped:
             self._scheduler.wake(self)
 
     def receive(self, sender: NodeId, message: Message) -> None:
-        """InvalidMessage goes to the caller, who closes the sender's connection."""
+        """Delivers a message to the core. InvalidMessage propagates to the caller, which closes the sender's connection."""
         if self._stopped:
             return
         try:
@@ -110,7 +112,7 @@ class Driver:
         self.feed(lambda: self.core.unreachable(peer))
 
     def feed(self, event: Callable[[], None]) -> None:
-        """Any other event for the core. One that breaks it stops the replica, not the task that calls this."""
+        """Delivers any other event to the core. An exception stops the replica, and does not propagate to the calling task."""
         if self._stopped:
             return
         try:
@@ -134,7 +136,7 @@ class Driver:
         try:
             self._work()
         except Exception as error:
-            # Only a part of the effects may have been carried out, and the core counts on all of them.
+            # Only some of the effects may have been executed, but the core relies on all of them.
             self._handler.fail(error)
 
     def apply(self) -> None:
@@ -166,7 +168,7 @@ class Driver:
             if self._idling is None:
                 self.core.tick(elapsed)
             else:
-                # Election timers count how often the timer fired meanwhile, as if the core had been given each tick.
+                # Election timers count how often the timer fired in the meantime, as if the core had received each tick.
                 self._idling.tick(elapsed, max(1, scheduler.timer_count - self._timer_count))
         self._timer_count = scheduler.timer_count
         self._is_idle = False
@@ -196,7 +198,7 @@ class Driver:
             self._handler.fail(error)
 
     def _release(self) -> None:
-        """Send the messages of all batches whose writes, and all writes before, are durable."""
+        """Sends the messages of every batch whose writes, and all earlier writes, are durable."""
         held, durable, released = self._held, self._durable, 0
         send: Callable[[NodeId, Message], None] = self._transport.send
         while held and held[0].after <= durable:

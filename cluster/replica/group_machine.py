@@ -1,14 +1,15 @@
-"""The state machine of a group as a node runs it: the sessions of its clients, the version of its commands, the groups founded in it.
+"""Wraps a group's state machine with client sessions, the version of its commands, and the list of groups created through it.
 
-The rule: all nodes agree from which entry on a command may be in the log. A leader whose log has a lower version than it may use first
-proposes a VERSION envelope: that of its release, or of the one before while the upgrade is not finished (upgrade.py). A replica that does
-not know the version of the log, or a command after the mark, stops: whatever it did in place of the command would make its copy differ from
-the others. Before the first mark the log is one of a release without versions, where an unknown command is refused with a result, and must
-stay so.
+All nodes must agree on the entry from which a command may appear in the log. If the log's version is lower than the one that the leader may
+use, the leader first proposes a VERSION envelope. It has the version of the leader's release, or of the previous release while the upgrade
+is unfinished (upgrade.py). A replica stops if it does not know the log's version or a command after the marker, because anything else would
+make its state diverge. Before the first marker, the log comes from a release without versions. There an unknown command is rejected with a
+result, and that behaviour must be preserved.
 
-A FOUND envelope in the log of the default group names a group and the members that it begins with. The first one for a name is valid.
+A CREATE_GROUP envelope in the default group's log names a group and its initial members. Only the first one for each name takes effect.
 
-A snapshot begins with MARKED where that of a release without versions has the number of sessions, then the versions and founded groups.
+A snapshot starts with MARKED in the position where a release without versions stored the number of sessions. The versions and the created
+groups follow.
 """
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
@@ -22,16 +23,16 @@ from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION
 
 VERSION = 6
 FOUND = 7
-"""Kinds of envelopes, after those of sessions.py. Only a leader proposes them."""
+"""The envelope kinds that follow those in sessions.py. Only a leader proposes them."""
 
 RETRY_MS = 5_000
-"""An envelope that has not taken effect by then is proposed again."""
+"""The time after which an envelope that has not taken effect is proposed again."""
 
 MARKED = 0xFFFFFFFF
-"""More sessions than there can be."""
+"""A value that is larger than any possible number of sessions."""
 
 HEAD_BYTES = 32
-"""What the check of a proposal reads of its command: enough for the number of an operation, and no copy of a large value."""
+"""The number of bytes of a command that the proposal check reads. It covers the operation code without copying a large value."""
 
 UPGRADE = "install the newer release on this node"
 UNFINISHED = "the upgrade of this cluster is not finished: once all members run this release, run `quorate upgrade finish`"
@@ -45,11 +46,11 @@ _ROW = Struct("<BI")
 
 
 class UnknownCommands(QuorateError):
-    """The log has commands that this node does not know; it must run the release that the others run."""
+    """The log contains commands that this node does not support. The node must run the same release as the others."""
 
 
 class GroupMachine(Sessions):
-    """Sessions around a group's state machine. A machine without versions of its own takes every command."""
+    """Wraps a group's state machine in sessions and versioning. An unversioned state machine accepts every command."""
 
     def __init__(
         self,
@@ -58,30 +59,32 @@ class GroupMachine(Sessions):
         members: Callable[[], Configuration] = Configuration,
         on_founded: Callable[[], None] = lambda: None,
     ) -> None:
-        """For the default group: the groups that are to be founded, the members it has now, and whom to tell of a group that was."""
+        """The last three arguments apply to the default group. They give the groups to create, its current members, and a callback for new
+        groups.
+        """
         super().__init__(inner)
         self.version = 0
-        """Of the release's commands, as of the last applied entry; 0 before the first mark."""
+        """The release's command version as of the last applied entry, or 0 before the first marker."""
         self.founded: Mapping[str, Configuration] = {}
-        """The members that each founded group began with."""
+        """The initial members of each created group."""
         self.is_upgraded: Callable[[], bool] = lambda: True
-        """Whether the log may have what the older release cannot read."""
+        """Returns whether the log may contain entries that the older release cannot read."""
         self.on_upgraded: Callable[[], None] = lambda: None
-        """Called when the log says that it may."""
+        """Called when the log reaches this release's command version."""
         self._versioned = inner if isinstance(inner, VersionedMachine) else None
         self._begin_version(0, 0)
         self._own_groups = own_groups
         self._members = members
         self._on_founded = on_founded
         self._proposed: dict[bytes, int] = {}
-        """When each envelope was proposed in this term, so that it is not proposed again while it is replicated."""
+        """The time at which each envelope was proposed in this term, so that it is not proposed again while it is being replicated."""
         self._term = -1
 
     def check(self, envelope: bytes) -> None:
-        """Refuse what a client wants to propose, if no replica could apply it. Runs for every write."""
+        """Rejects a client's proposal if no replica could apply it. This runs for every write."""
         kind = envelope[0] if envelope else PLAIN
         if kind > EXPIRE:
-            raise BadRequest(f"no request of a client: an envelope of kind {kind}")
+            raise BadRequest(f"clients may not propose an envelope of kind {kind}")
         versioned = self._versioned
         if versioned is None or kind > IN_SESSION:
             return
@@ -92,13 +95,15 @@ class GroupMachine(Sessions):
 
     def _refuse(self, versioned: VersionedMachine, brought: int | None) -> None:
         if brought is None or brought > versioned.newest_version:
-            raise BadRequest(f"this node does not know that command. If the client is of a newer release: {UPGRADE}")
+            raise BadRequest(f"this node does not support the command; if the client is from a newer release, {UPGRADE}")
         if self.version and not self.is_upgraded():
-            raise BadRequest(f"that command is new, and {UNFINISHED}")
-        raise Unavailable("the log is not marked for the commands of this release yet; ask again")
+            raise BadRequest(f"the command is new in this release, and {UNFINISHED}")
+        raise Unavailable("the log does not accept the commands of this release yet; retry shortly")
 
     def opening(self, now_ms: int, term: int) -> Iterable[bytes]:
-        """For the leader of an engine that begins no term with an entry: until one is applied, it does not know that it is up to date."""
+        """Returns the envelope that opens a term for engines that do not append one. Until it is applied, the leader may not be
+        up to date.
+        """
         return self._once(self.mark(self._allowed_version), now_ms, term)
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
@@ -107,7 +112,7 @@ class GroupMachine(Sessions):
         yield from super().due(now_ms, term)
 
     def _once(self, envelope: bytes, now_ms: int, term: int) -> Iterable[bytes]:
-        """Nothing while it is being replicated."""
+        """Returns the envelope, unless it is already being replicated."""
         if term != self._term:
             self._term, self._proposed = term, {}
         if now_ms - self._proposed.get(envelope, now_ms - RETRY_MS) < RETRY_MS:
@@ -120,15 +125,15 @@ class GroupMachine(Sessions):
         return COMMANDS_VERSION if self.is_upgraded() else OLDER_COMMANDS_VERSION
 
     def mark(self, version: int) -> bytes:
-        """The envelope that takes the log to this version of the release. The older one keeps the machine's version that it has."""
+        """Returns the envelope that raises the log to this release version. The older version keeps the state machine's current version."""
         if version == COMMANDS_VERSION:
             return version_mark(version, self._newest_machine_version)
-        # A log without a mark gets that of the older release, where the machine says which that is.
+        # An unmarked log gets the state machine's version from the older release, if the machine declares one.
         older: int = getattr(self.inner, "older_version", self._newest_machine_version)
         return version_mark(version, self._machine_version if self.version else older)
 
     def _wanted(self) -> Iterator[bytes]:
-        """What the log lacks."""
+        """Yields the envelopes that are missing from the log."""
         allowed, is_newest = self._allowed_version, self.version == COMMANDS_VERSION
         if self.version < allowed or (is_newest and self._machine_version < self._newest_machine_version):
             yield self.mark(allowed)
@@ -146,23 +151,26 @@ class GroupMachine(Sessions):
         if not self.version or kind <= EXPIRE:
             return super()._govern(kind, index, data)
         if kind != FOUND:
-            raise UnknownCommands(f"the log has an envelope of kind {kind}, which this release does not know: {UPGRADE}")
+            raise UnknownCommands(f"the log contains an envelope of kind {kind}, which this release does not support; {UPGRADE}")
         size = _FOUND.unpack_from(data)[1]
         group, members = data[_FOUND.size :][:size].decode(), data[_FOUND.size + size :]
         if group not in self.founded:
-            # A new mapping, because a snapshot may still be written from the old one.
+            # The mapping is copied, because a snapshot may still be reading the old one.
             self.founded = {**self.founded, group: Configuration.decode(members, 0)}
             self._on_founded()
         return _DONE
 
     def _check_version(self, version: int, machine_version: int) -> None:
         if version > COMMANDS_VERSION:
-            raise UnknownCommands(f"the log has commands of version {version}, this release knows them up to {COMMANDS_VERSION}: {UPGRADE}")
+            raise UnknownCommands(
+                f"the log contains commands of version {version}, but this release supports only up to {COMMANDS_VERSION}; {UPGRADE}"
+            )
         newest = self._newest_machine_version
         if machine_version > newest:
             raise UnknownCommands(
-                f"the log has commands of version {machine_version} for {type(self.inner).__name__}, which knows them up to {newest} here: "
-                "stop all nodes, install one version of its service on all, start all"
+                f"the log contains commands of version {machine_version} for {type(self.inner).__name__}, but this node "
+                f"supports only up to {newest}; stop all nodes, install the same version of the service on each, and start them "
+                "again"
             )
 
     def _begin_version(self, version: int, machine_version: int) -> None:
@@ -177,7 +185,7 @@ class GroupMachine(Sessions):
         return self._versioned.newest_version if self._versioned is not None else 0
 
     def begin_anew(self, index: int) -> None:
-        """This state is that of a new cluster, whose log begins after `index`. Its groups are founded with its own members."""
+        """Resets the state for a new cluster whose log starts after `index`. Service groups are created again with the new members."""
         self.forget_sessions()
         self.founded = {}
         if isinstance(self.inner, RenumberedMachine):
@@ -205,7 +213,7 @@ class GroupMachine(Sessions):
             self._check_version(version, machine_version)
             founded = _read_founded(reader, count)
         freeing = yield from super().restore(chain((first,), reader.rest()))
-        # No step lies between the swap of the sessions and this one: from the outside all of it changes at once.
+        # There is no yield between the swap of the sessions and this point, so the whole state appears to change atomically.
         self._begin_version(version, machine_version)
         self.founded = founded
         if founded:
@@ -214,7 +222,7 @@ class GroupMachine(Sessions):
 
 
 def founded_in(beginning: bytes) -> list[str]:
-    """The founded groups that an encoded state names at its beginning. Raises ValueError if the bytes end before they do."""
+    """Returns the created groups that are listed at the start of an encoded state. Raises ValueError if the list is truncated."""
     reader = ChunkReader([beginning])
     if _MARK.unpack(reader.take(_MARK.size)) != (MARKED,):
         return []
@@ -232,11 +240,11 @@ def _read_founded(reader: ChunkReader, count: int) -> dict[str, Configuration]:
 
 
 def version_mark(version: int, machine_version: int) -> bytes:
-    """From here on the log may have the commands of these versions: of the release, and of the group's state machine."""
+    """Returns the envelope that allows commands of these release and state machine versions in the rest of the log."""
     return _VERSION.pack(VERSION, version, machine_version)
 
 
 def found(group: str, members: Configuration) -> bytes:
-    """The group begins with these members."""
+    """Returns the envelope that creates a group with these initial members."""
     name = group.encode()
     return _FOUND.pack(FOUND, len(name)) + name + members.encode()

@@ -1,7 +1,7 @@
-"""The origins of this node's requests in one group, and when a request has waited too long.
+"""Assigns origins to this node's requests in one group, and detects requests that have waited too long.
 
-An origin names one request for ever, and origins grow. So one origin stands for every request up to it, and a deadline costs a request
-nothing.
+An origin identifies one request forever, and origins increase. One origin can therefore represent all requests up to it, so deadlines add
+no cost per request.
 """
 
 from collections import deque
@@ -10,14 +10,15 @@ from typing import Protocol
 from quorate.protocols.core import COUNTER_MAX, Token, origin
 
 PROPOSAL_MS_MAX = 30_000
-"""A proposal that has neither committed nor been refused by then is reported uncertain; clients give up long before."""
+"""The time after which a proposal that was neither committed nor refused is reported as uncertain. Clients time out long before this."""
 DEPOSED_MS = 200
-"""What a leader had proposed before it was deposed often commits under the next one, after a hand-over above all. Its callers wait so long
-for that; then they are told that the outcome is uncertain, and retry at the new leader."""
+"""How long a deposed leader's proposals keep waiting. They often commit under the next leader, especially after a leadership transfer.
+Their callers are then told that the outcome is uncertain, and retry on the new leader.
+"""
 
 
 class Incarnations(Protocol):
-    """The durable count of this node's starts."""
+    """The durable count of how often this node has started."""
 
     incarnation: int
 
@@ -25,7 +26,7 @@ class Incarnations(Protocol):
 
 
 class Origins:
-    """Node number, incarnation and a counter, in one integer."""
+    """Generates origins, each of which packs the node number, the incarnation and a counter into one integer."""
 
     def __init__(self, incarnations: Incarnations, number: int, first_counter: int = 1) -> None:
         self._incarnations = incarnations
@@ -37,7 +38,7 @@ class Origins:
         self._last = origin(number, self._incarnations.incarnation, COUNTER_MAX)
 
     def new(self) -> Token:
-        """For one request; none is ever given twice."""
+        """Returns a new origin. No origin is ever issued twice."""
         token = self._next
         if token >= self._last:
             self._incarnations.next_incarnation()
@@ -48,47 +49,49 @@ class Origins:
 
     @property
     def newest(self) -> Token:
-        """The one given last."""
+        """The most recently issued origin."""
         return self._next - 1
 
     def renumber(self, number: int) -> None:
-        """The configuration gave this node another number. The counter goes on: the node may have had that number in this incarnation."""
+        """Switches to a new node number. The counter is not reset, because the node may have had that number earlier in this
+        incarnation.
+        """
         if number != self.number:
             self._set(number, self._next & COUNTER_MAX)
 
 
 class Deadlines:
-    """The ages of one replica's requests."""
+    """Tracks the ages of one replica's requests."""
 
     def __init__(self, now_ms: int) -> None:
         self._read_ms = now_ms
         self.passed_ms = 0
-        """Since this was made. A clock that is set back does not stop the waiting from ending."""
+        """The time elapsed since this object was created. It never decreases, so deadlines still expire if the clock is set back."""
         self._newest: deque[tuple[int, Token]] = deque()
-        """At what time which origin was the newest."""
+        """The newest origin at each point in time."""
         self._deposed: tuple[int, Token] | None = None
-        """When to stop waiting for what was proposed before this node was deposed, and the last such proposal."""
+        """The deadline for the proposals made before this node was deposed, and the last of those proposals."""
 
     def advance(self, now_ms: int, newest: Token) -> None:
-        """It is `now_ms`, and this is the origin given last."""
+        """Advances the time to `now_ms`. `newest` is the most recently issued origin."""
         self.passed_ms += max(0, now_ms - self._read_ms)
         self._read_ms = now_ms
         if not self._newest or self._newest[-1][1] != newest:
             self._newest.append((self.passed_ms, newest))
 
     def depose(self, newest: Token) -> None:
-        """This node no longer leads; everything up to this origin was proposed while it did."""
+        """Records that this node has lost leadership. All origins up to `newest` were proposed while it was the leader."""
         self._deposed = self.passed_ms + DEPOSED_MS, newest
 
     def take_overdue(self) -> Token | None:
-        """The last request that has waited for PROPOSAL_MS_MAX, once."""
+        """Returns the last request that has waited for PROPOSAL_MS_MAX, if any. Each request is returned only once."""
         overdue = None
         while self._newest and self._newest[0][0] < self.passed_ms - PROPOSAL_MS_MAX:
             overdue = self._newest.popleft()[1]
         return overdue
 
     def take_deposed(self) -> Token | None:
-        """The last proposal that has waited for DEPOSED_MS since this node was deposed, once."""
+        """Returns the last proposal of the lost term once DEPOSED_MS has passed. It is returned only once."""
         if self._deposed is None or self._deposed[0] > self.passed_ms:
             return None
         deposed, self._deposed = self._deposed[1], None

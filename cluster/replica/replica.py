@@ -1,4 +1,4 @@
-"""One member of one group, as callers in the same process use it: a ReplicatedLog whose state machine is at hand."""
+"""The in-process interface to one member of a group: a ReplicatedLog with direct access to its state machine."""
 
 import asyncio
 import contextlib
@@ -15,14 +15,47 @@ from quorate.protocols.shared import sessions
 T = TypeVar("T")
 
 HAND_OVER_POLL_S = 0.1
-"""How often a node that hands over checks that its successor is still connected."""
+"""How often a node that is transferring leadership checks that its successor is still connected."""
 
 
 class Replica(RequestHandler):
-    """Errors and timeouts are those of ReplicatedLog."""
+    """One node's copy of a replicated group.
+
+    A service gets a replica from `HostingNode.replica` or as an argument of its hooks, and never constructs one. The `group` attribute is
+    the name of the group, `machine` is its local state machine, and `is_leader` is true while this node leads it. Requests are not
+    forwarded to the leader. All errors are subclasses of `QuorateError`, whose `definite` attribute is false if the operation may still
+    take effect.
+
+    Example:
+        ```python
+        replica = node.replica("counters")
+        await replica.propose(b"5", timeout=5)
+        total = int(await replica.query(b"", timeout=5))
+        ```
+    """
 
     async def propose(self, command: bytes, *, timeout: float) -> bytes:
-        """Outside any session: after an Uncertain the command may have been applied, and a repetition applies it again."""
+        """Replicates a command and waits until it has been applied on this node.
+
+        The command does not belong to a session, so it is not deduplicated. After an `Uncertain` error it may have been applied, and a
+        retry would apply it again.
+
+        Args:
+            command: The encoded command for the state machine.
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            The result of the state machine's `apply` method.
+
+        Raises:
+            NotLeader: This node is not the leader.
+            Overloaded: Too many proposals are pending, or the cluster is out of disk space or storage quota.
+            TooLarge: The command is too large for the log.
+            BadRequest: The state machine does not support the command.
+            Superseded: Another leader's entry replaced the command, which was not applied.
+            Unavailable: The replica has stopped, or the log does not accept this command yet.
+            Uncertain: The outcome is unknown, for example because the timeout expired.
+        """
         result = await call_locally(timeout, lambda responder, id: self.propose_for(responder, id, sessions.plain(command)))
         assert isinstance(result, bytes), result
         match result[0]:
@@ -34,22 +67,77 @@ class Replica(RequestHandler):
                 raise BadRequest(f"the command was not applied: {sessions.Status(status).name.lower()}")
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = Consistency.LINEARIZABLE) -> bytes:
+        """Runs a read-only query against the state machine.
+
+        Args:
+            query: The encoded query for the state machine.
+            timeout: The maximum time to wait, in seconds.
+            consistency: The consistency level of the read.
+
+        Returns:
+            The result of the state machine's `query` method.
+
+        Raises:
+            NotLeader: No leader could confirm the read.
+            BadRequest: The state machine's `query` method raised an unexpected exception.
+            Overloaded: Too many reads are pending.
+            Unavailable: The replica has stopped.
+            Uncertain: The timeout expired.
+        """
         result = await call_locally(timeout, lambda responder, id: self.read_for(responder, id, query, consistency))
         assert isinstance(result, bytes), result
         return result
 
     async def barrier(self, *, timeout: float) -> None:
-        """Returns when everything that was committed before the call is applied here."""
+        """Waits until all entries that were committed before the call have been applied on this node.
+
+        Args:
+            timeout: The maximum time to wait, in seconds.
+
+        Raises:
+            NotLeader: No leader could confirm the commit index.
+            Unavailable: The replica has stopped.
+            Uncertain: The timeout expired.
+        """
         await call_locally(timeout, lambda responder, id: self.read_for(responder, id, lambda: None, Consistency.LINEARIZABLE))
 
     async def reconfigure(self, change: MembershipChange, *, timeout: float) -> None:
+        """Changes the membership of the group.
+
+        Args:
+            change: The membership change to make.
+            timeout: The maximum time to wait, in seconds.
+
+        Raises:
+            NotLeader: This node is not the leader.
+            ChangeRefused: The change is invalid, or another change is in progress.
+            Uncertain: The outcome is unknown, for example because the timeout expired.
+        """
         await call_locally(timeout, lambda responder, id: self.reconfigure_for(responder, id, change))
 
     async def transfer(self, to: NodeId, *, timeout: float) -> None:
+        """Transfers leadership of the group to another voter.
+
+        Args:
+            to: The name of the new leader.
+            timeout: The maximum time to wait, in seconds.
+
+        Raises:
+            NotLeader: This node is not the leader.
+            ChangeRefused: The engine refused or abandoned the transfer.
+            Uncertain: The outcome is unknown, for example because the timeout expired.
+        """
         await call_locally(timeout, lambda responder, id: self.transfer_for(responder, id, to))
 
     async def hand_over(self, timeout: float, is_up: Callable[[NodeId], bool]) -> None:
-        """Before a planned stop: if this node leads, let another lead. Gives up without an error, and at once if that one stops too."""
+        """Transfers leadership before a planned shutdown, if this node is the leader.
+
+        A failed transfer is ignored. The attempt ends immediately if the successor goes down too.
+
+        Args:
+            timeout: The maximum time to wait, in seconds.
+            is_up: A function that returns whether the given node is connected.
+        """
         try:
             successor = self.successor()
         except QuorateError:
@@ -62,26 +150,39 @@ class Replica(RequestHandler):
             await transfer
 
     def successor(self) -> NodeId:
-        """The voter, other than this node, that has most of the log. NotLeader or BadRequest if there is none to be seen."""
+        """Returns the other voter that has replicated the most of the log.
+
+        Raises:
+            NotLeader: This node is not the leader.
+            BadRequest: The group has no other voter.
+        """
         if self.core.leader != self.node:
             raise self.not_leader()
         status = self.core.status
         others = [(progress.match, name) for name, progress in status.progress.items() if name in status.configuration.voters - {self.node}]
         if not others:
-            raise BadRequest("there is no other voter to hand over to")
+            raise BadRequest("there is no other voter to transfer leadership to")
         return max(others)[1]
 
     def changes(self) -> AsyncIterator[None]:
-        """Once at first, then whenever more has been applied; a slow consumer sees several changes as one."""
+        """Returns an iterator that yields once immediately, and then whenever more entries have been applied.
+
+        A slow consumer sees several changes as one.
+        """
         return _each(self.on_applied, lambda: None)
 
     def leadership(self) -> AsyncIterator[Leadership]:
-        """The present state, then every change; a slow consumer sees the newest only."""
+        """Returns an iterator that yields the current leadership state, and then each change.
+
+        A slow consumer sees only the latest state.
+        """
         return _each(self.on_leadership, lambda: self.current_leadership)
 
 
 async def _each(callbacks: list[Callable[[], None]], value: Callable[[], T]) -> AsyncIterator[T]:
-    """The value at first, then whenever these callbacks have been called since. Its end awaits nothing: the event loop may be gone."""
+    """Yields `value()` immediately, and again after the callbacks have been called. Cleanup awaits nothing, because the loop
+    may be closed.
+    """
     called = asyncio.Event()
     callbacks.append(called.set)
     try:
@@ -94,14 +195,14 @@ async def _each(callbacks: list[Callable[[], None]], value: Callable[[], T]) -> 
 
 
 async def call_locally(timeout: float, start: Callable[[Responder, int], None]) -> object:
-    """Makes a request of this process to its own replica, and returns or raises the answer. `start` is given the responder and the id."""
+    """Sends a request to a local replica, and returns its result or raises its error. `start` receives the responder and the request id."""
     call = _LocalCall()
     try:
         async with asyncio.timeout(timeout):
             start(call, 0)
             return await call.answer
     except TimeoutError:
-        raise Uncertain(f"no outcome within {timeout} s") from None
+        raise Uncertain(f"timed out after {timeout} s; the outcome is unknown") from None
 
 
 class _LocalCall:

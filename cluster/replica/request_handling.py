@@ -1,7 +1,8 @@
-"""What one member of a group does with requests: proposals and reads in, answers out.
+"""Handles the proposals and reads of one replica, and sends their responses.
 
-The core decides, the driver carries out its effects, the applier applies. A proposal is known by its origin until an entry of that origin
-commits (done), the core refuses it (definite), or it has waited too long (uncertain). Linearizable reads of one turn share one barrier.
+The core makes decisions, the driver executes its effects, and the applier applies committed entries. A proposal is tracked by its origin
+until an entry with that origin commits, the core refuses it (a definite error), or it times out (an uncertain outcome). All linearizable
+reads of one turn share one barrier.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -36,20 +37,20 @@ from quorate.protocols.core import (
 )
 from quorate.protocols.shared import sessions
 
-# Proposals and reads that may wait at once; beyond it a node answers "overloaded" at once.
+# The maximum number of pending proposals, and of pending reads. Further requests fail immediately with Overloaded.
 WAITING_MAX = 16_384
-# Commits not yet applied beyond which new proposals are refused: about a second of applying.
+# The number of unapplied committed entries above which proposals are refused. It is about one second of work.
 BACKLOG_MAX = 50_000
 
 WARNINGS = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
-"""Notes of what endangers or loses acknowledged writes."""
+"""The kinds of notes that are logged as warnings, because they report that acknowledged writes are at risk or were lost."""
 
 CHANGE_S = 0.05
-"""After so long a change of the members that is in flight, or the first entry of a new leader, has usually committed."""
+"""The time within which a membership change in flight, or the first entry of a new leader, has usually committed."""
 
 
 class Snapshots(Protocol):
-    """What takes, installs and transfers the snapshots of a replica."""
+    """The component that takes, installs and transfers the snapshots of a replica."""
 
     @property
     def index(self) -> int: ...
@@ -83,10 +84,10 @@ class Snapshots(Protocol):
 
 
 class AdmissionControl:
-    """Decides whether there is memory for a proposal. This base class admits everything; see quota.py."""
+    """Decides whether there is enough memory for a proposal. This base class admits everything. See quota.py."""
 
     in_flight_bytes = 0
-    """The memory of the node's proposals that are not applied yet, as of the last measurement. Replicas add what they propose."""
+    """The memory size of the node's unapplied proposals as of the last measurement. Replicas add the size of each new proposal."""
     in_flight_bytes_max = float("inf")
     """Replicas propose without calling `admit` up to this amount."""
 
@@ -94,11 +95,11 @@ class AdmissionControl:
         """Raises Overloaded if the command, which adds data and takes `size` bytes of memory, may not be proposed now."""
 
     def on_applied(self, size: int) -> None:
-        """Called on leaders and followers with the memory of the entries or the snapshot that they have just applied."""
+        """Called on leaders and followers with the memory size of the entries or the snapshot that they have just applied."""
 
 
 class RequestHandler:
-    """One member of one group. Its driver calls it with the effects of the core (EffectHandler)."""
+    """Handles the requests of one replica. It implements EffectHandler, through which its driver delivers the effects of the core."""
 
     def __init__(
         self,
@@ -116,11 +117,11 @@ class RequestHandler:
         work_s: Callable[[], float] = perf_counter,
         first_counter: int = 1,
     ) -> None:
-        """`first_counter`: where the origins of this incarnation begin."""
+        """`first_counter` is the counter value of this incarnation's first origin."""
         self.group = group
         self.node = node
         self.machine = machine.inner if isinstance(machine, sessions.Sessions) else machine
-        """The state machine of the group, without the sessions of its clients."""
+        """The state machine of the group, without the session layer."""
         self._shrinking = self.machine if isinstance(self.machine, ShrinkingMachine) else None
         self.admission = AdmissionControl()
         self._clock = clock
@@ -130,17 +131,17 @@ class RequestHandler:
         self.core = core
         self.snapshots = snapshots
         self.failure = ""
-        """Why this replica stopped for good; empty while it works."""
+        """The reason why this replica stopped permanently, or an empty string while it is running."""
         self.on_applied: list[Callable[[], None]] = []
         """Called after every slice of applied entries."""
         self.on_failed: list[Callable[[str], None]] = []
         self.on_configuration: list[Callable[[], None]] = []
         self.on_leadership: list[Callable[[], None]] = []
-        """Called when this node begins or ceases to lead, and when it leads in another term."""
+        """Called when this node gains or loses leadership, and when it leads in a new term."""
         self.current_leadership = Leadership(0, False)
         self.leadership_change_count = 0
         self.leadership_since_ms = clock.now_ms()
-        """When this node last saw the leader or the term change."""
+        """The time at which this node last saw the leader or the term change."""
         self._configuration_index = -1
         self._origins = Origins(incarnations, self._number, first_counter)
         self._new_origin = self._origins.new
@@ -153,39 +154,41 @@ class RequestHandler:
         self._reads: list[Read] = []
         self._lease_reads: list[Read] = []
         self._reading: dict[Token, list[Read]] = {}
-        """Reads whose barrier the core has been asked for."""
+        """The reads whose barrier has been requested from the core."""
         self._read_count = 0
         self._changing: dict[Token, tuple[Responder, int]] = {}
-        """Changes of the members, and hand-overs."""
+        """The pending membership changes and leadership transfers."""
         self._transfers: set[Token] = set()
 
     @property
     def _number(self) -> int:
-        """This node's, which origins carry. A new node learns it from the configuration that adds it; until then it leads nothing."""
+        """This node's member number, which is part of its origins. A new node learns it from the configuration that adds it, and cannot
+        lead before then.
+        """
         member = self.core.configuration.get(self.node)
         return member.number if member is not None else NUMBER_MAX
 
     def start(self) -> None:
-        # Whoever starts this replica has seen the members that it begins with.
+        # The caller has already seen the initial members of this replica.
         self._configuration_index = self.core.configuration.index
         self.driver.start()
         self.check_deadlines()
 
     def stop(self) -> None:
-        """Stop for good. Requests that still wait end as uncertain."""
+        """Stops the replica permanently. Pending requests fail with Uncertain."""
         self.driver.stop()
         self._stop_leading()
-        self._fail_all(Uncertain(f"{self.node} stops"))
+        self._fail_all(Uncertain(f"{self.node} is shutting down"))
 
     def fail(self, error: Exception) -> None:
-        """Stop for good: the disk failed or the machine broke. Never acknowledges again until a restart."""
+        """Stops the replica after a disk or state machine failure. It acknowledges nothing more until the node restarts."""
         if self.failure:
             return
         self.failure = f"{type(error).__name__}: {error}"
         self._log.error("replica stopped", reason=self.failure, exc_info=error)
         self.driver.stop()
         self._stop_leading()
-        self._fail_all(Uncertain(f"{self.node} stopped: {self.failure}; mend the cause and restart the node"))
+        self._fail_all(Uncertain(f"{self.node} stopped: {self.failure}; fix the cause and restart the node"))
         for callback in self.on_failed:
             callback(self.failure)
 
@@ -202,7 +205,9 @@ class RequestHandler:
     # Requests.
 
     def propose_for(self, responder: Responder, request_id: int, command: bytes) -> None:
-        """Replicate `command` (a session envelope); answers with the machine's result or fails. The hot path of a write."""
+        """Replicates `command`, which is a session envelope, and responds with the state machine's result. This is the hot path
+        of a write.
+        """
         waiting = self._waiting
         if len(waiting) >= WAITING_MAX or self.applier.backlog > BACKLOG_MAX:
             raise Overloaded(f"{self.node} has {len(waiting)} proposals waiting and {self.applier.backlog} entries to apply")
@@ -222,9 +227,11 @@ class RequestHandler:
         self.driver.wake()
 
     def command_that_adds_data(self, envelope: bytes) -> bytes | None:
-        """Returns the envelope's command if a lack of space is a reason to refuse it.
+        """Returns the envelope's command if it should be refused when space is short, and None otherwise.
 
-        Sessions are always opened and closed, because a delete needs one. A follower refuses nothing: it names the leader instead."""
+        Sessions can always be opened and closed, because a delete needs one. A follower refuses nothing, and redirects to the leader
+        instead.
+        """
         if not self.is_leader or not envelope or envelope[0] not in (sessions.PLAIN, sessions.IN_SESSION):
             return None
         command = envelope[sessions.COMMAND_OFFSET if envelope[0] == sessions.IN_SESSION else 1 :]
@@ -232,7 +239,7 @@ class RequestHandler:
         return command if adds_data else None
 
     def restrict(self, check: Callable[[bytes], None] | None) -> None:
-        """From now on `check` may refuse proposals too, by raising. None ends that, and with it all cost for a write."""
+        """Installs an additional `check` that can refuse a proposal by raising. None removes the check and its overhead."""
         self._check_command = self._check_known if check is None else lambda command: self._check_known(command) or check(command)
 
     @property
@@ -240,7 +247,7 @@ class RequestHandler:
         return self._check_command is not self._check_known
 
     def read_for(self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency) -> None:
-        """Answer `query` with the promise that `consistency` makes."""
+        """Serves `query` at the given consistency level."""
         self._check_working()
         read = Read(responder, request_id, query)
         if consistency == 2:  # Consistency.LOCAL
@@ -271,7 +278,7 @@ class RequestHandler:
 
     def _check_working(self) -> None:
         if self.failure:
-            raise Unavailable(f"{self.node} stopped: {self.failure}; mend the cause and restart the node")
+            raise Unavailable(f"{self.node} stopped: {self.failure}; fix the cause and restart the node")
 
     def receive(self, sender: NodeId, message: Message) -> None:
         if not self.snapshots.receive(sender, message):
@@ -320,7 +327,7 @@ class RequestHandler:
         if effects.packed:
             self.snapshots.logged(len(effects.packed))
         if effects.notes:
-            # The core gives a note of every change of the leader or the members.
+            # The core emits a note for every change of leader or membership.
             self._check_leadership()
             self._check_members()
 
@@ -342,11 +349,11 @@ class RequestHandler:
             case Reason.NOT_LEADER:
                 return self.not_leader()
             case Reason.SUPERSEDED:
-                return Superseded("another leader's entry took the place of this one; nothing was written")
+                return Superseded("another leader's entry replaced this one; nothing was written")
             case Reason.TOO_LARGE:
                 return TooLarge(f"the command is too large for the log: {refused.detail}")
             case Reason.OVERLOADED:
-                return Overloaded(f"{self.node} has too much uncommitted work; try again after a pause")
+                return Overloaded(f"{self.node} has too much uncommitted work; retry shortly")
             case reason:
                 why = f"{reason.value}{': ' if refused.detail else ''}{refused.detail}"
                 return ChangeRefused(why, retry_after=CHANGE_S) if reason is Reason.CHANGE_IN_FLIGHT else ChangeRefused(why)
@@ -354,9 +361,11 @@ class RequestHandler:
     def not_leader(self) -> NotLeader:
         leader = self.core.leader
         if leader is None or leader == self.node:
-            return NotLeader(f"{self.node} does not lead and knows no leader")
+            return NotLeader(f"{self.node} is not the leader, and no leader is known")
         member = self.core.configuration.get(leader)
-        return NotLeader(f"{self.node} does not lead, {leader} does", leader=leader, address=member.client_address if member else "")
+        return NotLeader(
+            f"{self.node} is not the leader; the leader is {leader}", leader=leader, address=member.client_address if member else ""
+        )
 
     def _on_applied(self) -> None:
         size, self.applier.unreported_bytes = self.applier.unreported_bytes, 0
@@ -364,11 +373,11 @@ class RequestHandler:
         for callback in self.on_applied:
             callback()
 
-    # Leader and members.
+    # Leadership and membership.
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads the group, as far as it knows; false once the replica has stopped."""
+        """True if this node believes that it leads the group. It is false once the replica has stopped."""
         return self.current_leadership.is_leader
 
     @property
@@ -377,7 +386,7 @@ class RequestHandler:
 
     @property
     def serving(self) -> bool:
-        """Whether this node leads and has applied an entry of its own term, and with it all that was committed before."""
+        """True if this node is the leader and has applied an entry of its own term, and therefore all entries committed earlier."""
         return self.core.leader == self.node and self.applier.term == self.core.status.term
 
     def _check_leadership(self) -> None:
@@ -390,7 +399,7 @@ class RequestHandler:
             self._set_leadership(now)
 
     def _stop_leading(self) -> None:
-        """The replica stops, and with it all work that is done only where this node leads."""
+        """Reports a loss of leadership when the replica stops, which cancels all leader-only work."""
         if self.is_leader:
             self._set_leadership(Leadership(self.current_leadership.term, False))
 
@@ -422,11 +431,11 @@ class RequestHandler:
         deadlines = self._deadlines
         deadlines.advance(now_ms, self._origins.newest)
         if (overdue := deadlines.take_overdue()) is not None:
-            self._give_up_until(overdue, f"not committed within {PROPOSAL_MS_MAX // 1000} s; it still may be")
+            self._give_up_until(overdue, f"timed out after {PROPOSAL_MS_MAX // 1000} s; the request may still be committed")
         if (deposed := deadlines.take_deposed()) is not None:
-            # To be deposed is the purpose of a transfer: the core reports its outcome once it knows the new leader.
+            # Losing leadership is the purpose of a transfer. The core reports its outcome once it knows the new leader.
             self._transfers &= self._changing.keys()
-            self._give_up_until(deposed, f"{self.node} no longer leads; it still may be committed", spared=self._transfers)
+            self._give_up_until(deposed, f"{self.node} is no longer the leader; the request may still be committed", spared=self._transfers)
         self.snapshots.check_deadlines(deadlines.passed_ms)
 
     def _propose_due(self, now_ms: int) -> None:
@@ -441,7 +450,7 @@ class RequestHandler:
             self.propose_own(command)
 
     def propose_own(self, envelope: bytes) -> None:
-        """Of the leader itself: it is not checked, and nobody is answered."""
+        """Proposes an envelope on behalf of the leader itself, without checks and without a response."""
         self.core.propose(envelope, self._new_origin())
         self.driver.wake()
 

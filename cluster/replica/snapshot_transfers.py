@@ -1,7 +1,7 @@
-"""Snapshots between peers: sent in chunks that the receiver asks for.
+"""Transfers snapshots between peers in chunks that the receiver requests.
 
-Their bytes never pass through a core. A transfer is resumable: the receiver asks for the next offset, again if a chunk was lost,
-and goes on where it was if the same snapshot is offered anew.
+The data never passes through a core. A transfer is resumable. The receiver requests the next offset, repeats the request if a chunk is
+lost, and continues where it left off if the same snapshot is offered again.
 """
 
 import asyncio
@@ -15,25 +15,25 @@ from quorate.logs import logger
 from quorate.protocols.core import Message, NodeId, Snapshot, Transport, message
 
 CHUNK_BYTES = 256 << 10
-"""One chunk: small enough not to hold up a heartbeat behind it, large enough that the round trip does not count."""
+"""The size of a chunk. It is small enough not to delay a heartbeat behind it, and large enough to make the round trip negligible."""
 PULL_AGAIN_MS = 500
-"""A chunk that has not come by then was lost: ask again."""
+"""The time after which a chunk is considered lost and is requested again."""
 GIVE_UP_MS = 10_000
-"""A transfer that has not moved for so long is given up; the engine may start another."""
+"""The time without progress after which a transfer is abandoned. The engine may then start another."""
 TAKE_OVER_MS = 2_000
-"""A transfer that has not moved for so long is replaced by another sender's snapshot of the same age: the old sender is down."""
+"""The time without progress after which the sender is considered down, and another sender's equally recent snapshot is accepted instead."""
 
 
 @message(900)
 class Offer(Message):
-    """Sender to receiver: here is a snapshot for you."""
+    """Offers a snapshot to the receiver."""
 
     snapshot: Snapshot
 
 
 @message(901)
 class Pull(Message):
-    """Receiver to sender: the chunk at this offset, please."""
+    """Requests the chunk at this offset from the sender."""
 
     id: str
     offset: int
@@ -41,7 +41,7 @@ class Pull(Message):
 
 @message(902)
 class Chunk(Message):
-    """Sender to receiver."""
+    """Carries one chunk of a snapshot to the receiver."""
 
     id: str
     offset: int
@@ -50,7 +50,7 @@ class Chunk(Message):
 
 @message(903)
 class Taken(Message):
-    """Receiver to sender: the snapshot is verified and durable here, or it is of no use."""
+    """Tells the sender that the snapshot has been verified and stored durably, or that it is unusable."""
 
     id: str
     ok: bool
@@ -74,8 +74,10 @@ class _Incoming:
 
 
 class SnapshotTransfers:
-    """The snapshots that one replica sends and receives. `start` runs a coroutine in the node's task group; `newest` gives the newest
-    snapshot that is durable here."""
+    """Sends and receives the snapshots of one replica.
+
+    `start` runs a coroutine in the node's task group. `newest` returns the newest durable snapshot on this node.
+    """
 
     def __init__(
         self,
@@ -94,10 +96,9 @@ class SnapshotTransfers:
         self._outgoing: dict[NodeId, _Outgoing] = {}
         self._incoming: _Incoming | None = None
         self._received_id = ""
-        """The last snapshot received whole."""
+        """The id of the last snapshot that was received completely."""
 
     def attach(self, replica: Replica) -> None:
-        """Belong to this replica."""
         self._replica = replica
         self._log = self._log.bind(group=replica.group)
 
@@ -106,7 +107,7 @@ class SnapshotTransfers:
         return self._incoming is not None
 
     def forget_received(self) -> None:
-        """The history that the last received snapshot belongs to was given up: it is received again if it is offered again."""
+        """Forgets the last received snapshot after its history has been discarded, so that it is received again if it is offered again."""
         self._received_id = ""
 
     def send(self, to: NodeId, snapshot: Snapshot) -> None:
@@ -114,7 +115,7 @@ class SnapshotTransfers:
         self._transport.send(to, Offer(snapshot))
 
     def receive(self, sender: NodeId, message: Message) -> bool:
-        """Whether the message was one of a transfer."""
+        """Handles a snapshot transfer message. Returns False for any other message."""
         match message:
             case Offer():
                 self._on_offer(sender, message.snapshot)
@@ -134,10 +135,10 @@ class SnapshotTransfers:
             return
         if snapshot.id == self._received_id:
             self._transport.send(sender, Taken(snapshot.id, True))
-            self._report_received(sender, snapshot)  # which may not have known the sender's role the first time
+            self._report_received(sender, snapshot)  # The core may not have known the sender's role the first time.
             return
         if newest is not None and newest.index >= snapshot.index:
-            # Older than ours, or the answer to an earlier offer was lost.
+            # The snapshot is older than the local one, or the response to an earlier offer was lost.
             self._transport.send(sender, Taken(snapshot.id, True))
             if newest.id == snapshot.id:
                 self._report_received(sender, snapshot)
@@ -147,7 +148,7 @@ class SnapshotTransfers:
             try:
                 receiver = self._store.receive(snapshot)
             except (StorageError, OSError) as error:
-                self._log.warning("snapshot cannot be received", sender=sender, reason=str(error))
+                self._log.warning("cannot receive snapshot", sender=sender, reason=str(error))
                 self._transport.send(sender, Taken(snapshot.id, False))
                 return
             self._incoming = incoming = _Incoming(sender, snapshot, receiver, self._now_ms, self._now_ms)
@@ -162,13 +163,13 @@ class SnapshotTransfers:
         return incoming.snapshot.index < offered.index or self._now_ms - incoming.moved_ms > TAKE_OVER_MS
 
     def _stop_receiving(self) -> None:
-        """What has come stays on the disk."""
+        """Stops the incoming transfer. The data received so far stays on disk."""
         if self._incoming is not None:
             self._incoming.receiver.close()
             self._incoming = None
 
     def _go_on(self, incoming: _Incoming) -> None:
-        """Ask for what is missing, or end it if nothing is: an earlier incarnation may have received all of it."""
+        """Requests the next chunk, or finishes the transfer if nothing is missing. An earlier incarnation may have received everything."""
         if incoming.finishing:
             return
         if incoming.receiver.offset < incoming.snapshot.size:
@@ -193,8 +194,8 @@ class SnapshotTransfers:
             self._end_outgoing(sender, ok=False)
             return
         if not data:
-            # Cut short on our disk: the receiver would ask for this piece for ever.
-            self._log.warning("snapshot cannot be read", reason=f"{outgoing.snapshot.id} has no byte at {pull.offset}")
+            # The local file is truncated, so the receiver would request this chunk forever.
+            self._log.warning("snapshot cannot be read", reason=f"{outgoing.snapshot.id} has no data at offset {pull.offset}")
             self._end_outgoing(sender, ok=False)
             return
         self._transport.send(sender, Chunk(pull.id, pull.offset, data))
@@ -209,7 +210,7 @@ class SnapshotTransfers:
         try:
             incoming.receiver.write(chunk.data)
         except (ValueError, OSError) as error:
-            self._log.warning("received snapshot is of no use", sender=sender, reason=str(error))
+            self._log.warning("received snapshot is unusable", sender=sender, reason=str(error))
             self._stop_receiving()
             self._transport.send(sender, Taken(chunk.id, False))
             return
@@ -220,7 +221,7 @@ class SnapshotTransfers:
             await asyncio.to_thread(incoming.receiver.finish)
         except (StorageError, OSError) as error:
             incoming.receiver.close()
-            self._log.warning("received snapshot is of no use", sender=incoming.sender, reason=str(error))
+            self._log.warning("received snapshot is unusable", sender=incoming.sender, reason=str(error))
             self._transport.send(incoming.sender, Taken(incoming.snapshot.id, False))
         else:
             self._received_id = incoming.snapshot.id
@@ -241,19 +242,19 @@ class SnapshotTransfers:
     def _end_outgoing(self, to: NodeId, *, ok: bool) -> None:
         outgoing = self._outgoing.pop(to)
         if not self._outgoing:
-            # A file held open keeps its blocks, even one that a newer snapshot has replaced.
+            # An open file keeps its disk blocks, even after a newer snapshot has replaced it.
             self._store.close()
         core = self._replica.core
         self._replica.driver.feed(lambda: core.transferred(to, outgoing.snapshot, ok))
 
     def check_deadlines(self, now_ms: int) -> None:
-        """Ten times a second: what was lost is asked for again, what does not move is given up."""
+        """Repeats lost requests and abandons stalled transfers. It is called ten times per second."""
         self._now_ms = now_ms
         for peer, outgoing in list(self._outgoing.items()):
             if now_ms - outgoing.moved_ms > GIVE_UP_MS:
                 self._end_outgoing(peer, ok=False)
             elif now_ms - max(outgoing.moved_ms, outgoing.offered_ms) > PULL_AGAIN_MS:
-                # Lost, or the receiver restarted meanwhile.
+                # The offer was lost, or the receiver has restarted.
                 outgoing.offered_ms = now_ms
                 self._transport.send(peer, Offer(outgoing.snapshot))
         incoming = self._incoming

@@ -1,4 +1,4 @@
-"""The snapshots of one replica: taken and restored in steps, while the service goes on."""
+"""Takes and restores the snapshots of one replica in small steps, so that it keeps serving requests."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -12,14 +12,17 @@ from quorate.logs import logger
 from quorate.protocols.core import NodeId, Snapshot, Transport
 
 DURABLE_POLL_S = 0.001
-"""How often a snapshot that is to be taken looks whether the log is durable up to its index."""
+"""How often a pending snapshot checks whether the log is durable up to its index."""
 RETRY_MS = 5_000
-"""After a snapshot that failed, or that the core made no use of, before the next is tried by itself."""
+"""The delay before the next automatic snapshot after one has failed or was ignored by the core."""
 
 
 class ReplicaSnapshots:
-    """Takes, installs and transfers a replica's snapshots. `start` runs a coroutine in the node's task group; a snapshot is taken by
-    itself after `snapshot_bytes` of entries, or after as many as the last snapshot had."""
+    """Takes, installs and transfers a replica's snapshots.
+
+    `start` runs a coroutine in the node's task group. A snapshot is taken automatically once the log has grown by `snapshot_bytes`, or by
+    the size of the last snapshot if that is larger.
+    """
 
     def __init__(
         self,
@@ -31,37 +34,37 @@ class ReplicaSnapshots:
         self._store = store
         self._transfers = SnapshotTransfers(store, transport, start, lambda: self.newest)
         self.receive = self._transfers.receive
-        """Takes a peer's message; whether it was one of a transfer. Asked of every message that arrives."""
+        """Handles a peer's message, and returns whether it belonged to a transfer. It is called for every incoming message."""
         self._start = start
         self._snapshot_bytes = snapshot_bytes
         self._replica: Replica
         self._log = logger()
         self._logged_bytes = 0
         self._taking_bytes = 0
-        """The log that the snapshot in progress will cover."""
+        """The bytes of log that the snapshot in progress will cover."""
         self._replayed_index = 0
-        """The last entry that the log held at the start."""
+        """The index of the last entry that was in the log at startup."""
         self._taking = False
         self._offered_bytes = self._offered_ms = 0
-        """What was logged before the snapshot that the core was last told of, until the log begins after that; and when it was told."""
+        """The bytes of log covered by the snapshot last offered to the core, until the core compacts them, and the time of that offer."""
         self._is_second = False
-        """The core made no use of the last snapshot within RETRY_MS: this is the next one."""
+        """True if the next snapshot is a retry, because the core did not use the previous one within RETRY_MS."""
         self._failed_ms: int | None = None
         self._now_ms = 0
         self.newest: Snapshot | None = None
-        """The newest one that is durable here."""
+        """The newest durable snapshot on this node."""
         self._rollback_count = 0
         self._empty: tuple[bytes, ...] = ()
         """The encoded state of the machine before anything is applied."""
 
     @property
     def index(self) -> int:
-        """Of the newest durable snapshot; 0 if there is none."""
+        """The index of the newest durable snapshot, or 0 if there is none."""
         return self.newest.index if self.newest is not None else 0
 
     @property
     def size(self) -> int:
-        """Bytes of the newest durable snapshot; 0 if there is none."""
+        """The size of the newest durable snapshot in bytes, or 0 if there is none."""
         return self.newest.size if self.newest is not None else 0
 
     @property
@@ -74,8 +77,11 @@ class ReplicaSnapshots:
         return self._transfers.is_receiving
 
     async def attach(self, replica: Replica, recovered: Snapshot | None, logged_bytes: int = 0, logged_index: int = 0) -> None:
-        """Belong to this replica, and restore its state from the snapshot that its log begins after. `logged_bytes`: of entries
-        that the log already holds, or a node that restarts often would never take a snapshot; `logged_index`: of the last of them."""
+        """Attaches to a replica, and restores its state from the snapshot that precedes its log.
+
+        `logged_bytes` is the size of the entries already in the log. Without it, a node that restarts often would never take a snapshot.
+        `logged_index` is the index of the last of those entries.
+        """
         self._replica = replica
         self._log = self._log.bind(group=replica.group)
         self._transfers.attach(replica)
@@ -86,17 +92,17 @@ class ReplicaSnapshots:
             replica.applier.expect(recovered)
             await replica.applier.restore(recovered, self._store.read(recovered))
 
-    # Taking.
+    # Taking snapshots.
 
     def logged(self, size: int) -> None:
-        """So many bytes of entries were written to the log: take a snapshot once it has grown enough, and by more than the state."""
+        """Records that `size` bytes were logged. Triggers a snapshot once the log has outgrown both the threshold and the last snapshot."""
         self._logged_bytes += size
         if self._logged_bytes >= max(self._snapshot_bytes, self.size):
             self.take_soon()
 
     def take_soon(self) -> None:
-        """In the background, unless one is being taken, or has just failed."""
-        # While the recovered log is being applied a snapshot would hold only its beginning, but reset the count of bytes.
+        """Starts a snapshot in the background, unless one is in progress or has just failed."""
+        # While the recovered log is being replayed, a snapshot would cover only part of it but still reset the byte count.
         is_replayed = self._replica.applier.index >= self._replayed_index
         if is_replayed and not self._taking and not self._taking_bytes and self._failed_ms is None:
             self._taking_bytes, self._logged_bytes = self._logged_bytes, 0
@@ -110,17 +116,17 @@ class ReplicaSnapshots:
             self._logged_bytes += logged_bytes
             self._log.warning("snapshot failed", reason=str(error))
         else:
-            # The core may ignore it: Multi-Paxos does not compact its log while a change of the members has yet to take effect. The next
-            # one is then taken early, but only once: Fast Paxos ignores every snapshot of its last slots.
+            # The core may ignore the snapshot. Multi-Paxos does not compact its log while a membership change is pending. The next snapshot
+            # is then taken early, but only once, because Fast Paxos ignores every snapshot of its last slots.
             self._offered_bytes, self._offered_ms = 0 if self._is_second else logged_bytes, self._now_ms
             self._is_second = False
         finally:
             self._taking_bytes = 0
 
     async def take(self) -> Snapshot:
-        """A snapshot of the state as it is now, durable when this returns. The service goes on meanwhile."""
+        """Takes a snapshot of the current state, and returns once it is durable. The replica keeps serving requests in the meantime."""
         if self._taking:
-            raise ChangeRefused("a snapshot is being taken already; wait for it")
+            raise ChangeRefused("a snapshot is already in progress; wait for it to finish")
         self._taking = True
         try:
             return await self._take()
@@ -128,7 +134,9 @@ class ReplicaSnapshots:
             self._taking = False
 
     async def free_space(self, free_bytes: int) -> None:
-        """Remove the snapshot before the last, which otherwise stays until the next one; and take one if there is room for it."""
+        """Removes the previous snapshot, which otherwise stays until the next one is taken. Then takes a snapshot if there is
+        room for it.
+        """
         await asyncio.to_thread(self._store.prune)
         if self.newest is None or self.newest.size < free_bytes:
             await self.take()
@@ -139,30 +147,30 @@ class ReplicaSnapshots:
             # A committed entry may not be durable on this node yet, and a snapshot must not be ahead of the node's own log.
             while core.status.durable < applier.index:
                 if replica.failure or replica.driver.stopped:
-                    raise Unavailable(f"this replica stopped: {replica.failure or 'shutting down'}")
+                    raise Unavailable(f"this replica has stopped: {replica.failure or 'shutting down'}")
                 await asyncio.sleep(DURABLE_POLL_S)
             if applier.index == 0 or applier.index == self.index:
                 if self.newest is None:
-                    raise ChangeRefused("nothing is applied yet, there is nothing to take a snapshot of")
+                    raise ChangeRefused("cannot take a snapshot, because no entries have been applied yet")
                 return self.newest
             index, term, configuration = applier.index, applier.term, applier.configuration
             if not configuration.members:
-                # This node joined and has not applied the entry that added it. Whoever started from such a snapshot would know no members.
-                raise ChangeRefused("this node has not applied the log up to its own addition yet; try again later")
+                # This node has not applied the entry that added it. A replica restored from such a snapshot would have no members.
+                raise ChangeRefused("this node has not yet applied the entry that added it to the group; try again later")
             encode, rollback_count = applier.machine.freeze(), self._rollback_count
         with self._store.create(index, term, configuration) as writing:
             for chunk in encode():
                 writing.write(chunk)
                 await asyncio.sleep(0)
                 if replica.driver.stopped:
-                    raise Unavailable("this replica stopped")
+                    raise Unavailable("this replica has stopped")
             snapshot = await asyncio.to_thread(writing.finish)
         if replica.driver.stopped:
-            raise Unavailable("this replica stopped")
+            raise Unavailable("this replica has stopped")
         if self._rollback_count != rollback_count:
-            raise Unavailable("the history that this was a snapshot of was given up meanwhile; try again")
+            raise Unavailable("the log was rolled back while the snapshot was being taken; try again")
         if self.index > snapshot.index:
-            # A peer's newer one was installed meanwhile.
+            # A newer snapshot from a peer was installed in the meantime.
             assert self.newest is not None
             return self.newest
         self.newest = snapshot
@@ -171,23 +179,25 @@ class ReplicaSnapshots:
         return snapshot
 
     def begin_after(self, snapshot: Snapshot) -> None:
-        """The core's log begins after this snapshot: our own, or a peer's that is ahead of all that was committed here."""
+        """Handles a snapshot that now precedes the core's log. It is either a local one, or a peer's that is ahead of the local commits."""
         if self._replica.applier.needs(snapshot):
             self._begin_with(snapshot)
         elif snapshot.index >= self.index:
             self._offered_bytes = 0
 
-    # Installing.
+    # Installing snapshots.
 
     def _begin_with(self, snapshot: Snapshot) -> None:
-        """The core accepted this snapshot, which `received` told it of: the state becomes the snapshot's."""
+        """Replaces the state with a received snapshot that the core has accepted."""
         self.newest = snapshot
         self._logged_bytes = self._offered_bytes = self._replayed_index = 0
         self._replica.applier.expect(snapshot)
         self._start(self._install(snapshot))
 
     def roll_back(self, to: Snapshot) -> None:
-        """The core gave up what was committed here: the state becomes that of `to`, which may be older, or empty for core.NOTHING."""
+        """Resets the state to `to` after the core has discarded committed entries. `to` may be older, or core.NOTHING for the
+        empty state.
+        """
         self._rollback_count += 1
         self.newest = to if to.index else None
         self._transfers.forget_received()
@@ -202,7 +212,7 @@ class ReplicaSnapshots:
         except Exception as error:
             self._replica.fail(error)
             return
-        if self._replica.applier.index >= snapshot.index:  # else it was left for a newer one, or the node stops
+        if self._replica.applier.index >= snapshot.index:  # Otherwise a newer snapshot superseded it, or the node is stopping.
             self._log.info("snapshot restored", index=snapshot.index, bytes=snapshot.size)
 
     # Transfers.
@@ -211,7 +221,7 @@ class ReplicaSnapshots:
         self._transfers.send(to, snapshot)
 
     def check_deadlines(self, now_ms: int) -> None:
-        """Ten times a second: allow the next try after a failed snapshot, and keep transfers moving."""
+        """Allows a retry after a failed snapshot, and keeps transfers moving. It is called ten times per second."""
         self._now_ms = now_ms
         if self._failed_ms is not None and now_ms - self._failed_ms > RETRY_MS:
             self._failed_ms = None

@@ -1,8 +1,8 @@
-"""One timer for all groups of a node, and one turn for those that have something to do.
+"""Schedules all groups of a node with one timer, and runs those that have work together in one turn.
 
-The rule: a turn reads the clock once, lets every woken driver work, and only then writes out what they sent. So all groups count the
-same ticks, messages of the same tick leave together, and a thousand groups cost no more writes than one. A driver whose core has nothing
-due for a while is not woken before: an idle group costs a comparison per tick.
+A turn reads the clock once, runs every woken driver, and only then flushes what they sent. All groups therefore count the same ticks, the
+messages of one tick are sent together, and a thousand groups need no more socket writes than one. A driver is not woken until its core has
+something due, so an idle group costs one comparison per tick.
 """
 
 import asyncio
@@ -14,35 +14,37 @@ from quorate.clock import Clock, perf_counter
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.applying import SLICE_S
 
-# A clock that jumps by more than this (a pause of hours) counts for no more: it is longer than any timeout.
+# Larger clock jumps, such as a pause of several hours, are capped at this value. It is longer than any timeout.
 ELAPSED_TICKS_MAX = 1 << 20
 CHECK_INTERVAL = 10
-"""A driver checks its deadlines each time that the timer has fired so often."""
+"""The number of timer ticks between a driver's deadline checks."""
 
 
 class ScheduledDriver(Protocol):
-    """One group's driver."""
+    """The interface of a group's driver that the scheduler uses."""
 
     is_woken: bool
-    """Kept by the driver: it takes part in the next turn already."""
+    """True if the driver is already scheduled for the next turn. The driver clears this flag."""
     due: int
-    """At this tick it has to work even if nothing arrives."""
+    """The tick at which the driver must run even if nothing arrives."""
 
     def work(self) -> None:
-        """Tick, take, and send: what arrived since the last turn."""
+        """Delivers the elapsed ticks to the core, and executes the effects of everything that has arrived since the last turn."""
 
     def apply(self) -> None:
-        """Apply committed entries for a slice of time; the messages of this turn have left."""
+        """Applies committed entries for one time slice. It is called after the messages of this turn have been sent."""
 
     def check_deadlines(self) -> None: ...
 
 
 class TurnScheduler:
-    """Its timer runs while it has drivers. All methods in the loop's thread."""
+    """Schedules the drivers of a node. Its timer runs while it has drivers. All methods must be called from the event loop's thread."""
 
     def __init__(self, clock: Clock, flush: Callable[[], None], work_s: Callable[[], float] = perf_counter, timer_ticks: int = 1) -> None:
-        """`flush` writes out what was sent, at once instead of after another round of the loop. The timer fires every `timer_ticks`,
-        and then counts and does what it would have done at each of them."""
+        """`flush` writes out the sent messages immediately instead of in the next iteration of the event loop.
+
+        The timer fires every `timer_ticks` ticks, and then does the work of all those ticks.
+        """
         assert 1 <= timer_ticks <= CHECK_INTERVAL, timer_ticks
         self._clock = clock
         self._flush = flush
@@ -51,11 +53,11 @@ class TurnScheduler:
         self._loop = asyncio.get_running_loop()
         self._read_ms = clock.now_ms()
         self.ticks = 0
-        """All that have passed, by the clock as it was read last."""
+        """The number of ticks that had elapsed when the clock was last read."""
         self.timer_count = 0
-        """The ticks that the timer was set for: those that passed while this process stood still are not among them."""
+        """The number of ticks that the timer was set for. It excludes ticks that passed while the process was paused."""
         self._drivers: tuple[dict[ScheduledDriver, None], ...] = tuple({} for _ in range(CHECK_INTERVAL))
-        """Spread over the timer's rounds, so that only some check their deadlines in each."""
+        """The drivers, spread over the timer's rounds so that only some of them check their deadlines in each round."""
         self._places = count()
         self._woken: list[ScheduledDriver] = []
         self._turn_due = False
@@ -74,7 +76,9 @@ class TurnScheduler:
             self._timer = None
 
     def wake(self, driver: ScheduledDriver) -> None:
-        """It works in the next turn, at the end of this round of the loop: sockets are drained first."""
+        """Schedules the driver for the next turn, which runs at the end of this event loop iteration, after the sockets have
+        been drained.
+        """
         driver.is_woken = True
         self._woken.append(driver)
         if not self._turn_due:
@@ -99,7 +103,7 @@ class TurnScheduler:
 
     def _read_clock(self) -> None:
         elapsed = (self._clock.now_ms() - self._read_ms) // TICK_MS
-        # Where the clock was set back no time has passed, and ticks are counted from there.
+        # If the clock was set back, no time has passed, and ticks are counted from the new reading.
         self._read_ms += elapsed * TICK_MS
         if elapsed > 0:
             self.ticks += min(elapsed, ELAPSED_TICKS_MAX)
@@ -118,7 +122,7 @@ class TurnScheduler:
         self._flush()
 
     def _apply(self, woken: list[ScheduledDriver]) -> None:
-        """All of them share one slice of time; those for which none is left come first in the next turn."""
+        """Lets the drivers apply entries within one shared time slice. Drivers that miss out go first in the next turn."""
         until = self._work_s() + SLICE_S
         for place, driver in enumerate(woken, 1):
             driver.apply()

@@ -1,1 +1,1 @@
-"""What survives a crash: the write-ahead log, snapshots, backups and the data directory."""
+"""Durable storage: the write-ahead log, snapshots, backups and the data directory."""

@@ -1,10 +1,10 @@
-"""A backup as one stream of bytes: every group of a cluster, each as it was at one moment of its own.
+"""The backup file format: a single byte stream with every group of a cluster, each captured at its own point in time.
 
     start     magic, format, checksum of both
-    frames    length, kind, checksum, body. In this order: HEADER; for each group GROUP, its STATE in pieces, GROUP_END; END
+    frames    length, kind, checksum, body. In this order: HEADER; for each group GROUP, its STATE in chunks, GROUP_END; END
 
-The state is what the group's state machine writes into a snapshot. The checksum of a frame covers the one before it too, so that what was
-cut, changed, moved or left out is found before any of it is used.
+The state is what the group's state machine writes into a snapshot. Each frame's checksum also covers the previous checksum, so a
+truncated, modified, reordered or missing frame is detected before its data is used.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -22,11 +22,11 @@ from quorate.protocols.core.values import LATE
 FORMAT = 1
 MAGIC = b"QUORBACK"
 START = Struct("<8sII")
-"""Magic, format, CRC of both."""
+"""The start of a backup: the magic bytes, the format version and a CRC of both."""
 FRAME = Struct("<IBQ")
-"""Length of the body, kind, checksum."""
+"""The header of a frame: the length of its body, its kind and its checksum."""
 FRAME_BYTES_MAX = 1 << 20
-"""Of a body: a damaged length must not ask for gigabytes."""
+"""The maximum size of a frame's body, so that a corrupt length cannot cause a huge allocation."""
 
 HEADER, GROUP, STATE, GROUP_END, END = range(1, 6)
 
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class BackupHeader:
-    """Where and when it was taken."""
+    """Describes where and when a backup was taken."""
 
     cluster: str
     engine: str
@@ -43,13 +43,13 @@ class BackupHeader:
     release: str
     taken_unix_ms: int
     is_of_disk: bool
-    """From the disk of a stopped node: it may lack writes that were acknowledged, and have some that were not."""
+    """True if the backup was taken from a stopped node's disk. It may lack acknowledged writes, and may contain unacknowledged ones."""
     cluster_id: str = field(default="", metadata=LATE)
 
 
 @dataclass(frozen=True, slots=True)
 class GroupHeader:
-    """A group, the name of its state machine, and the last entry of its log that is part of the state."""
+    """The name of a group and of its state machine, and the last log entry that the state includes."""
 
     group: str
     machine: str
@@ -59,14 +59,14 @@ class GroupHeader:
 
 @dataclass(frozen=True, slots=True)
 class GroupEnd:
-    """What the state before it has to be."""
+    """The expected size and digest of a group's state."""
 
     size: int
     digest: str
 
 
 class BackupWriter:
-    """Writes one through `write`."""
+    """Writes a backup through the `write` function."""
 
     def __init__(self, write: Callable[[bytes], object], header: BackupHeader) -> None:
         self._write = write
@@ -82,14 +82,14 @@ class BackupWriter:
         self._frame(GROUP, pack_value(group))
 
     def add(self, state: bytes) -> None:
-        """The next bytes of the group's state."""
+        """Appends bytes to the current group's state."""
         self._size += len(state)
         self._hash.update(state)
         for at in range(0, len(state), FRAME_BYTES_MAX):
             self._frame(STATE, state[at : at + FRAME_BYTES_MAX])
 
     def end(self) -> GroupEnd:
-        """That was all of the group."""
+        """Ends the current group, and returns its size and digest."""
         ended = GroupEnd(self._size, self._hash.hexdigest())
         self._frame(GROUP_END, pack_value(ended))
         return ended
@@ -101,7 +101,7 @@ class BackupWriter:
         self.end()
 
     def finish(self) -> None:
-        """That was the last group."""
+        """Ends the backup after its last group."""
         self._frame(END, b"")
 
     def _frame(self, kind: int, body: bytes) -> None:
@@ -111,42 +111,44 @@ class BackupWriter:
 
 
 class BackupReader:
-    """Reads one through `read`, which gives so many bytes, and fewer only at the end. `name` stands in errors."""
+    """Reads a backup through `read`, which may return fewer bytes than requested only at the end. `name` is used in error messages."""
 
     def __init__(self, read: Callable[[int], bytes], name: str) -> None:
         self._read = read
         self._name = name
         self._checksum = 0
         self.ended = GroupEnd(0, "")
-        """Of the group whose state was read last."""
+        """The size and digest of the group whose state was read last."""
         start = read(START.size)
         if not start:
-            raise self.damaged("it is empty")
+            raise self.damaged("the file is empty")
         if not start.startswith(MAGIC[: len(start)]):
-            raise self.damaged("it does not begin as a backup does")
+            raise self.damaged("the file does not start with a backup header")
         if len(start) < START.size:
-            raise self.damaged("it is cut short")
+            raise self.damaged("the file is truncated")
         _, version, checksum = START.unpack(start)
         if checksum != _start_checksum(version):
-            raise self.damaged("its first bytes are not what was written")
+            raise self.damaged("the file header is corrupt")
         if version > FORMAT:
             raise NewerFormat(name, version, FORMAT)
         self.header = self._expect(BackupHeader, HEADER)
 
     def groups(self) -> Iterator[GroupHeader]:
-        """Each group in turn. Its `state` has to be read to the end before the next one. The last step makes sure that all is there."""
+        """Yields each group in turn, and finally verifies the end of the backup. Each group's `state` must be read fully before
+        the next.
+        """
         while True:
             kind, body = self._frame()
             if kind == END:
                 break
             if kind != GROUP:
-                raise self.damaged(f"a frame of kind {kind} stands where a group begins")
+                raise self.damaged(f"expected the start of a group, got a frame of kind {kind}")
             yield self._value(GroupHeader, body)
         if self._read(1):
-            raise self.damaged("it goes on after its end")
+            raise self.damaged("there is trailing data after the end of the backup")
 
     def state(self) -> Iterator[bytes]:
-        """The state of the group, in pieces; `ended` is known afterwards."""
+        """Yields the state of the current group in chunks, and then sets `ended`."""
         size, digest = 0, xxh3_128()
         while True:
             kind, body = self._frame()
@@ -156,14 +158,14 @@ class BackupReader:
             digest.update(body)
             yield body
         if kind != GROUP_END:
-            raise self.damaged(f"a frame of kind {kind} stands within a group")
+            raise self.damaged(f"unexpected frame of kind {kind} within a group")
         self.ended = self._value(GroupEnd, body)
         if self.ended != GroupEnd(size, digest.hexdigest()):
-            raise self.damaged("the state of a group is not what was written")
+            raise self.damaged("the state of a group does not match its digest")
 
     @property
     def fingerprint(self) -> str:
-        """Of all that was read so far: once all groups are, of this backup and no other."""
+        """A hash of everything read so far. Once all groups have been read, it identifies the backup."""
         return f"{self._checksum:016x}"
 
     def damaged(self, what: str) -> DamagedBackup:
@@ -172,7 +174,7 @@ class BackupReader:
     def _expect(self, kind: type[T], number: int) -> T:
         found, body = self._frame()
         if found != number:
-            raise self.damaged(f"a frame of kind {found} stands where one of kind {number} belongs")
+            raise self.damaged(f"expected a frame of kind {number}, got kind {found}")
         return self._value(kind, body)
 
     def _value(self, kind: type[T], body: bytes) -> T:
@@ -184,16 +186,16 @@ class BackupReader:
     def _frame(self) -> tuple[int, bytes]:
         head = self._read(FRAME.size)
         if len(head) < FRAME.size:
-            raise self.damaged("it is cut short")
+            raise self.damaged("the file is truncated")
         length, kind, checksum = FRAME.unpack(head)
         if length > FRAME_BYTES_MAX:
-            raise self.damaged(f"a frame of {length} bytes is longer than any that was written")
+            raise self.damaged(f"a frame of {length} bytes exceeds the maximum frame size")
         body = self._read(length)
         if len(body) < length:
-            raise self.damaged("it is cut short")
+            raise self.damaged("the file is truncated")
         self._checksum = _checksum(kind, body, self._checksum)
         if checksum != self._checksum:
-            raise self.damaged("the checksum of a frame is wrong")
+            raise self.damaged("a frame has an invalid checksum")
         return kind, body
 
 

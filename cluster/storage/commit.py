@@ -1,10 +1,10 @@
-"""Group commit: one thread writes everything that was queued during the last sync, as one batch.
+"""Group commit. One thread writes all records that were queued during the previous sync as one batch.
 
-The event loop puts records into a queue; the thread reports once per device write, with the last serial of each group in it.
-Nothing is retried: after a failed write or sync it is unknown what is on the disk, so the log writes nothing more, and no record
-that waits is ever reported as durable.
+The event loop puts records into a queue. The thread reports back once per disk write, with the last serial of each group in the batch.
+Nothing is retried, because the contents of the disk are unknown after a failed write or sync. The log then writes nothing more, and no
+pending record is ever reported as durable.
 
-The thread is `while log.step(block=True): pass`; everything happens in `step`, which tests call themselves.
+The thread runs `while log.step(block=True): pass`. All work happens in `step`, which tests call directly.
 """
 
 from bisect import bisect_left
@@ -21,22 +21,23 @@ from quorate.cluster.storage.retention import GroupRetention, Retention
 from quorate.cluster.storage.segments import Segments
 from quorate.cluster.storage.wal import Wal
 
-# One device write takes about this much at most: longer ones would make everything behind them wait.
+# The approximate maximum size of one disk write. Larger writes would delay everything queued behind them.
 MERGE_BYTES_MAX = 4 << 20
-# Fast Paxos keeps its last few hundred slots despite a snapshot. So few in many segments come seldom enough for a copy to succeed.
+# Fast Paxos keeps its last few hundred slots despite a snapshot. A group with this few entries in many segments writes rarely enough for a
+# rewrite to succeed.
 FEW_ENTRIES = 1_000
 
 SYNC_MS_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
 SYNC_NS_BOUNDS = tuple(round(ms * 1_000_000) for ms in SYNC_MS_BOUNDS)
-"""Upper ends of the classes in which syncs are counted by their length: from a good SSD to a disk that is about to fail."""
+"""The upper bounds of the sync duration buckets. They range from a good SSD to a disk that is about to fail."""
 
 DurableSerials = dict[str, tuple[int, Callable[[int], None]]]
-"""Group -> its last serial that is durable now, and the function to call with it."""
+"""Maps each group to its last durable serial and the function to call with that serial."""
 
 
 @dataclass(slots=True)
 class QueuedRecord:
-    """One group's record that is to be written. `synced` is None for records that nobody waits for."""
+    """A group's record that is waiting to be written. `synced` is None if nothing is waiting for the record."""
 
     group: str
     serial: int
@@ -49,41 +50,41 @@ class QueuedRecord:
     promise: bytes | None
     last: int | None
     version: int | None = None
-    """A rewritten record counts only if its group has written nothing since: its version then."""
+    """For a rewritten record, the group's version at the time of the copy. The record is valid only if the group has not written since."""
 
 
 @dataclass(slots=True)
 class Counters:
-    """Plain numbers for metrics; each is written by one thread only."""
+    """Plain counters for metrics. Each is written by only one thread."""
 
     sync_count: int = 0
     record_count: int = 0
     byte_count: int = 0
     merged_count: int = 0
-    """Records that shared another's device write."""
+    """The number of records that shared a disk write with another record."""
     sync_ns_last: int = 0
     sync_ns_sum: int = 0
     sync_counts: list[int] = field(default_factory=lambda: [0] * (len(SYNC_NS_BOUNDS) + 1))
-    """How many took up to each of SYNC_NS_BOUNDS, and above the one before it; the last: longer than all."""
+    """The number of syncs in each bucket of SYNC_NS_BOUNDS. The last element counts those above all bounds."""
     roll_count: int = 0
     roll_stall_count: int = 0
-    """Segments that had to be made on the spot, because no spare was ready: the batch waits, and syncs into it cost more."""
+    """The number of segments created on demand because no spare was ready. The batch must wait, and syncs to such a segment are slower."""
     rewritten_count: int = 0
     released_count: int = 0
     background_failed_count: int = 0
     refused_count: int = 0
-    """Writes after a failure: neither written nor answered."""
+    """The number of writes that were discarded without acknowledgement after a failure."""
     queued_bytes: int = 0
     taken_bytes: int = 0
 
     @property
     def queue_bytes(self) -> int:
-        """Waiting, or being written."""
+        """The number of bytes that are waiting to be written or are being written."""
         return self.queued_bytes - self.taken_bytes
 
 
 def rewritten(kept: GroupRetention, blob: bytes, first: int, last: int) -> QueuedRecord:
-    """A copy of a group's promise and snapshot mark, so that older segments can be freed; `blob` has its valid entries, or none."""
+    """Returns a copy of a group's promise and snapshot mark, so that older segments can be freed. `blob` has its live entries, if any."""
     truncate = kept.mark_index if blob else None
     head = pack_head(kept.name.encode(), 0, kept.mark, truncate, kept.promise, first, last, len(blob))
     return QueuedRecord(
@@ -102,7 +103,7 @@ def rewritten(kept: GroupRetention, blob: bytes, first: int, last: int) -> Queue
 
 
 class GroupCommit:
-    """The log's thread. `post` runs a function in the loop; `background` runs slow work on another thread."""
+    """The log thread. `post` runs a function in the event loop, and `background` runs slow work on another thread."""
 
     def __init__(
         self,
@@ -142,12 +143,12 @@ class GroupCommit:
             pass
 
     def step(self, *, block: bool) -> bool:
-        """Write what is waiting, as one batch. False when told to stop, or, without `block`, when nothing was waiting."""
+        """Writes the queued records as one batch. Returns False if it was told to stop, or if `block` is false and the queue was empty."""
         writes, stop = self._take(block)
         if writes:
             try:
                 self._commit(writes)
-            except Exception as problem:  # after any exception it is unknown what the log holds
+            except Exception as problem:  # After any exception, the contents of the log are unknown.
                 self._fail(problem)
         return not stop and (block or bool(writes))
 
@@ -184,7 +185,7 @@ class GroupCommit:
             self._to_copy.clear()
         for write in writes:
             if write.version is not None and (write.group in groups or not self._is_current(write)):
-                continue  # the group has written since; the copy is made again when the next segment begins
+                continue  # The group has written since. The copy is retried when the next segment starts.
             groups.add(write.group)
             pieces.append(write.head)
             if write.blob:
@@ -230,15 +231,17 @@ class GroupCommit:
         self._counters.merged_count += max(0, len(written) - 1)
 
     def _rolled(self) -> None:
-        """A new segment began: rewrite what idle groups have in the oldest ones, or the log would grow without end.
+        """Rewrites the records of idle groups in the oldest segments after a new segment starts. Otherwise the log would grow without
+        bound.
 
-        The copy of a group that still writes is mostly outdated before it is made: that one is reported, to take a snapshot."""
+        The copy of an active group is usually outdated before it is written, so such a group is asked to take a snapshot instead.
+        """
         held_back: dict[str, int] = {}
         keep_from = self.wal.segment - self._segments_max + 1
         for kept in self.retention.blockers(self.wal.segment, keep_from):
             entries = kept.oldest_entries
             if entries is None or entries >= keep_from:
-                # Copied at the head of the next batch, before any newer record of the group.
+                # The copy goes at the head of the next batch, before any newer record of the group.
                 self._to_copy.append(kept)
             elif max(kept.last_in) >= self.wal.segment - 1:
                 held_back[kept.name] = (self.wal.segment - entries) * self._segments.segment_bytes
@@ -251,7 +254,7 @@ class GroupCommit:
             self._post(self._held_back, held_back)
 
     def _is_current(self, write: QueuedRecord) -> bool:
-        """Whether a rewritten record still says what its group's durable records say."""
+        """Returns whether a rewritten record still matches its group's durable records."""
         is_current = self.retention.of(write.group).version == write.version
         self._counters.rewritten_count += is_current
         return is_current
@@ -260,15 +263,15 @@ class GroupCommit:
         try:
             self._segments.prepare()
         except OSError:
-            return  # no space for a spare segment: the log reports that when it needs one
+            return  # There is no space for a spare segment. The log reports the error when it needs one.
 
     def _release(self, oldest: int) -> None:
-        """Free the segments below `oldest`; the control record that allows it is durable."""
+        """Frees the segments below `oldest`. The control record that allows this must be durable."""
         self._counters.released_count += oldest - self.retention.oldest
         self.retention.oldest = oldest
         self._background(lambda: self._segments.recycle(oldest))
 
     def _fail(self, problem: Exception) -> None:
         self.failure = LogFailed(self.wal.path, problem)
-        with suppress(RuntimeError):  # the event loop is closed
+        with suppress(RuntimeError):  # The event loop is closed.
             self._post(self._failed, self.failure)

@@ -1,22 +1,22 @@
-"""The data directory: its identity, the count of starts, the first members, and whether the last run ended cleanly.
+"""The data directory, which stores a node's identity, its number of starts, the initial members, and whether it last shut down cleanly.
 
     lock              held by the one process that uses the directory
-    identity.json     format, cluster, engine, node, storage id: durable before anyone is told of it; the first addresses,
-                      and on a node that joined later the cluster id
-    state.json        incarnation, counted up durably at each start; whether the log was made
-    bootstrap.json    the configuration that the cluster began with; absent: not part of any cluster yet
-    groups.json       the groups that the log of the default group founded, and the members that each began with
-    restored.backup   the state from a backup, until the node's first start with the others. Until the node is started, identity.json
-                      names the backup in place of a storage id
-    last-backup.json  when a backup of the cluster was last completed
-    clean.json        where the log ended at a clean shutdown; removed before anything is added to the log
+    identity.json     the format, cluster, engine, node and storage id, which is durable before it is sent to any peer; also the
+                      original addresses and, on a node that joined later, the cluster id
+    state.json        the incarnation, which is incremented durably at each start, and whether the log has been created
+    bootstrap.json    the cluster's initial configuration; absent if the node has not bootstrapped a cluster
+    groups.json       the groups that were created through the default group's log, and the initial members of each
+    restored.backup   the state from a backup, kept until the restored cluster first starts. Until the node is started, identity.json
+                      identifies the backup instead of a storage id
+    last-backup.json  the time at which the last backup of the cluster completed
+    clean.json        the end of the log at a clean shutdown; removed before anything is appended to the log
     wal/              the write-ahead log
     snapshots/GROUP/  snapshots
 
-Each JSON file carries a checksum: a flipped bit must not make another identity.
+Each JSON file carries a checksum, so that a flipped bit cannot change the node's identity.
 
 A file here gets its name only after its contents are synced, but an earlier process may have failed to sync the name. Each start
-therefore syncs the directories before it relies on what they list; writing state.json does so for this one.
+therefore syncs the directories before it relies on their entries. Writing state.json syncs the data directory itself.
 """
 
 import json
@@ -36,23 +36,28 @@ from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
 FORMAT = 3
-"""1: a log without versions of its commands, and no groups.json. It is opened as it is; from then on the directory is of format 2.
-3: the same files as 2, of a cluster that has finished its upgrade to this release, so that the older one refuses them at its start."""
+"""The format version of the data directory.
+
+- 1: The log has no command versions, and there is no groups.json. Such a directory is opened as it is and becomes format 2.
+- 3: The files are the same as in format 2, but the cluster has finished its upgrade, so the older release refuses to open them.
+"""
 OLDER_FORMAT = 2
 
 OF_BACKUP = "@"
-"""In a storage id: what follows names the backup that the disk began with."""
+"""In a storage id, this separator precedes the identifier of the backup that the disk was restored from."""
 STARTED_AT = "+"
-"""In the storage id of a restored disk, before OF_BACKUP: what follows is the Unix time of the node's first start, in milliseconds."""
+"""In the storage id of a restored disk, this separator precedes the Unix time of the node's first start, in milliseconds. It comes before
+OF_BACKUP.
+"""
 
 UNUSED = ("lock", "lost+found")
-"""What an empty directory may hold."""
+"""The entries that a directory may contain and still count as empty."""
 
 Fields = Mapping[str, str | int | bool]
 
 
 class Identity(NamedTuple):
-    """Whose directory it is."""
+    """The cluster, engine and node that a data directory belongs to."""
 
     cluster: str
     engine: str
@@ -60,31 +65,31 @@ class Identity(NamedTuple):
 
 
 class DataDirectory:
-    """An open data directory, ours until closed. Made by `DataDirectory.open`."""
+    """An open data directory, which is locked by this process until it is closed. Create it with `DataDirectory.open`."""
 
     def __init__(self, path: str, files: Files, rng: Random, release: Callable[[], None]) -> None:
         self.path = path
         self.files = files
         self._rng = rng
         self.storage = ""
-        """The storage id: this disk's name in the configuration and in hellos."""
+        """The storage id, which identifies this disk in configurations and hello messages."""
         self.last_backup_unix_ms = 0
         self.incarnation = 0
         self.bootstrap: Configuration | None = None
         self.founded: dict[str, Configuration] = {}
-        """The members that each founded group began with, as far as this node has learned of it."""
+        """The initial members of each service group that this node knows of."""
         self._release: Callable[[], None] | None = release
         self._has_journal = False
         self._identity: Fields = {}
 
     @property
     def cluster_id(self) -> str:
-        """What tells the cluster from every other of the same name; empty while it is not known here."""
+        """The id that distinguishes this cluster from others with the same name. It is empty until this node knows it."""
         return cluster_id_of(self.bootstrap) if self.bootstrap is not None else str(self._identity.get("cluster_id", ""))
 
     @property
     def is_upgraded(self) -> bool:
-        """Whether it may hold what the release before this one cannot read."""
+        """True if the directory may contain data that the previous release cannot read."""
         return self._identity.get("format") == FORMAT
 
     @staticmethod
@@ -98,10 +103,11 @@ class DataDirectory:
         rng: Random | None = None,
         unix_ms: int = 0,
     ) -> "DataDirectory":
-        """Make or open the directory and begin a new incarnation. A StorageError says why it cannot be used.
+        """Creates or opens the directory and starts a new incarnation. Raises StorageError if the directory cannot be used.
 
-        `rng` draws the storage id, which no other disk may have: the system's randomness, but in a simulation. `unix_ms` is the current
-        time, which becomes part of the storage id at the first start after a restore."""
+        `rng` generates the storage id, which must be unique. It defaults to the system's randomness, and is replaced only in simulations.
+        `unix_ms` is the current time, which becomes part of the storage id at the first start after a restore.
+        """
         files = files or RealFiles()
         where = os.path.abspath(path)
         make_directory(files, where)
@@ -116,7 +122,10 @@ class DataDirectory:
 
     @staticmethod
     def examine(path: str | os.PathLike[str], files: Files) -> tuple["DataDirectory", Identity]:
-        """The directory of a stopped node, and whose it is. Nothing is begun in it; with `files` that write nothing it stays as it is."""
+        """Opens the directory of a stopped node without starting an incarnation, and returns it with its identity.
+
+        The directory is not modified if `files` is read-only.
+        """
         where = os.path.abspath(path)
         if not files.exists(os.path.join(where, "identity.json")):
             raise WrongDirectory(f"{where} is not the data directory of a node: it has no identity.json", path=where)
@@ -125,7 +134,7 @@ class DataDirectory:
             identity, state = directory._read("identity.json"), directory._read("state.json")
             assert identity is not None, where
             if state is None or not state.get("journal"):
-                raise WrongDirectory(f"{where} has no log: its node never took part in a cluster", path=where)
+                raise WrongDirectory(f"{where} has no log, because its node has never been part of a cluster", path=where)
             directory._has_journal, directory._identity = True, identity
             directory._read_bootstrap()
             return directory, Identity(*(_text(identity, name, directory._path("identity.json")) for name in Identity._fields))
@@ -135,16 +144,18 @@ class DataDirectory:
 
     @staticmethod
     def was_started(path: str | os.PathLike[str]) -> bool:
-        """Whether a node has ever run with this directory."""
+        """Returns whether a node has ever run with this directory."""
         return os.path.exists(os.path.join(path, "state.json"))
 
     @staticmethod
     def prepare(path: str | os.PathLike[str]) -> "DataDirectory":
-        """An empty directory for `record_restored`. WrongDirectory if it holds anything."""
+        """Opens an empty directory for `record_restored`. Raises WrongDirectory if it is not empty."""
         files, where = RealFiles(), os.path.abspath(path)
         make_directory(files, where)
         if found := [name for name in files.list(where) if name not in UNUSED]:
-            raise WrongDirectory(f"{where} is in use, it holds {found[0]}: a backup is restored into an empty directory only", path=where)
+            raise WrongDirectory(
+                f"{where} is not empty (it contains {found[0]}); a backup can be restored only into an empty directory", path=where
+            )
         return DataDirectory(where, files, SystemRandom(), _claim(files, where))
 
     def __enter__(self) -> "DataDirectory":
@@ -154,27 +165,27 @@ class DataDirectory:
         self.close()
 
     def close(self) -> None:
-        """Release the lock: another process may open it."""
+        """Releases the lock, so that another process can open the directory."""
         if self._release is not None:
             self._release()
             self._release = None
 
     def next_incarnation(self) -> int:
-        """Begin a new incarnation in this process, durably: the old one's counters may be used up."""
+        """Durably starts a new incarnation within this process, for example when the counters of the old one are exhausted."""
         if self.incarnation >= INCARNATION_MAX:
-            raise StorageError(f"{self.path}: incarnation {self.incarnation} is the last; run `quorate member replace` for this node")
+            raise StorageError(f"{self.path}: incarnation {self.incarnation} is the maximum; run `quorate member replace` for this node")
         self._write_state(self.incarnation + 1)
         return self.incarnation
 
     def record_bootstrap(self, configuration: Configuration) -> None:
-        """Note, once and durably, the configuration that the cluster began with."""
+        """Durably records the cluster's initial configuration, which can be set only once."""
         if self.bootstrap is not None and self.bootstrap != configuration:
-            raise WrongDirectory(f"{self.path}: bootstrapped before, as {self.bootstrap}")
+            raise WrongDirectory(f"{self.path}: already bootstrapped as {self.bootstrap}")
         self._write("bootstrap.json", {"members": configuration.encode().decode(), "index": configuration.index})
         self.bootstrap = configuration
 
     def record_cluster_id(self, cluster_id: str) -> None:
-        """Of a node that does not know how its cluster began."""
+        """Records the cluster id on a node that does not have the cluster's initial configuration."""
         assert not self.cluster_id, self.cluster_id
         self._amend_identity(cluster_id=cluster_id)
 
@@ -182,7 +193,7 @@ class DataDirectory:
         self._amend_identity(format=FORMAT)
 
     def record_addresses(self, addresses: str) -> bool:
-        """Those of this start. Whether the node has ever had others."""
+        """Records the addresses of this start, and returns whether the node has ever had different ones."""
         has_moved = self._identity.get("addresses", addresses) != addresses
         self._amend_identity(addresses="moved" if has_moved else addresses)
         return has_moved
@@ -194,18 +205,19 @@ class DataDirectory:
 
     @property
     def restored_path(self) -> str:
-        """Of the file with what is to be restored at the first start."""
+        """The path of the backup file to install at the first start."""
         return self._path("restored.backup")
 
     def record_restored(self, partial: str, origin: str, *, cluster: str, node: str, engine: str) -> None:
-        """Make this the directory of a node that begins with the backup in the file `partial`, which is durable."""
+        """Sets up the directory for a node that starts from the backup in the file `partial`, which must be durable."""
         self.files.rename(partial, self.restored_path)
         self.files.sync_directory(self.path)
-        # The storage id is drawn at the first start. Without one, an older release refuses the directory, which it would not renumber.
+        # The storage id is generated at the first start. An older release, which would not renumber the state, rejects a directory without
+        # one.
         self._write("identity.json", {"format": FORMAT, "cluster": cluster, "engine": engine, "node": node, "backup": origin})
 
     def forget_restored(self) -> None:
-        """It is in the snapshots and the log."""
+        """Removes the backup file once its contents are in the snapshots and the log."""
         self.files.remove(self.restored_path)
         self.files.sync_directory(self.path)
 
@@ -214,14 +226,14 @@ class DataDirectory:
         self._write("last-backup.json", {"unix_ms": unix_ms})
 
     def record_founded(self, group: str, members: Configuration) -> None:
-        """Note durably that a group was founded, before this node takes part in it: after a restart it does so at once."""
+        """Durably records a new group before this node participates in it, so that the node can host it immediately after a restart."""
         assert self.founded.get(group, members) == members, (group, self.founded)
         founded = {**self.founded, group: members}
         self._write("groups.json", {name: began.encode().decode() for name, began in founded.items()})
         self.founded = founded
 
     def open_journal(self, loop: Loop, options: JournalOptions | None = None) -> Journal:
-        """Recover the log, and compare it with the clean-shutdown mark if there is one. DamagedLog says what is wrong."""
+        """Recovers the log, and compares it with the clean-shutdown mark if there is one. Raises DamagedLog if the log is corrupt."""
         clean = self._read("clean.json")
         expected = None
         if clean is not None:
@@ -246,18 +258,18 @@ class DataDirectory:
         self.files.sync_directory(self.path)
 
     def close_journal(self, journal: Journal) -> None:
-        """Write what is queued, stop the log, and note that it ended well, if it did."""
+        """Writes the queued records, stops the log, and records a clean shutdown unless the log has failed."""
         position = journal.close()
         if position is not None:
             self._write("clean.json", position._asdict())
 
     @property
     def sync_method(self) -> str:
-        """How the log is made durable here, in words."""
+        """A description of how the log is synced in this directory."""
         return self.files.sync_method(self._path("wal"))
 
     def snapshots_path(self, group: str) -> str:
-        """Where the group's SnapshotStore lives."""
+        """Returns the directory of the group's SnapshotStore."""
         make_directory(self.files, self._path("snapshots"))
         return os.path.join(self.path, "snapshots", group)
 
@@ -266,10 +278,10 @@ class DataDirectory:
         identity = self._read("identity.json")
         if identity is None:
             if self.files.exists(self._path("wal")) or self.files.exists(self._path("state.json")):
-                raise DamagedDirectory(path, "missing, though there is a log beside it")
+                raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
             if self.files.exists(self.restored_path) or self.files.exists(f"{self.restored_path}.partial"):
                 raise WrongDirectory(
-                    f"{self.path}: `quorate restore` was interrupted here: empty the directory and run it again", path=self.path
+                    f"{self.path}: `quorate restore` was interrupted; empty the directory and run it again", path=self.path
                 )
             self._sync_own_name()
             self.storage = self._rng.randbytes(16).hex()
@@ -279,8 +291,8 @@ class DataDirectory:
             theirs = _text(identity, name, path)
             if theirs != ours:
                 raise WrongDirectory(
-                    f"{self.path} belongs to {name} {theirs!r}, this node is configured for {name} {ours!r}: "
-                    "correct the configuration, or name another data directory",
+                    f"{self.path} belongs to {name} {theirs!r}, but this node is configured for {name} {ours!r}; correct the "
+                    "configuration, or use another data directory",
                     path=self.path,
                 )
         self._identity = identity
@@ -291,11 +303,11 @@ class DataDirectory:
             self._amend_identity(format=OLDER_FORMAT)
 
     def _sync_own_name(self) -> None:
-        """An earlier start may have made this directory and failed to sync its name."""
+        """Syncs the parent directory, because an earlier start may have created this directory and failed to sync its name."""
         try:
             self.files.sync_directory(os.path.dirname(self.path))
         except OSError as problem:
-            # Nothing was made in a parent that may not be opened, or whose file system syncs no directories (EINVAL).
+            # Nothing can have been created in a parent that cannot be opened, or whose file system does not sync directories (EINVAL).
             if problem.errno not in (EACCES, EPERM, EINVAL):
                 raise
 
@@ -306,13 +318,13 @@ class DataDirectory:
             self.incarnation = _integer(state, "incarnation", path)
             self._has_journal = bool(_integer(state, "journal", path))
         elif self.files.exists(self._path("wal")):
-            raise DamagedDirectory(path, "missing, though there is a log beside it")
+            raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
         self._read_bootstrap()
         founded, where = self._read("groups.json") or {}, self._path("groups.json")
         self.founded = {group: _configuration(founded, group, where) for group in founded}
-        with suppress(DamagedDirectory):  # absent or damaged: it is only shown
+        with suppress(DamagedDirectory):  # The time is only informational, so the file may be missing or damaged.
             self.last_backup_unix_ms = _integer(self._read("last-backup.json") or {}, "unix_ms", self.path)
-        self.next_incarnation()  # syncs this directory
+        self.next_incarnation()  # This also syncs the directory.
         if self.files.exists(self._path("snapshots")):
             self.files.sync_directory(self._path("snapshots"))
 
@@ -334,44 +346,46 @@ class DataDirectory:
         replace_file(self.files, self._path(name), text.encode() + b"\n")
 
     def _read(self, name: str) -> Fields | None:
-        """The checked fields of a file; None if there is none."""
+        """Returns the verified fields of a JSON file, or None if the file does not exist."""
         path = self._path(name)
         if not self.files.exists(path):
             return None
         try:
             fields = json.loads(read_file(self.files, path))
         except ValueError as problem:
-            raise DamagedDirectory(path, f"no JSON: {problem}") from None
+            raise DamagedDirectory(path, f"not valid JSON: {problem}") from None
         if not isinstance(fields, dict):
-            raise DamagedDirectory(path, "no JSON object")
+            raise DamagedDirectory(path, "not a JSON object")
         version = fields.get("format", FORMAT)
         if isinstance(version, int) and version > FORMAT:
             raise NewerFormat(path, version, FORMAT)
         if fields.pop("crc32", None) != _checksum(fields):
-            raise DamagedDirectory(path, "its checksum is wrong; it was damaged, or changed by hand")
+            raise DamagedDirectory(path, "invalid checksum; the file is corrupt or was edited manually")
         return fields
 
 
 def first_start_unix_ms(storage: str) -> int | None:
-    """The time at which the restored disk with this storage id was first started. None if the id contains no time."""
+    """Returns the time at which the restored disk with this storage id was first started, or None if the id contains no time."""
     unix_ms = storage.partition(OF_BACKUP)[0].partition(STARTED_AT)[2]
     return int(unix_ms) if unix_ms.isdecimal() else None
 
 
 def cluster_id_of(first: Configuration) -> str:
-    """The hash of the first members, whose storage ids are random. Without their addresses, which each node's file may spell otherwise."""
+    """Returns a hash of the initial members, whose storage ids are random. Addresses are excluded, because nodes may spell them
+    differently.
+    """
     members = [(member.name, member.number, member.storage) for member in first.members]
     return blake2b(json.dumps(members).encode(), digest_size=8).hexdigest()
 
 
 def _claim(files: Files, path: str) -> Callable[[], None]:
-    """Lock the directory; DirectoryInUse if another process has it."""
+    """Locks the directory. Raises DirectoryInUse if another process holds the lock."""
     try:
         return files.claim(os.path.join(path, "lock"))
     except BlockingIOError as taken:
         holder = taken.strerror
         raise DirectoryInUse(
-            f"{path} is in use by process {holder}: stop that node first, or name another data directory", path=path, pid=holder
+            f"{path} is in use by process {holder}; stop that node first, or use another data directory", path=path, pid=holder
         ) from None
 
 
@@ -397,4 +411,4 @@ def _configuration(fields: Fields, name: str, path: str, index: int = 0) -> Conf
     try:
         return Configuration.decode(_text(fields, name, path).encode(), index)
     except (ValueError, TypeError) as problem:
-        raise DamagedDirectory(path, f"no configuration: {problem}") from None
+        raise DamagedDirectory(path, f"invalid configuration: {problem}") from None

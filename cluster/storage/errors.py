@@ -1,20 +1,20 @@
-"""Errors of the disk. Each names the file and what to do next.
+"""Storage errors. Each message names the file and the remedy.
 
 QuorateError
 └── StorageError
-    ├── DamagedLog          a batch, segment or sequence is missing or wrong where nothing can be torn
-    ├── DamagedSnapshot     a snapshot file is not what was written
-    ├── DamagedBackup       a backup is not whole, or not what was written
-    ├── DamagedDirectory    identity, bootstrap or incarnation file cannot be read
-    ├── LogFailed           a write or a sync failed; the log takes nothing more until restart
+    ├── DamagedLog          a batch or segment is missing or corrupt, and a torn write cannot explain it
+    ├── DamagedSnapshot     a snapshot file is corrupt
+    ├── DamagedBackup       a backup is incomplete or corrupt
+    ├── DamagedDirectory    the identity, bootstrap or incarnation file cannot be read
+    ├── LogFailed           a write or sync failed, and the log accepts no more writes until a restart
     ├── DirectoryInUse      another process holds the data directory
-    ├── WrongDirectory      it belongs to another cluster, engine or node
-    └── NewerFormat         it was written by a newer version
+    ├── WrongDirectory      the data directory belongs to another cluster, engine or node
+    └── NewerFormat         a file was written by a newer version
 """
 
 from quorate.errors import QuorateError
 
-REPLACE = "If the disk is lost, wipe the data directory and run `quorate member replace` for this node; never copy another node's files."
+REPLACE = "If the disk is lost, wipe the data directory and run `quorate member replace` for this node. Never copy another node's files."
 
 
 class StorageError(QuorateError):
@@ -22,7 +22,7 @@ class StorageError(QuorateError):
 
 
 class DamagedLog(StorageError):
-    """The log is damaged in a place that a crash cannot explain."""
+    """The log is damaged in a way that a crash cannot explain."""
 
     def __init__(self, path: str, offset: int, what: str) -> None:
         super().__init__(f"{path}: damaged at offset {offset}: {what}. {REPLACE}", path=path, offset=offset)
@@ -31,7 +31,7 @@ class DamagedLog(StorageError):
 
 
 class DamagedSnapshot(StorageError):
-    """A snapshot file does not hold what was written."""
+    """A snapshot file is corrupt."""
 
     def __init__(self, path: str, what: str) -> None:
         super().__init__(f"{path}: damaged snapshot: {what}. {REPLACE}", path=path)
@@ -39,14 +39,14 @@ class DamagedSnapshot(StorageError):
 
 
 class DamagedBackup(StorageError):
-    """A backup is not whole, or not what was written."""
+    """A backup is incomplete or corrupt."""
 
     def __init__(self, path: str, what: str) -> None:
-        super().__init__(f"{path} is no whole backup: {what}. Use another one; nothing was done with this one.", path=path)
+        super().__init__(f"{path} is not a valid backup: {what}. Nothing was changed; use another backup.", path=path)
 
 
 class DamagedDirectory(StorageError):
-    """A file of the data directory cannot be read."""
+    """A file in the data directory cannot be read."""
 
     def __init__(self, path: str, what: str) -> None:
         super().__init__(f"{path}: {what}. {REPLACE}", path=path)
@@ -59,7 +59,7 @@ class LogFailed(StorageError):
     definite = False
 
     def __init__(self, path: str, cause: BaseException) -> None:
-        super().__init__(f"{path}: {cause}. The log is stopped; check the disk and restart the node.", path=path)
+        super().__init__(f"{path}: {cause}. The log has stopped; check the disk and restart the node.", path=path)
         self.path = path
         self.cause = cause
 
@@ -73,11 +73,12 @@ class WrongDirectory(StorageError):
 
 
 class NewerFormat(StorageError):
-    """A newer version wrote this."""
+    """The file was written by a newer version of Quorate."""
 
     def __init__(self, path: str, found: int, known: int) -> None:
         super().__init__(
-            f"{path}: format version {found}, this program knows up to {known}. Run the newer version, or start from an empty directory.",
+            f"{path}: format version {found} is not supported; the latest supported version is {known}. Run the newer release, "
+            "or start from an empty directory.",
             path=path,
             found=found,
             known=known,

@@ -1,7 +1,7 @@
-"""File operations: the storage layer uses the disk only through Files, so that tests can inject faults.
+"""File operations. The storage layer accesses the disk only through `Files`, so that tests can inject faults.
 
-The rule: data is durable after `sync` (or `write_synced`), a name after `sync_directory` of its directory; nothing before.
-Paths are absolute. Errors are the system's OSError.
+Data is durable only after `sync` or `write_synced`, and a file name only after `sync_directory` on its directory. Paths are absolute, and
+errors are raised as OSError.
 """
 
 import fcntl
@@ -13,14 +13,15 @@ from errno import EINVAL, ENOSYS, EOPNOTSUPP, EROFS
 
 Buffer = bytes | bytearray | memoryview
 
-# One write call takes at most this many pieces (IOV_MAX is 1024 on Linux); more are joined first.
+# The maximum number of buffers in one write call (IOV_MAX is 1024 on Linux). More buffers are joined first.
 PIECES_MAX = 512
-# Where pwritev is known to obey RWF_DSYNC. Others, 9p and some network and FUSE file systems among them, ignore it without an error.
+# The file systems on which pwritev is known to honour RWF_DSYNC. Others, including 9p and some network and FUSE file systems, silently
+# ignore it.
 DSYNC_FILE_SYSTEMS = frozenset({"btrfs", "ext2", "ext3", "ext4", "tmpfs", "xfs"})
 
 
 class File(ABC):
-    """An open file. Writes name their offset; there is no position."""
+    """An open file. It has no current position, so every read and write specifies an offset."""
 
     __slots__ = ("path",)
 
@@ -31,23 +32,23 @@ class File(ABC):
 
     @abstractmethod
     def read(self, offset: int, size: int) -> bytes:
-        """Up to `size` bytes; fewer only at the end of the file."""
+        """Reads `size` bytes, or fewer at the end of the file."""
 
     @abstractmethod
     def write(self, pieces: Sequence[Buffer], offset: int) -> None:
-        """All the pieces, one after another, from `offset` on. Not durable yet."""
+        """Writes the buffers consecutively, starting at `offset`. The data is not durable yet."""
 
     @abstractmethod
     def sync(self) -> None:
-        """fdatasync: everything written before is durable."""
+        """Makes all earlier writes durable, like fdatasync."""
 
     @abstractmethod
     def write_synced(self, pieces: Sequence[Buffer], offset: int) -> None:
-        """`write`, durable when it returns. Says nothing about earlier writes."""
+        """Like `write`, but the data is durable on return. Earlier writes are not necessarily durable."""
 
     @abstractmethod
     def allocate(self, size: int) -> None:
-        """Reserve space up to `size` now, so that a full disk shows now."""
+        """Reserves space up to `size` bytes, so that a full disk is detected immediately."""
 
     @abstractmethod
     def truncate(self, size: int) -> None: ...
@@ -63,46 +64,48 @@ class Files(ABC):
 
     @abstractmethod
     def open(self, path: str) -> File:
-        """An existing file, for reading and writing."""
+        """Opens an existing file for reading and writing."""
 
     @abstractmethod
     def create(self, path: str) -> File:
-        """A new empty file; an existing one of that name is an error."""
+        """Creates an empty file. Raises OSError if the file already exists."""
 
     @abstractmethod
     def exists(self, path: str) -> bool: ...
 
     @abstractmethod
     def list(self, directory: str) -> list[str]:
-        """The names in a directory, sorted."""
+        """Returns the sorted names in a directory."""
 
     @abstractmethod
     def make_directory(self, path: str) -> None:
-        """Fine if it exists."""
+        """Creates a directory unless it already exists."""
 
     @abstractmethod
     def rename(self, old: str, new: str) -> None:
-        """Atomic; replaces `new`."""
+        """Renames a file atomically, replacing `new` if it exists."""
 
     @abstractmethod
     def remove(self, path: str) -> None: ...
 
     @abstractmethod
     def sync_directory(self, directory: str) -> None:
-        """Names made, changed and removed before are durable."""
+        """Makes all earlier creations, renames and removals in the directory durable."""
 
     @abstractmethod
     def sync_method(self, directory: str) -> str:
-        """How `write_synced` makes data durable in this directory, in words for the node's log."""
+        """Returns a description, for the node's log, of how `write_synced` makes data durable in this directory."""
 
     @abstractmethod
     def claim(self, path: str) -> Callable[[], None]:
-        """Have a file, made if absent, for this process alone, until the function given is called or the process ends.
-        BlockingIOError, whose strerror names the process that has it."""
+        """Locks a file exclusively, creating it if necessary, until the returned function is called or the process exits.
+
+        If the file is already locked, raises a BlockingIOError whose strerror identifies the process that holds the lock.
+        """
 
 
 def make_directory(files: Files, path: str) -> None:
-    """A directory that is durable in its parent, as are those above it that were missing; fine if it exists."""
+    """Durably creates a directory and any missing parents. Does nothing if the directory already exists."""
     if not files.exists(path):
         parent = os.path.dirname(path)
         make_directory(files, parent)
@@ -111,13 +114,13 @@ def make_directory(files: Files, path: str) -> None:
 
 
 def read_file(files: Files, path: str) -> bytes:
-    """A whole small file."""
+    """Reads an entire small file."""
     with closing(files.open(path)) as file:
         return file.read(0, file.size())
 
 
 def replace_file(files: Files, path: str, data: bytes) -> None:
-    """Put a small file in place, durable as a whole or not at all."""
+    """Atomically and durably replaces a small file."""
     partial = f"{path}.partial"
     if files.exists(partial):
         files.remove(partial)
@@ -129,7 +132,7 @@ def replace_file(files: Files, path: str, data: bytes) -> None:
 
 
 def _file_system(fd: int) -> str:
-    """The type of the file system that an open file is on, as Linux names it ("ext4"); empty if the system does not say."""
+    """Returns the Linux file system type of an open file, such as "ext4", or an empty string if it is unknown."""
     try:
         with open(f"/proc/self/fdinfo/{fd}") as lines:
             mount = next(line.split()[1] for line in lines if line.startswith("mnt_id:"))
@@ -144,7 +147,7 @@ def _obeys_dsync(file_system: str) -> bool:
 
 
 class RealFile(File):
-    """A file of the operating system."""
+    """A file on the operating system's file system."""
 
     __slots__ = ("_fd", "_one_call")
 
@@ -152,7 +155,7 @@ class RealFile(File):
         self.path = path
         self._fd = fd
         self._one_call: bool | None = None
-        """Whether one call can write and sync; None until it matters."""
+        """True if a single call can both write and sync. It is None until the first synced write."""
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
@@ -175,7 +178,7 @@ class RealFile(File):
         os.fdatasync(self._fd)
 
     def write_synced(self, pieces: Sequence[Buffer], offset: int) -> None:
-        # With one call instead of two, this thread releases and retakes the interpreter lock once, not twice.
+        # With one call instead of two, this thread releases and reacquires the GIL only once.
         if self._one_call is None:
             self._one_call = _obeys_dsync(_file_system(self._fd))
         if self._one_call:
@@ -185,7 +188,7 @@ class RealFile(File):
             except OSError as problem:
                 if problem.errno not in (EINVAL, ENOSYS, EOPNOTSUPP):
                     raise
-                self._one_call = False  # a kernel without it: nothing was written
+                self._one_call = False  # The kernel does not support the flag, and nothing was written.
         self._write(pieces, offset, 0)
         os.fdatasync(self._fd)
 
@@ -209,7 +212,7 @@ class RealFile(File):
             return
         rest = memoryview(b"".join(pieces))
         while written < size:
-            # A short write is no error yet; a full disk says ENOSPC on the next one.
+            # A short write is not an error. If the disk is full, the next write fails with ENOSPC.
             written += os.pwritev(self._fd, (rest[written:],), offset + written, flags)
 
 
@@ -268,7 +271,7 @@ class RealFiles(Files):
 
 
 class UnchangedFile(RealFile):
-    """A file that is only read: what is written to it is dropped."""
+    """A read-only file that silently discards writes."""
 
     __slots__ = ()
 
@@ -286,7 +289,7 @@ class UnchangedFile(RealFile):
 
 
 class UnchangedFiles(RealFiles):
-    """The files of a disk that must stay as it is: recovery reads them, and its repairs are dropped."""
+    """A file system that is never modified. Recovery can read it, and any repairs are discarded."""
 
     __slots__ = ()
 
@@ -294,7 +297,7 @@ class UnchangedFiles(RealFiles):
         return UnchangedFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
     def create(self, path: str) -> RealFile:
-        raise OSError(EROFS, "nothing is made in a directory that is only read", path)
+        raise OSError(EROFS, "cannot create a file in a directory that was opened read-only", path)
 
     def make_directory(self, path: str) -> None:
         pass

@@ -1,8 +1,8 @@
-"""The journal: all groups of a node on one write-ahead log, each seeing only its own share through the Storage protocol.
+"""The journal, which stores all groups of a node in one write-ahead log. Each group sees only its own records through the Storage protocol.
 
-`write` only queues, and costs the loop a header and a queue entry; entries go to the disk as the blob that they came in. Serials
-are per group. Each device write is answered by one event in the loop, which tells each group the last of its serials that is
-durable: that is what "all up to this one" means, so serials in between are not told one by one.
+`write` only queues a record, at the cost of a header and a queue entry in the event loop. Entries are written to disk in the packed form in
+which they arrived. Each group has its own serials. Each disk write results in one event in the loop, which reports the last durable serial
+to each group. That report covers all earlier serials, so they are not reported individually.
 """
 
 from collections import deque
@@ -25,12 +25,12 @@ from quorate.cluster.wire.codec import encode, pack_value, unpack_value
 from quorate.protocols.core import Effects, Entry, Recovered, Snapshot
 from quorate.protocols.shared.log import pack
 
-# With more segments than this, what idle groups have in the oldest ones is copied into the newest.
+# When there are more segments than this, the records of idle groups in the oldest segments are copied into the newest.
 SEGMENTS_MAX = 4
 
 
 class Loop(Protocol):
-    """What the journal needs of an event loop."""
+    """The part of an event loop that the journal uses."""
 
     def call_soon(self, callback: Callable[..., object], /, *args: object) -> object: ...
 
@@ -39,17 +39,17 @@ class Loop(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class JournalOptions:
-    """`threads` False: nothing runs by itself, the caller steps (tests, simulation)."""
+    """The options of a journal. If `threads` is false, the caller must step the journal, as tests and simulations do."""
 
     segment_bytes: int = SEGMENT_BYTES
     segments_max: int = SEGMENTS_MAX
     threads: bool = True
     on_put: Callable[["Journal"], None] | None = None
-    """Without threads: called when a write was queued, so that the caller knows when to step."""
+    """Called when a write is queued, so that the caller of a journal without threads knows when to step it."""
 
 
 class GroupLog:
-    """One group's Storage. All methods in the loop's thread."""
+    """The Storage of one group. All methods must be called from the event loop's thread."""
 
     def __init__(self, journal: "Journal", name: str, fold: Fold) -> None:
         self.name = name
@@ -61,16 +61,16 @@ class GroupLog:
         self._barriers: deque[tuple[int, int, Callable[[int], None]]] = deque()
         self._marks: deque[tuple[int, Snapshot]] = deque()
         self.marked = None if fold.mark is None else unpack_value(Snapshot, fold.mark)
-        """The snapshot that the log durably begins after: that file and newer ones must be kept."""
+        """The snapshot that durably precedes the log. This snapshot and all newer ones must be kept."""
 
     def load(self) -> Recovered:
-        """Once, before the first write: what was read is not kept twice."""
+        """Returns the recovered state and releases it from memory. It may be called only once, before the first write."""
         fold, self._fold = self._fold, None
-        assert fold is not None, f"{self.name}: loaded before, or written to"
+        assert fold is not None, f"{self.name}: the log has already been loaded or written to"
         return fold.recovered()
 
     def begin_after(self, snapshot: Snapshot, synced: Callable[[int], None]) -> None:
-        """Of a group without entries: its log begins after this snapshot, and `load` says so."""
+        """Makes the log of an empty group start after this snapshot, which `load` then returns."""
         self.write(Effects(0, snapshot=snapshot), synced)
         self._fold = Fold()
         self._fold.add(Record(self.name, pack_value(snapshot), None, None, 0, 0, b"", None))
@@ -87,7 +87,7 @@ class GroupLog:
         if entries:
             blob = effects.packed or pack(entries)
             first, last = entries[0].index, entries[-1].index
-            assert first <= last, f"entries of a batch ascend: {first} to {last}"
+            assert first <= last, f"the entries of a batch must be in ascending order, got {first} to {last}"
             head = pack_head(self._bytes_name, serial, mark, effects.truncate, promise, first, last, len(blob))
             write = QueuedRecord(self.name, serial, synced, head, blob, mark, mark_index, effects.truncate, promise, last)
         else:
@@ -99,7 +99,7 @@ class GroupLog:
         self._journal.put(write)
 
     def durable(self, serial: int, synced: Callable[[int], None]) -> None:
-        """The write of this serial, and all before it, are durable; so are the barriers that waited for nothing later."""
+        """Reports that all writes up to this serial are durable, and completes the barriers that were waiting for them."""
         self._durable = serial
         while self._marks and self._marks[0][0] <= serial:
             self.marked = self._marks.popleft()[1]
@@ -114,16 +114,16 @@ class GroupLog:
         if self._journal.failed is not None:
             self._journal.counters.refused_count += 1
         elif self._durable == self._written:
-            # Never from inside write: the caller has not finished with this batch.
+            # The callback must not run inside `write`, because the caller has not finished with this batch.
             self._journal.loop.call_soon(synced, serial)
         else:
             if self._barriers and self._barriers[-1][0] == self._written:
-                self._barriers.pop()  # the later serial includes it
+                self._barriers.pop()  # The later serial covers it.
             self._barriers.append((self._written, serial, synced))
 
 
 class Journal:
-    """The log of a node. Made by `Journal.open`."""
+    """The log of a node. Create it with `Journal.open`."""
 
     def __init__(
         self,
@@ -141,9 +141,11 @@ class Journal:
         self.failed: LogFailed | None = None
         self.on_failed: Callable[[LogFailed], None] = lambda problem: None
         self.on_answered: Callable[[], None] = lambda: None
-        """Called after the groups were notified of a device write: the messages that they send upon it can leave at once, and together."""
+        """Called after the groups have been notified of a disk write, so that the resulting messages can be sent immediately
+        and together.
+        """
         self.on_held_back: Callable[[dict[str, int]], None] = lambda sizes: None
-        """Called with the groups that still write and need old segments, and the bytes of log that stay on the disk for each."""
+        """Called with the active groups that pin old segments, and the bytes of log that each keeps on disk."""
         self._is_of_parent = False
         self._on_put = options.on_put
         self._segments = segments
@@ -181,26 +183,28 @@ class Journal:
         rng: Random | None = None,
         before_first_write: Callable[[], None] | None = None,
     ) -> "Journal":
-        """Recover the log of `directory`. `fresh`: there may be none yet. DamagedLog, NewerFormat or OSError if that fails.
-        `before_first_write` is called in the log's thread before anything is added to the log; if it fails, so does the log."""
+        """Recovers the log in `directory`. If `fresh` is true, the log may not exist yet. Raises DamagedLog, NewerFormat or OSError.
+
+        `before_first_write` is called in the log thread before anything is appended. If it fails, the log fails too.
+        """
         options = options or JournalOptions()
         segments = Segments(files or RealFiles(), directory, options.segment_bytes)
         numbers = segments.numbers()
         folds: dict[str, Fold] = {}
         retention = Retention(numbers[0] if numbers else 1)
         if not numbers and not fresh:
-            raise DamagedLog(directory, 0, "the log is gone: it has no segments")
+            raise DamagedLog(directory, 0, "the log has no segments")
         if numbers:
             reader = _Reader(segments, folds, retention)
             recovery = recover_log(segments, numbers, reader.replay, clean)
             if numbers[0] > reader.oldest:
-                raise DamagedLog(segments.path(reader.oldest), 0, f"this segment is missing; the oldest that is there is {numbers[0]}")
+                raise DamagedLog(segments.path(reader.oldest), 0, f"this segment is missing; the oldest existing segment is {numbers[0]}")
         else:
             recovery = create_log(segments, (rng or SystemRandom()).getrandbits(64))
         return Journal(segments, recovery, retention, folds, options, loop, before_first_write)
 
     def group(self, name: str) -> GroupLog:
-        """This group's share of the log; the same object each time."""
+        """Returns the group's part of the log. Repeated calls return the same object."""
         assert 0 < len(name.encode()) <= NAME_BYTES_MAX, name
         group = self._groups.get(name)
         if group is None:
@@ -209,7 +213,7 @@ class Journal:
 
     @property
     def names(self) -> list[str]:
-        """Of all groups that are in the log or were asked for."""
+        """The names of all groups that are in the log or have been requested."""
         return [*self._groups, *self._folds]
 
     def put(self, write: QueuedRecord) -> None:
@@ -231,7 +235,7 @@ class Journal:
         return self._commit.wal.position
 
     def step(self) -> bool:
-        """Without threads: one batch and all background work. False if there was nothing to do."""
+        """Writes one batch and runs all background work, for a journal without threads. Returns False if there was nothing to do."""
         busy = self._commit.step(block=False)
         while not self._background.empty():
             job = self._background.get()
@@ -241,7 +245,7 @@ class Journal:
         return busy
 
     def close(self) -> LogPosition | None:
-        """Write what is queued and stop. The end of the log for the clean-shutdown mark; None if the log has failed."""
+        """Writes the queued records and stops. Returns the end of the log for the clean-shutdown mark, or None if the log has failed."""
         if self._is_of_parent:
             self._commit.wal.close()
             return None
@@ -258,7 +262,7 @@ class Journal:
         return None if self._commit.failure is not None else self._commit.wal.position
 
     def leave_to_parent(self) -> None:
-        """This is a forked child, without the log's threads: from now on write nothing here, not even when closed."""
+        """Disables all writes, including those on close, in a forked child process. The child does not have the log's threads."""
         self._is_of_parent = True
 
     def _start(self, target: Callable[[], None], name: str) -> None:
@@ -276,7 +280,7 @@ class Journal:
     def _do(self, job: Callable[[], None]) -> None:
         try:
             job()
-        except Exception:  # making a spare segment or copying records failed: counted, and tried again with the next segment
+        except Exception:  # Creating a spare segment or copying records failed. It is retried with the next segment.
             self.counters.background_failed_count += 1
 
     def _on_synced(self, answers: DurableSerials) -> None:
@@ -289,8 +293,8 @@ class Journal:
         self.on_failed(problem)
 
     def _rewrite(self, kept: GroupRetention, segments: dict[int, int]) -> None:
-        """Asked by the log's thread: gather an idle group's entries from `segments`, and queue them again as one record."""
-        held = replace(kept)  # if the group writes meanwhile, its version differs from this copy's
+        """Collects an idle group's entries from `segments`, and queues them again as one record. The log thread calls this."""
+        held = replace(kept)  # If the group writes in the meantime, its version will differ from this copy's.
 
         def rewrite() -> None:
             found: dict[int, Entry] = {}
@@ -313,7 +317,7 @@ class Journal:
 
 
 class _Reader:
-    """Gives the records that recovery reads to the groups that they belong to."""
+    """Distributes the records that recovery reads to their groups."""
 
     def __init__(self, segments: Segments, folds: dict[str, Fold], retention: Retention) -> None:
         self.oldest = 1
@@ -325,7 +329,7 @@ class _Reader:
         try:
             self._replay(segment, body)
         except ValueError as problem:
-            raise DamagedLog(self._segments.path(segment), 0, f"a batch whose checksum is right cannot be read: {problem}") from None
+            raise DamagedLog(self._segments.path(segment), 0, f"a batch has a valid checksum but cannot be decoded: {problem}") from None
 
     def _replay(self, segment: int, body: memoryview) -> None:
         for record in read_records(body):

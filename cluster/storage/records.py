@@ -1,7 +1,7 @@
-"""Records: what one group writes in one batch, and how a group's records fold to its state.
+"""Encodes records, each of which is one group's part of a batch, and folds a group's records into its state.
 
-A record is a header, the group's name, the snapshot mark, the promise and the entries, the last as the blob that the engine
-packed. A control record (no group) says which segment is the oldest that is still needed.
+A record consists of a header, the group's name, the snapshot mark, the promise, and the entries as the engine packed them. A control record
+has no group, and identifies the oldest segment that is still needed.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from quorate.cluster.wire.codec import decode, unpack_value
 from quorate.protocols.core import Entry, Recovered, Snapshot
 from quorate.protocols.shared.log import unpack
 
-# length of all, flags, name length, reserved, serial, truncate, first index, last index, mark length, promise length
+# total length, flags, name length, reserved, serial, truncate, first index, last index, mark length, promise length
 HEADER = Struct("<IBBHQQQQII")
 HAS_MARK, HAS_TRUNCATE, HAS_PROMISE, HAS_ENTRIES, IS_CONTROL = 1, 2, 4, 8, 16
 NAME_BYTES_MAX = 255
@@ -21,7 +21,7 @@ NAME_BYTES_MAX = 255
 
 @dataclass(slots=True)
 class Record:
-    """One group's share of one batch, as read back."""
+    """One group's part of one batch, as read from the log."""
 
     group: str
     mark: bytes | None
@@ -31,13 +31,13 @@ class Record:
     last: int
     entries: bytes
     oldest: int | None = None
-    """In a control record: segments below this one may be missing."""
+    """In a control record, the oldest segment that is still needed. Earlier segments may be missing."""
 
 
 def pack_head(
     name: bytes, serial: int, mark: bytes | None, truncate: int | None, promise: bytes | None, first: int, last: int, size: int
 ) -> bytes:
-    """A record but for its `size` bytes of entries, which follow it as they are."""
+    """Packs everything in a record except its `size` bytes of entries, which are appended unchanged."""
     flags = 0
     mark_size = promise_size = 0
     if mark is not None:
@@ -60,15 +60,15 @@ def pack_control(oldest: int) -> bytes:
 
 
 def read_records(body: memoryview) -> Iterator[Record]:
-    """The records of one batch. ValueError if they do not add up, which the checksum should have caught."""
+    """Yields the records of one batch. Raises ValueError if their lengths are inconsistent, which the checksum should have caught."""
     position, end = 0, len(body)
     while position < end:
         try:
             length, flags, name_size, _, serial, truncate, first, last, mark_size, promise_size = HEADER.unpack_from(body, position)
         except error:
-            raise ValueError(f"record header cut at byte {position} of {end}") from None
+            raise ValueError(f"record header truncated at byte {position} of {end}") from None
         if position + length > end or HEADER.size + name_size + mark_size + promise_size > length:
-            raise ValueError(f"record at byte {position} is longer than its batch of {end}")
+            raise ValueError(f"record at byte {position} extends beyond its batch of {end} bytes")
         name_end = position + HEADER.size + name_size
         mark_end = name_end + mark_size
         promise_end = mark_end + promise_size
@@ -87,7 +87,7 @@ def read_records(body: memoryview) -> Iterator[Record]:
 
 @dataclass(slots=True)
 class Run:
-    """One blob of entries, of which those up to `last` count."""
+    """One blob of packed entries, of which those up to `last` are valid."""
 
     first: int
     last: int
@@ -95,8 +95,10 @@ class Run:
 
 
 class Fold:
-    """One group's records, folded oldest first. Blobs are unpacked only at the end, and only those that still count. A mark at index 0
-    (core.NOTHING) takes the one before it back."""
+    """Folds one group's records into its state, oldest first.
+
+    Blobs are unpacked only at the end, and only if they are still valid. A mark at index 0 (core.NOTHING) cancels the previous mark.
+    """
 
     def __init__(self) -> None:
         self.mark: bytes | None = None
@@ -117,7 +119,7 @@ class Fold:
             self._runs.append(Run(record.first, record.last, record.entries))
 
     def entries(self) -> list[Entry]:
-        """By index; a later entry of an index has replaced an earlier one."""
+        """Returns the entries in index order. A later entry replaces an earlier one with the same index."""
         entries: list[Entry] = []
         for run in self._runs:
             part = unpack(run.blob)
@@ -126,7 +128,7 @@ class Fold:
             entries += part
         indexes = [entry.index for entry in entries]
         if all(map(lt, indexes, indexes[1:])):
-            return entries  # as most engines write them
+            return entries  # Most engines write entries in order.
         by_index = {entry.index: entry for entry in entries}
         return [by_index[index] for index in sorted(by_index)]
 
@@ -138,7 +140,7 @@ class Fold:
         )
 
     def clip(self, index: int) -> None:
-        """Drop all entries above `index`."""
+        """Drops all entries above `index`."""
         self._runs = [run for run in self._runs if run.first <= index]
         for run in self._runs:
             run.last = min(run.last, index)

@@ -1,14 +1,14 @@
-"""Reading the log back: the chain of batches from the oldest segment on, and what to make of where it ends.
+"""Recovers the log by following the chain of batches from the oldest segment, and decides whether the point where it ends is valid.
 
-The last batch may be torn by a crash: it is cut and reported. Anything else that is wrong is damage and refuses to start,
-because a node that forgets what it acknowledged breaks the promises of others: a bad batch with a valid later one, a missing
-segment, a gap in the sequence, an end that differs from what a clean shutdown noted. A flipped bit in the very last batch
-cannot be told from a torn write, except after a clean shutdown.
+A crash may tear the last batch, which is then truncated and reported. Any other defect is treated as damage, and the node refuses to start,
+because a node that forgets what it acknowledged breaks the guarantees that others rely on. Such defects are a bad batch followed by a valid
+one, a missing segment, a gap in the sequence, and an end that differs from the one recorded at a clean shutdown. A flipped bit in the very
+last batch cannot be distinguished from a torn write, except after a clean shutdown.
 
-What can be read back is not yet durable: after a failed sync Linux marks the pages clean and may keep their contents, so that a
-restarted process reads from the page cache what the disk does not hold, and no later sync writes it (Rebello et al., "Can
-Applications Recover from fsync Failures?", USENIX ATC 2020). Recovery therefore writes the last batch again, synced, before
-anything counts as durable. One batch is enough: each batch is synced before the next one is written.
+Data that can be read back is not necessarily durable. After a failed sync, Linux marks the pages clean and may keep their contents. A
+restarted process then reads data from the page cache that is not on the disk, and no later sync writes it (Rebello et al., "Can
+Applications Recover from fsync Failures?", USENIX ATC 2020). Recovery therefore rewrites and syncs the last batch before it treats anything
+as durable. One batch is enough, because each batch is synced before the next one is written.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from quorate.cluster.storage.wal import ALIGNMENT, BATCH_HEADER, HEAD, MARKER, L
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """The last write had not finished when the machine or process stopped; nobody was told that it was durable."""
+    """A last write that was incomplete when the machine or process stopped. It was never reported as durable."""
 
     path: str
     offset: int
@@ -30,7 +30,7 @@ class TornTail:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What reading the log gave: where to go on, the oldest segment, what was cut."""
+    """The result of recovery: the position for the next write, the oldest segment, and the truncated tail, if any."""
 
     position: LogPosition
     oldest: int
@@ -40,14 +40,14 @@ class Recovery:
 
 @dataclass(slots=True)
 class _Chain:
-    """How far the chain of batches is known to be good."""
+    """The point up to which the chain of batches has been verified."""
 
     salt: int
     sequence: int
     checksum: int
     batch_count: int = 0
     last_offset: int = 0
-    """Where the last batch begins in the segment read last; 0 if that segment has none."""
+    """The offset of the last batch in the most recently read segment, or 0 if that segment has no batches."""
 
 
 Replay = Callable[[int, memoryview], None]
@@ -55,13 +55,13 @@ Replay = Callable[[int, memoryview], None]
 
 
 def create_log(segments: Segments, salt: int) -> Recovery:
-    """Begin a new log in an empty directory. No other log has this salt of 64 bits."""
+    """Creates a new log in an empty directory. The 64-bit salt must be unique to this log."""
     segments.activate(SegmentHeader(salt, 1, 1, 0), 0).close()
     return Recovery(LogPosition(salt, 1, HEADER_BYTES, 0, 0), 1, 0, None)
 
 
 def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: LogPosition | None) -> Recovery:
-    """Read all segments. `clean` is what a clean shutdown noted as the end, if there was one."""
+    """Reads all segments. `clean` is the end position that was recorded at a clean shutdown, if there was one."""
     chain: _Chain | None = None
     torn: TornTail | None = None
     data = b""
@@ -69,21 +69,23 @@ def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: L
     for place, number in enumerate(numbers):
         path = segments.path(number)
         if number != numbers[0] + place:
-            raise DamagedLog(segments.path(numbers[0] + place), 0, f"this segment is missing, yet {path} is there")
+            raise DamagedLog(segments.path(numbers[0] + place), 0, f"this segment is missing, but {path} exists")
         data = _read(segments, number)
         chain = _check_header(SegmentHeader.decode(data[:HEADER_BYTES], path), number, path, chain)
         end = _read_batches(data, number, chain, replay)
         if number == numbers[-1]:
             torn = _judge_end(data, path, end, chain, clean)
         elif chain.sequence + 1 != _next_header(segments, number + 1).first:
-            raise DamagedLog(path, end, f"batch {chain.sequence + 1} is missing or wrong, yet {segments.path(number + 1)} follows")
+            raise DamagedLog(
+                path, end, f"batch {chain.sequence + 1} is missing or corrupt, but the later segment {segments.path(number + 1)} exists"
+            )
     assert chain is not None, "no segments"
     _make_durable(segments, numbers, data, chain.last_offset, end, is_torn=torn is not None)
     return Recovery(LogPosition(chain.salt, numbers[-1], end, chain.sequence, chain.checksum), numbers[0], chain.batch_count, torn)
 
 
 def read_bodies(segments: Segments, number: int) -> list[memoryview]:
-    """The bodies of a segment's batches, for a reader that comes later and trusts what recovery checked."""
+    """Returns the bodies of a segment's batches, for readers that run after recovery and rely on its checks."""
     data = _read(segments, number)
     header = SegmentHeader.decode(data[:HEADER_BYTES], segments.path(number))
     bodies: list[memoryview] = []
@@ -104,7 +106,7 @@ def _next_header(segments: Segments, number: int) -> SegmentHeader:
     try:
         file = segments.open(number)
     except FileNotFoundError:
-        raise DamagedLog(path, 0, "this segment is missing, yet later ones are there") from None
+        raise DamagedLog(path, 0, "this segment is missing, but later segments exist") from None
     try:
         return _check_number(SegmentHeader.decode(file.read(0, HEADER_BYTES), path), number, path)
     finally:
@@ -113,7 +115,7 @@ def _next_header(segments: Segments, number: int) -> SegmentHeader:
 
 def _check_number(header: SegmentHeader, number: int, path: str) -> SegmentHeader:
     if header.number != number:
-        raise DamagedLog(path, 0, f"it says that it is segment {header.number}")
+        raise DamagedLog(path, 0, f"the header identifies this file as segment {header.number}")
     return header
 
 
@@ -122,14 +124,16 @@ def _check_header(header: SegmentHeader, number: int, path: str, chain: _Chain |
     if chain is None:
         return _Chain(header.salt, header.first - 1, header.seed)
     if header.salt != chain.salt:
-        raise DamagedLog(path, 0, "it belongs to another log")
+        raise DamagedLog(path, 0, "this segment belongs to another log")
     if (header.first, header.seed) != (chain.sequence + 1, chain.checksum):
-        raise DamagedLog(path, 0, f"it begins with batch {header.first}, expected {chain.sequence + 1} and its checksum chain")
+        raise DamagedLog(
+            path, 0, f"this segment begins with batch {header.first}, expected batch {chain.sequence + 1} with a matching checksum chain"
+        )
     return chain
 
 
 def _read_batches(data: bytes, number: int, chain: _Chain, replay: Replay) -> int:
-    """Follow the chain through one segment; the offset behind its last good batch."""
+    """Follows the chain through one segment, and returns the offset after its last valid batch."""
     view = memoryview(data)
     offset = HEADER_BYTES
     chain.last_offset = 0
@@ -150,23 +154,23 @@ def _read_batches(data: bytes, number: int, chain: _Chain, replay: Replay) -> in
 
 
 def _judge_end(data: bytes, path: str, end: int, chain: _Chain, clean: LogPosition | None) -> TornTail | None:
-    """The chain ends here. A crash may do that, once, at the very end; anything more is damage."""
+    """Checks the end of the chain. A crash can tear only the very last batch, so any other defect is damage."""
     later = _later_batch(data, end, chain)
     if later is not None:
-        raise DamagedLog(path, end, f"batch {chain.sequence + 1} is wrong, yet a valid later one stands at offset {later}")
+        raise DamagedLog(path, end, f"batch {chain.sequence + 1} is corrupt, but there is a valid later batch at offset {later}")
     if clean is not None and (clean.salt, clean.sequence, clean.checksum) != (chain.salt, chain.sequence, chain.checksum):
-        raise DamagedLog(path, end, f"the log ends with batch {chain.sequence}, yet a clean shutdown noted {clean.sequence}")
+        raise DamagedLog(path, end, f"the log ends with batch {chain.sequence}, but a clean shutdown recorded batch {clean.sequence}")
     if end + BATCH_HEADER.size > len(data):
         return None
     marker, _, sequence, _, _ = BATCH_HEADER.unpack_from(data, end)
-    # Old batches in a recycled segment are no torn tail: their sequence numbers are lower.
+    # Old batches in a recycled segment have lower sequence numbers, so they are not mistaken for a torn tail.
     if marker == MARKER and sequence == chain.sequence + 1:
         return TornTail(path, end, sequence)
     return None
 
 
 def _later_batch(data: bytes, end: int, chain: _Chain) -> int | None:
-    """The offset of a whole batch of this log behind its end that is newer than the last good one; stale ones are older."""
+    """Returns the offset of a valid batch beyond the end of the chain that is newer than the last good one. Stale batches are older."""
     view = memoryview(data)
     offset = data.find(MARKER, end)
     while offset >= 0 and offset + BATCH_HEADER.size <= len(data):
@@ -181,7 +185,9 @@ def _later_batch(data: bytes, end: int, chain: _Chain) -> int | None:
 
 
 def _make_durable(segments: Segments, numbers: list[int], data: bytes, last_offset: int, end: int, *, is_torn: bool) -> None:
-    """Make everything that was read durable. `data` is the last segment, whose last batch begins at `last_offset`, 0 if it has none."""
+    """Makes all recovered data durable. `data` is the last segment, and `last_offset` is the offset of its last batch, or 0 if
+    it has none.
+    """
     path = segments.directory
     try:
         for number in numbers:
@@ -190,12 +196,13 @@ def _make_durable(segments: Segments, numbers: list[int], data: bytes, last_offs
             try:
                 if number == numbers[-1]:
                     if is_torn:
-                        # Without its header the torn batch is reported once, not at every start.
+                        # Erase the header, so that the torn batch is reported only once and not at every start.
                         file.write((bytes(BATCH_HEADER.size),), end)
                     if last_offset:
-                        # The same bytes in the same place: a power cut during this write cannot damage a batch that was durable.
+                        # The same bytes go to the same offset, so a power cut during this write cannot damage a durable batch.
                         file.write((data[last_offset:end],), last_offset)
-                # Costs little where nothing is unsynced. A release that trusted RWF_DSYNC on every file system may have left more.
+                # This is cheap if nothing is unsynced. A release that trusted RWF_DSYNC on every file system may have left more data
+                # unsynced.
                 file.sync()
             finally:
                 file.close()

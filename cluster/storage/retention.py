@@ -1,8 +1,8 @@
-"""Which segments of the log each group still needs: older ones can be freed.
+"""Tracks which log segments each group still needs, so that older ones can be freed.
 
-A group needs a segment that holds its newest promise, its newest snapshot mark, or entries above that mark. Truncated entries do not
-count; the record that truncates them is never freed before them, because segments are freed oldest first. Used by the log's thread
-only, and by recovery before that thread runs.
+A group needs a segment that contains its newest promise, its newest snapshot mark, or entries above that mark. Truncated entries do not
+count. The record that truncates them is never freed before they are, because segments are freed oldest first. Only the log thread uses this
+module, apart from recovery before that thread starts.
 """
 
 from dataclasses import dataclass, field
@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class GroupRetention:
-    """What one group needs, and in which segments it is. `version` counts the group's records."""
+    """The records that one group needs, and the segments that contain them. `version` counts the group's records."""
 
     name: str
     version: int = 0
@@ -20,12 +20,12 @@ class GroupRetention:
     promise: bytes | None = None
     promise_segment: int = 0
     last_in: dict[int, int] = field(default_factory=dict)
-    """Segment -> highest valid index in it, ascending by segment."""
+    """The highest valid index in each segment, in ascending order of segments."""
 
     def note(
         self, segment: int, mark: bytes | None, mark_index: int, truncate: int | None, promise: bytes | None, last: int | None
     ) -> None:
-        """This group's next record is durable in that segment."""
+        """Registers that the group's next record is durable in the given segment."""
         self.version += 1
         if mark is not None:
             self.mark, self.mark_index, self.mark_segment = mark, mark_index, segment
@@ -45,7 +45,7 @@ class GroupRetention:
         return next(iter(self.last_in), None)
 
     def oldest(self, current: int) -> int:
-        """The oldest segment that this group needs; `current` if none."""
+        """Returns the oldest segment that this group needs, or `current` if it needs none."""
         oldest = current if self.mark is None else min(current, self.mark_segment)
         if self.promise is not None:
             oldest = min(oldest, self.promise_segment)
@@ -58,7 +58,7 @@ class GroupRetention:
 
 
 class Retention:
-    """What all groups need, and the oldest segment on disk."""
+    """The segments that all groups need, and the oldest segment on disk."""
 
     def __init__(self, oldest: int) -> None:
         self.groups: dict[str, GroupRetention] = {}
@@ -74,5 +74,5 @@ class Retention:
         return min((kept.oldest(current) for kept in self.groups.values()), default=current)
 
     def blockers(self, current: int, below: int) -> list[GroupRetention]:
-        """The groups that need a segment below `below`."""
+        """Returns the groups that need a segment older than `below`."""
         return [kept for kept in self.groups.values() if kept.oldest(current) < below]

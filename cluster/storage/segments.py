@@ -1,9 +1,9 @@
-"""The files of the write-ahead log: numbered segments of a fixed size, and spares that become the next ones.
+"""The files of the write-ahead log: numbered segments of a fixed size, and spares that become future segments.
 
-A segment is made of zeros that are already on disk, or of an old segment that nobody needs any more: syncing into written
-blocks costs half of syncing into fresh ones, whose extents the file system must journal. A segment gets its name only after
-its header is durable, so a named segment always has a header; old batches in a recycled file have lower sequence numbers
-than its header says and are never taken for new ones.
+A segment is either filled with zeros in advance or recycled from an old segment. Syncing blocks that have already been written costs half
+as much as syncing fresh ones, whose extents the file system must journal. A segment gets its name only after its header is durable, so a
+named segment always has a header. Old batches in a recycled file have lower sequence numbers than its header, so they are never mistaken
+for new ones.
 """
 
 import os
@@ -17,13 +17,13 @@ from quorate.cluster.storage.files import File, Files, make_directory
 MAGIC = b"QUORWAL\n"
 FORMAT = 1
 SEGMENT_BYTES = 64 << 20
-# The first segment of a new log is small: a new node must not wait for 64 MiB of zeros before it can start.
+# The first segment of a new log is small, so that a new node does not have to write 64 MiB of zeros before it can start.
 FIRST_SEGMENT_BYTES = 4 << 20
-# The least that makes sense: the header and a batch or two.
+# The smallest useful size, which fits the header and one or two batches.
 SEGMENT_BYTES_MIN = 4096
-# Zeros go out in slices of this size, each synced, so that a batch of the log never waits for more than one of them.
+# Zeros are written and synced in slices of this size, so that a log batch never waits for more than one slice.
 ZERO_BYTES = 1 << 20
-# One being filled next and one just freed; more are given back to the file system.
+# One spare is next in line and one has just been freed. Any others are deleted.
 SPARES_MAX = 2
 
 # magic, format, reserved, salt, number, first sequence, seed; then the CRC of these.
@@ -32,12 +32,12 @@ CHECKSUM = Struct("<I")
 HEADER_BYTES = 64
 
 PREFIX, SPARE_PREFIX, SUFFIX = "segment-", "spare-", ".wal"
-# A segment made on the spot, before it has its name; of no use after a crash.
+# The prefix of a segment that is created on demand and has not been renamed yet. Such a file is deleted after a crash.
 NEXT_PREFIX = "next-"
 
 
 class SegmentHeader(NamedTuple):
-    """The header of a segment. `salt` names the log, `seed` is the checksum of the batch before `first`."""
+    """The header of a segment. `salt` identifies the log, and `seed` is the checksum of the batch before `first`."""
 
     salt: int
     number: int
@@ -51,17 +51,17 @@ class SegmentHeader(NamedTuple):
     @staticmethod
     def decode(data: bytes, path: str) -> "SegmentHeader":
         if len(data) < HEADER_BYTES:
-            raise DamagedLog(path, 0, f"{len(data)} bytes are too short for a segment header")
+            raise DamagedLog(path, 0, f"the file has only {len(data)} bytes, which is too short for a segment header")
         magic, version, _, salt, number, first, seed = HEADER.unpack_from(data)
         if magic == MAGIC and version > FORMAT:
             raise NewerFormat(path, version, FORMAT)
         if magic != MAGIC or CHECKSUM.unpack_from(data, HEADER.size)[0] != crc32(data[: HEADER.size]):
-            raise DamagedLog(path, 0, "the segment header is wrong")
+            raise DamagedLog(path, 0, "the segment header is corrupt")
         return SegmentHeader(salt, number, first, seed)
 
 
 class Segments:
-    """The directory of segments and spares. Used by the log's thread, and by one other for `prepare` and `recycle`."""
+    """The directory of segments and spares. The log thread uses it, and one other thread calls `prepare` and `recycle`."""
 
     def __init__(self, files: Files, directory: str, segment_bytes: int = SEGMENT_BYTES) -> None:
         assert segment_bytes >= SEGMENT_BYTES_MIN, segment_bytes
@@ -75,7 +75,7 @@ class Segments:
         return os.path.join(self.directory, f"{PREFIX}{number:010d}{SUFFIX}")
 
     def numbers(self) -> list[int]:
-        """Numbers of the segments there are, ascending; takes stock of the spares too."""
+        """Returns the numbers of the existing segments in ascending order. Also collects the existing spares."""
         make_directory(self.files, self.directory)
         self._spares.clear()
         for name in self.files.list(self.directory):
@@ -95,12 +95,13 @@ class Segments:
         return self.files.open(self.path(number))
 
     def activate(self, header: SegmentHeader, needed: int) -> File:
-        """The segment of this header, durable with its name, with room for `needed` bytes beside the header."""
+        """Durably creates and names the segment for this header, with room for `needed` bytes after the header."""
         size = max(self.segment_bytes if header.number > 1 else min(FIRST_SEGMENT_BYTES, self.segment_bytes), needed + HEADER_BYTES)
         if self._spares and size <= self.segment_bytes and header.number > 1:
             path = self._spares.pop(0)
         else:
-            # To write tens of megabytes of zeros would block the log: a segment made on demand is allocated only, and its syncs cost more.
+            # Writing tens of megabytes of zeros would block the log, so a segment created on demand is only allocated, and its syncs are
+            # slower.
             path = self._make(f"{NEXT_PREFIX}{header.number:010d}{SUFFIX}", size, zeros=header.number == 1)
         file = self.files.open(path)
         file.write_synced((header.encode(),), 0)
@@ -110,13 +111,15 @@ class Segments:
         return file
 
     def prepare(self) -> None:
-        """Make a spare ahead of need, unless there is one. Slow; never on the log's own thread."""
+        """Creates a spare segment unless one exists. This is slow, and must not run on the log thread."""
         if not self._spares:
             self._spares.append(self._make(self._spare_name(), self.segment_bytes, zeros=True))
 
     def recycle(self, below: int) -> None:
-        """Nobody needs the segments below this one: make them spares or remove them. In order, each durable, and beginning with what
-        an earlier call failed to free: a gap would look like damage."""
+        """Recycles or removes the segments below `below`, which are no longer needed.
+
+        They are freed durably and in order, starting with any that an earlier call failed to free, because a gap would look like damage.
+        """
         for number in self._named():
             if number < below:
                 self._free(number)
@@ -141,7 +144,7 @@ class Segments:
         file = self.files.create(path)
         try:
             self.files.sync_directory(self.directory)
-            file.allocate(size)  # a full disk shows here, before anything is acknowledged on the strength of this segment
+            file.allocate(size)  # This detects a full disk before any write to this segment is acknowledged.
             for offset in range(0, size if zeros else 0, ZERO_BYTES):
                 file.write_synced((bytes(min(ZERO_BYTES, size - offset)),), offset)
             file.sync()
@@ -153,14 +156,16 @@ class Segments:
         return path
 
     def _discard(self, path: str) -> None:
-        """Free the space of an unfinished spare. An error here is ignored: the caller raises the one that came first."""
+        """Removes an unfinished spare. Errors are ignored, because the caller raises the original error."""
         try:
             self.files.remove(path)
         except OSError:
             return
 
     def _spare_name(self) -> str:
-        """A name that no file has. Not for the log's own thread, which could meet the other one on the same name."""
+        """Returns an unused file name. The log thread must not call this, because it could race with the background thread for the same
+        name.
+        """
         while True:
             self._spare_count += 1
             name = f"{SPARE_PREFIX}{self._spare_count:04d}{SUFFIX}"
@@ -168,7 +173,7 @@ class Segments:
                 return name
 
     def _adopt(self, path: str) -> None:
-        """A spare left by the last run; a half-made one is removed."""
+        """Reuses a spare from the previous run, or removes it if it is incomplete."""
         if len(self._spares) < SPARES_MAX and self._fits(path):
             self._spares.append(path)
         else:

@@ -1,9 +1,10 @@
-"""Snapshots of one group on disk: written beside, verified, renamed; the old one stays until the log no longer needs it.
+"""Stores the snapshots of one group. Each is written under a temporary name, verified and renamed. Old ones are kept while the log needs
+them.
 
-A file is the state machine's bytes, then the manifest (what Snapshot says), then a trailer that finds the manifest. A name
-without `.partial` or `.receiving` is given only to a whole, synced file, so a crash leaves either the old snapshot or both.
-What an earlier transfer left in a `.receiving` file may never have reached the disk, so it is written again before it counts.
-The log decides which older ones may be deleted: it still begins after the snapshot of its last durable mark.
+A file consists of the state machine's data, the manifest (an encoded Snapshot), and a trailer that locates the manifest. Only a complete,
+synced file gets a name without `.partial` or `.receiving`, so a crash leaves either the old snapshot or both. Data that an earlier transfer
+left in a `.receiving` file may never have reached the disk, so it is rewritten before it is trusted. The log determines which older
+snapshots can be deleted, because it still depends on the snapshot of its last durable mark.
 """
 
 import os
@@ -25,27 +26,28 @@ from quorate.protocols.core import Configuration, Snapshot
 
 FORMAT = 1
 MAGIC = b"QUORSNAP"
-# manifest length, manifest CRC, format, magic: the end of the file
+# The end of the file: manifest length, manifest CRC, format, magic.
 TRAILER = Struct("<III8s")
-# Read and checked in pieces of this size: about 0.1 ms each.
+# Snapshots are read and verified in chunks of this size, each of which takes about 0.1 ms.
 READ_BYTES = 256 << 10
-# Synced in steps of this size while it is written, so that the end is quick and the page cache never holds much of it.
+# A snapshot is synced in steps of this size while it is written, so that the final sync is fast and little of it stays dirty in the page
+# cache.
 SYNC_BYTES = 8 << 20
-# Without a log to ask, this many are kept: the newest, and those that its mark may still name.
+# The number of snapshots to keep if there is no log to consult: the newest, and those that the log's mark may still refer to.
 KEEP_COUNT = 3
-# Ids become file names, and come from peers.
+# Ids come from peers and become file names, so they are validated.
 ID_PATTERN = re.compile(r"[0-9a-z][0-9a-z-]{0,63}")
 
 SNAPSHOT, PARTIAL, RECEIVING = ".snapshot", ".partial", ".receiving"
 
 
 def start_thread(work: Callable[[], None]) -> None:
-    """Run slow disk work beside the loop."""
+    """Runs slow disk work in a thread, outside the event loop."""
     Thread(target=work, name="snapshot-sync", daemon=True).start()
 
 
 class SnapshotStore:
-    """One group's snapshots. `marked` gives the snapshot that the log durably begins after: it and newer ones are kept."""
+    """The snapshots of one group. `marked` returns the snapshot that durably precedes the log. That one and all newer ones are kept."""
 
     def __init__(
         self,
@@ -66,7 +68,9 @@ class SnapshotStore:
         self._clean()
 
     def list(self) -> list[Snapshot]:
-        """The snapshots there are, oldest first, but for those whose end is not what was written: reading such a one says why."""
+        """Returns the existing snapshots, oldest first. Files with a corrupt manifest or trailer are skipped, and `read` reports the
+        damage.
+        """
         found: list[Snapshot] = []
         for name in self.files.list(self.directory):
             if not name.endswith(SNAPSHOT):
@@ -74,7 +78,7 @@ class SnapshotStore:
             try:
                 file = self.files.open(os.path.join(self.directory, name))
             except FileNotFoundError:
-                continue  # another thread has removed it since
+                continue  # Another thread has removed the file.
             try:
                 found.append(read_manifest(file))
             except DamagedSnapshot:
@@ -84,12 +88,12 @@ class SnapshotStore:
         return sorted(found, key=lambda snapshot: (snapshot.index, snapshot.term))
 
     def create(self, index: int, term: int, configuration: Configuration) -> "SnapshotWriter":
-        """Begin to write our own snapshot of the state at `index`."""
+        """Starts writing a local snapshot of the state at `index`."""
         identity = f"{index:x}-{term:x}-{self._rng.getrandbits(32):08x}"
         return SnapshotWriter(self, Snapshot(identity, index, term, configuration))
 
     def receive(self, snapshot: Snapshot) -> "SnapshotReceiver":
-        """Begin to take in a peer's snapshot, or go on where an earlier transfer of the same one stopped."""
+        """Starts receiving a peer's snapshot, or resumes an earlier transfer of the same snapshot."""
         path = self._path(snapshot.id, RECEIVING)
         for name in self.files.list(self.directory):
             if name.endswith(RECEIVING) and name != os.path.basename(path):
@@ -97,32 +101,35 @@ class SnapshotStore:
         return SnapshotReceiver(self, snapshot, path)
 
     def remove(self, path: str) -> None:
-        """Remove an unfinished snapshot, outside the event loop: that takes longer for larger files."""
+        """Removes an unfinished snapshot outside the event loop, because removing a large file is slow."""
 
         def work() -> None:
-            with suppress(OSError):  # the next start, or the next transfer, removes what is left
+            with suppress(OSError):  # The next start or the next transfer removes any leftovers.
                 self.files.remove(path)
 
         self.in_background(work)
 
     def read(self, snapshot: Snapshot) -> Iterator[bytes]:
-        """Verify the whole file, then give the state machine's bytes in pieces. DamagedSnapshot names the file and the remedy.
-        Waits for the disk, the longer the larger the file is: not in the loop's thread."""
+        """Verifies the entire file, and returns the state machine's data in chunks. Raises DamagedSnapshot if the file is corrupt or
+        missing.
+
+        This blocks for a time that grows with the file size, so it must not run on the event loop's thread.
+        """
         path = self._path(snapshot.id, SNAPSHOT)
         try:
             file = self.files.open(path)
         except FileNotFoundError:
-            raise DamagedSnapshot(path, "the log begins after this snapshot, but the file is missing") from None
+            raise DamagedSnapshot(path, "the log depends on this snapshot, but the file is missing") from None
         pieces = _pieces(file, snapshot.size)
-        next(pieces)  # from here on the file is closed with the generator, even if nobody reads it
+        next(pieces)  # From here on, the file is closed with the generator, even if it is never read.
         manifest = read_manifest(file)
         if manifest != snapshot:
-            raise DamagedSnapshot(path, f"it says that it is {manifest}, the log expects {snapshot}")
+            raise DamagedSnapshot(path, f"the manifest describes {manifest}, but the log expects {snapshot}")
         check_contents(file, snapshot)
         return pieces
 
     def read_chunk(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
-        """A piece for a peer; fewer bytes only at the end. It stays readable while it is sent, even when a newer one replaces it."""
+        """Reads a chunk for a peer, which is short only at the end. The file stays readable during the transfer even if it is replaced."""
         if self._sending is None or self._sending[0] != snapshot.id:
             file = self.files.open(self._path(snapshot.id, SNAPSHOT))
             self.close()
@@ -130,13 +137,13 @@ class SnapshotStore:
         return self._sending[1].read(offset, max(0, min(size, snapshot.size - offset)))
 
     def close(self) -> None:
-        """Let go of the file that was being sent."""
+        """Closes the file that was being sent."""
         if self._sending is not None:
             self._sending[1].close()
             self._sending = None
 
     def install(self, file: File, snapshot: Snapshot) -> None:
-        """Make a written, checked file the snapshot that it is: durable first, then its name, then older ones may go."""
+        """Turns a complete, verified file into a snapshot. It is synced first, then renamed, and only then are older snapshots pruned."""
         partial = file.path
         manifest = pack_value(snapshot)
         file.truncate(snapshot.size)
@@ -149,7 +156,7 @@ class SnapshotStore:
         self.prune()
 
     def prune(self) -> None:
-        """Remove the snapshots that neither the log nor a newer one's mark can need."""
+        """Removes the snapshots that the log can no longer need."""
         snapshots = self.list()
         if self._marked is None:
             useless = snapshots[:-KEEP_COUNT]
@@ -157,10 +164,10 @@ class SnapshotStore:
             marked = self._marked()
             useless = [] if marked is None else [each for each in snapshots if each.index < marked.index]
         for snapshot in useless:
-            with suppress(FileNotFoundError):  # an own and a received snapshot may be finished at once, each in its thread
+            with suppress(FileNotFoundError):  # A local and a received snapshot may finish at the same time in different threads.
                 self.files.remove(self._path(snapshot.id, SNAPSHOT))
         if useless:
-            # A removal that a power cut may undo keeps its file open in FaultyFiles, until the next snapshot.
+            # FaultyFiles keeps a removed file open until the removal is durable, which would otherwise take until the next snapshot.
             self.files.sync_directory(self.directory)
 
     def partial_path(self, snapshot: Snapshot) -> str:
@@ -168,18 +175,20 @@ class SnapshotStore:
 
     def _path(self, identity: str, suffix: str) -> str:
         if not ID_PATTERN.fullmatch(identity):
-            raise DamagedSnapshot(self.directory, f"{identity!r} is no snapshot id")
+            raise DamagedSnapshot(self.directory, f"{identity!r} is not a valid snapshot id")
         return os.path.join(self.directory, identity + suffix)
 
     def _clean(self) -> None:
-        """Clean up after a crash: unfinished snapshots of this node are removed; a partly received one may be continued."""
+        """Removes this node's unfinished snapshots after a crash. A partially received snapshot is kept, so that its transfer
+        can resume.
+        """
         for name in self.files.list(self.directory):
             if name.endswith(PARTIAL):
                 self.files.remove(os.path.join(self.directory, name))
 
 
 class SnapshotWriter:
-    """One snapshot on its way to the disk. Leaving the `with` block without `finish` throws it away."""
+    """Writes one snapshot to disk. Leaving the `with` block without calling `finish` discards the snapshot."""
 
     def __init__(self, store: SnapshotStore, snapshot: Snapshot) -> None:
         self._store = store
@@ -199,14 +208,14 @@ class SnapshotWriter:
             self._store.remove(self._store.partial_path(self._snapshot))
 
     def write(self, chunk: bytes) -> None:
-        """The next bytes; into the page cache only, so it does not wait for the disk."""
+        """Appends a chunk. It is written only to the page cache, so this does not wait for the disk."""
         self._file.write((chunk,), self._size)
         self._size += len(chunk)
         self._hash.update(chunk)
         self._early.wrote(len(chunk))
 
     def finish(self) -> Snapshot:
-        """Durable under its name. Waits for the disk: not in the loop's thread."""
+        """Makes the snapshot durable under its final name. This waits for the disk, so it must not run on the event loop's thread."""
         self._early.finish()
         whole = replace(self._snapshot, size=self._size, checksum=self._hash.intdigest())
         self._store.install(self._file, whole)
@@ -215,7 +224,7 @@ class SnapshotWriter:
 
 
 class SnapshotReceiver:
-    """A peer's snapshot coming in. What has come is kept when the transfer breaks, or this process restarts."""
+    """Receives a peer's snapshot. The received data is kept if the transfer is interrupted or the process restarts."""
 
     def __init__(self, store: SnapshotStore, snapshot: Snapshot, path: str) -> None:
         self.snapshot = snapshot
@@ -224,21 +233,23 @@ class SnapshotReceiver:
         self._file = store.files.open(path) if store.files.exists(path) else store.files.create(path)
         self._early = EarlySync(self._file, store.in_background)
         self.offset = min(self._file.size(), snapshot.size)
-        """How much has come: the next chunk begins here."""
+        """The number of bytes received, which is the offset of the next chunk."""
         self._found_size = self.offset
-        """Bytes that an earlier transfer left: readable, but perhaps not on the disk."""
+        """The number of bytes that an earlier transfer left. They are readable, but may not be on the disk."""
 
     def write(self, chunk: bytes) -> None:
-        """The chunk at `offset`. ValueError if it is longer than the snapshot."""
+        """Writes the chunk at `offset`. Raises ValueError if it extends beyond the end of the snapshot."""
         if self.offset + len(chunk) > self.snapshot.size:
-            raise ValueError(f"snapshot {self.snapshot.id} has {self.snapshot.size} bytes, got {len(chunk)} at {self.offset}")
+            raise ValueError(f"snapshot {self.snapshot.id} has {self.snapshot.size} bytes, got {len(chunk)} bytes at offset {self.offset}")
         self._file.write((chunk,), self.offset)
         self.offset += len(chunk)
         self._early.wrote(len(chunk))
 
     def finish(self) -> Snapshot:
-        """Verify all of it and make it durable. DamagedSnapshot, with everything thrown away, if it is not what was offered.
-        Waits for the disk: not in the loop's thread."""
+        """Verifies the snapshot and makes it durable. If it does not match the offer, discards it and raises DamagedSnapshot.
+
+        This waits for the disk, so it must not run on the event loop's thread.
+        """
         assert self.offset == self.snapshot.size, self
         try:
             self._early.finish()
@@ -252,12 +263,12 @@ class SnapshotReceiver:
         return self.snapshot
 
     def close(self) -> None:
-        """Stop for now."""
+        """Closes the file. The transfer can be resumed later."""
         self._early.close()
 
 
 class EarlySync:
-    """Syncs a growing file now and then, beside the loop, one sync at a time; a failed one fails the file."""
+    """Syncs a growing file periodically in the background, one sync at a time. If any sync fails, the whole file fails."""
 
     def __init__(self, file: File, in_background: Callable[[Callable[[], None]], None]) -> None:
         self._file = file
@@ -276,13 +287,15 @@ class EarlySync:
             self._in_background(self._sync)
 
     def finish(self) -> None:
-        """Wait for the sync that runs; raise what one failed with: a later success would not mean that those bytes are there."""
+        """Waits for the running sync, and raises the error of any failed sync. A later successful sync does not make the lost bytes
+        durable.
+        """
         self._idle.wait()
         if self._problem is not None:
             raise self._problem
 
     def close(self) -> None:
-        """Close the file, once nobody syncs it."""
+        """Closes the file as soon as no sync is running."""
         self._closing = True
         if self._idle.is_set():
             self._file.close()
@@ -308,8 +321,10 @@ def _pieces(file: File, size: int) -> Iterator[bytes]:
 
 
 def write_again(file: File, size: int) -> None:
-    """Write the first `size` bytes once more, unchanged, so that the next sync covers them: it would skip what an earlier sync failed
-    to write, in this process or another (see recovery)."""
+    """Rewrites the first `size` bytes unchanged, so that the next sync covers them.
+
+    Otherwise the sync would skip pages that an earlier sync failed to write, in this process or another (see recovery.py).
+    """
     for offset in range(0, size, READ_BYTES):
         file.write((file.read(offset, min(READ_BYTES, size - offset)),), offset)
         if offset % SYNC_BYTES == SYNC_BYTES - READ_BYTES:
@@ -317,26 +332,26 @@ def write_again(file: File, size: int) -> None:
 
 
 def read_manifest(file: File) -> Snapshot:
-    """The manifest at the end of a snapshot file."""
+    """Reads the manifest at the end of a snapshot file."""
     size = file.size()
     end = file.read(max(0, size - TRAILER.size), TRAILER.size)
     if len(end) < TRAILER.size:
-        raise DamagedSnapshot(file.path, f"{size} bytes are too short for a snapshot")
+        raise DamagedSnapshot(file.path, f"the file has only {size} bytes, which is too short for a snapshot")
     length, checksum, version, magic = TRAILER.unpack(end)
     if magic != MAGIC:
-        raise DamagedSnapshot(file.path, "it does not end as a snapshot does")
+        raise DamagedSnapshot(file.path, "the file does not end with a snapshot trailer")
     if version > FORMAT:
         raise NewerFormat(file.path, version, FORMAT)
     start = size - TRAILER.size - length
     manifest = file.read(start, length) if start >= 0 else b""
     if _manifest_checksum(manifest, version) != checksum:
-        raise DamagedSnapshot(file.path, "its manifest is not what was written")
+        raise DamagedSnapshot(file.path, "the manifest has an invalid checksum")
     try:
         snapshot = unpack_value(Snapshot, manifest)
     except ValueError as problem:
-        raise DamagedSnapshot(file.path, f"its manifest cannot be read: {problem}") from None
+        raise DamagedSnapshot(file.path, f"the manifest cannot be read: {problem}") from None
     if snapshot.size != start:
-        raise DamagedSnapshot(file.path, f"it holds {start} bytes, its manifest says {snapshot.size}")
+        raise DamagedSnapshot(file.path, f"the file contains {start} bytes of data, but the manifest specifies {snapshot.size}")
     return snapshot
 
 
@@ -345,7 +360,7 @@ def _manifest_checksum(manifest: bytes, version: int) -> int:
 
 
 def check_contents(file: File, snapshot: Snapshot) -> None:
-    """Read all of it; DamagedSnapshot if the checksum is not the snapshot's."""
+    """Reads the entire snapshot, and raises DamagedSnapshot if its checksum does not match."""
     checksum = xxh3_64()
     for offset in range(0, snapshot.size, READ_BYTES):
         checksum.update(file.read(offset, min(READ_BYTES, snapshot.size - offset)))

@@ -1,9 +1,9 @@
-"""The write-ahead log: batches, one per device write, each durable before the next is written.
+"""The write-ahead log, a sequence of batches. Each batch is one disk write, and is durable before the next is written.
 
-A batch is a header (marker, length, sequence, seed, CRC) and its body. The seed is the CRC of the batch before, so batches
-form a chain; the CRC starts from the log's salt, so that bytes that merely look like a batch, or a batch of another log, are
-none. One batch is one device write, whatever was merged into it: recovery sees all of it or nothing, and because batch n+1
-is not written before batch n is durable, only the last one can be torn.
+A batch consists of a header (marker, length, sequence, seed, CRC) and a body. The seed is the CRC of the previous batch, so batches form a
+chain. The CRC is initialized with the log's salt, which rules out bytes that merely look like a batch, and batches of another log. Recovery
+sees either all of a batch or none of it, however many records were merged into it. Only the last batch can be torn, because batch n+1 is
+not written until batch n is durable.
 """
 
 from collections.abc import Sequence
@@ -18,17 +18,17 @@ MARKER = b"QBAT"
 # marker, body length, sequence, seed; then the CRC of these and of the body.
 HEAD = Struct("<4sIQI")
 BATCH_HEADER = Struct("<4sIQII")
-# zlib leaves and retakes the interpreter lock for more than 5 KiB at once; retaking it can cost this thread milliseconds.
+# zlib releases and reacquires the GIL for inputs above 5 KiB. Reacquiring it can cost this thread milliseconds.
 CHECKSUM_SLICE = 5000
-# From here on a checksum takes long enough that others should have the lock meanwhile.
+# Above this size, a checksum takes long enough that other threads should get the GIL in the meantime.
 CHECKSUM_LOCKED_MAX = 64 << 10
 ALIGNMENT = 8
-# A batch's length is 32 bits, and no batch should ever be close to that.
+# A batch's length field has 32 bits, and no batch should ever come close to that limit.
 BATCH_BYTES_MAX = 1 << 30
 
 
 class LogPosition(NamedTuple):
-    """The end of a log: the last batch's sequence and checksum, and where the next batch goes."""
+    """The end of a log: the sequence number and checksum of the last batch, and the location of the next one."""
 
     salt: int
     segment: int
@@ -38,7 +38,7 @@ class LogPosition(NamedTuple):
 
 
 def batch_checksum(head: bytes, body: Buffer, salt: int) -> int:
-    """The CRC of one batch, given the packed HEAD."""
+    """Returns the CRC of one batch, given its packed HEAD."""
     return crc32(body, crc32(head, salt & 0xFFFFFFFF))
 
 
@@ -47,7 +47,7 @@ def aligned(offset: int) -> int:
 
 
 class Wal:
-    """The end of the log, open for appending. One thread at a time. After an OSError it must not be used again."""
+    """Appends batches to the log. Only one thread may use it at a time, and it must not be used again after an OSError."""
 
     def __init__(self, segments: Segments, position: LogPosition) -> None:
         self._segments = segments
@@ -65,7 +65,7 @@ class Wal:
 
     @property
     def is_half_full(self) -> bool:
-        """Whether it is time to think of the next segment."""
+        """True if it is time to prepare the next segment."""
         return self._offset * 2 > self._file_size
 
     @property
@@ -73,7 +73,7 @@ class Wal:
         return self._file.path
 
     def append(self, pieces: list[Buffer], size: int) -> None:
-        """Write one batch of `size` bytes; it is durable when this returns. May open the next segment first."""
+        """Writes one batch of `size` bytes, which is durable on return. May start a new segment first."""
         assert 0 < size <= BATCH_BYTES_MAX, size
         if self._offset + BATCH_HEADER.size + size > self._file_size:
             self._roll(BATCH_HEADER.size + size)
@@ -89,7 +89,7 @@ class Wal:
         self._file.close()
 
     def _roll(self, needed: int) -> None:
-        """Go on in the next segment. Everything in this one is durable already."""
+        """Switches to the next segment. Everything in the current one is already durable."""
         header = SegmentHeader(self._salt, self.segment + 1, self.sequence + 1, self.checksum)
         file = self._segments.activate(header, needed)
         self._file.close()

@@ -5,7 +5,7 @@ const TIMEOUT_MS = 10000;
 
 // Refreshing
 
-// Changes `old` to look like `fresh`. Nodes that stay are not replaced, so focus, scroll position and open details survive.
+// Updates `old` to match `fresh`. Existing nodes are reused, so focus, scroll position and open details survive.
 function morph(old, fresh) {
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.data !== fresh.data && !isSelected(old)) old.data = fresh.data;
@@ -45,32 +45,32 @@ function isSelected(node) {
 }
 
 const policyOf = (page) => page.querySelector("meta[http-equiv]").content;
-let answeredAt = new Date();
+let respondedAt = new Date();
 
 async function refresh() {
   const [main, lost] = [document.querySelector("main"), document.querySelector(".lost")];
   try {
     if (document.hidden) return;
-    // An address that was typed with a user and password cannot be fetched.
+    // fetch() rejects a URL that contains a user name and password.
     const address = location.origin + location.pathname + location.search;
-    const answer = await fetch(address, {headers: {"X-Quorate-Refresh": "1"}, signal: AbortSignal.timeout(TIMEOUT_MS)});
-    if (answer.status >= 500) throw new Error(answer.statusText);
-    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-    // The login has ended, or the node was upgraded and has another script.
+    const response = await fetch(address, {headers: {"X-Quorate-Refresh": "1"}, signal: AbortSignal.timeout(TIMEOUT_MS)});
+    if (response.status >= 500) throw new Error(response.statusText);
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    // The login has expired, or the node was upgraded and serves a different script.
     if (!page.querySelector("main") || policyOf(page) !== policyOf(document)) {
       main.removeAttribute("data-live");
-      main.replaceChildren(); // The old page stays visible behind a login dialog.
+      main.replaceChildren(); // Otherwise the old page would stay visible behind a login dialog.
       location.reload();
       return;
     }
     document.title = page.title;
     morph(main, page.querySelector("main"));
     drawCharts();
-    answeredAt = new Date();
+    respondedAt = new Date();
     lost.hidden = true;
   } catch {
-    document.title = "no answer - quorate";
-    lost.querySelector("time").textContent = timeOfDay(answeredAt);
+    document.title = "no response - quorate";
+    lost.querySelector("time").textContent = timeOfDay(respondedAt);
     lost.hidden = false;
   } finally {
     if (main.hasAttribute("data-live")) setTimeout(refresh, PERIOD_MS);
@@ -103,7 +103,7 @@ function add(parent, name, attributes = {}, text = "") {
   return parent.appendChild(child);
 }
 
-// Returns a round distance between grid lines, of which at most four reach `largest`.
+// Returns a round grid spacing such that at most four steps cover `largest`.
 function gridStep(largest, unit) {
   const scale = unit === "bytes" ? 1024 ** bytePower(largest / 4) : 1;
   const least = largest / 4 / scale;
@@ -124,7 +124,7 @@ function drawChart(element) {
   const timeAt = (index) => chart.end_ms - (last - index) * chart.step_ms;
   const shown = last - (cursor ?? 0);
 
-  // The drawing itself stays, because a touch ends when its target is removed.
+  // The SVG element is reused, because a touch ends when its target is removed.
   const svg = element.querySelector("svg") ?? add(element, "svg", {"aria-hidden": "true"});
   svg.replaceChildren();
   for (const [nodes, from, to] of chart.outages) {
@@ -153,7 +153,7 @@ function drawChart(element) {
   const fresh = legend.cloneNode();
   for (const {name, color, values, is_dashed} of chart.series) {
     const style = `color-${color % COLOR_COUNT}${is_dashed ? " dashed" : ""}`;
-    // After a gap the line starts again, with a stroke of no length so that a single point is visible.
+    // After a gap the line starts again, with a zero-length stroke so that a single point is visible.
     const stroke = (value, index) => {
       const point = `${x(index).toFixed(1)} ${y(value).toFixed(1)}`;
       return (values[index - 1] ?? null) === null ? `M${point}h0` : `L${point}`;

@@ -1,1 +1,1 @@
-"""Keeps a node within its memory, disk space and open files."""
+"""Keeps a node within its limits on memory, disk space and open files."""

@@ -1,9 +1,10 @@
-"""What a node does while its disk has less free space than `disk.reserve_mib`: it is low.
+"""Handles a node that is low on disk, meaning that it has less free space than `disk.reserve_mib`.
 
-The rules:
-- A low node goes on as a follower, and hands what it leads to a voter that is not low.
-- Where a majority of a group's voters is low, commands that add data are refused. All others go on, and snapshots free what they deleted.
-- Nothing of this is stored or replicated. A low node tells its peers at every check, and they forget it when it no longer does.
+- A node that is low on disk keeps running as a follower, and transfers leadership of its groups to voters that have enough space.
+- If a majority of a group's voters is low on disk, commands that add data are refused. All other commands still work, and snapshots free
+  the space of deleted data.
+- None of this state is stored or replicated. The node notifies its peers at every check, and they forget the condition when the
+  notifications stop.
 """
 
 import asyncio
@@ -19,20 +20,20 @@ from quorate.logs import logger
 from quorate.protocols.core import NodeId
 
 CHECK_S = 0.25
-"""A log that grows by 100 MiB a second takes a tenth of the default reserve in this time."""
+"""The interval between checks. A log that grows by 100 MiB per second uses a tenth of the default reserve in this time."""
 NOTICE_MS = 2_000
-"""How long a peer counts as low after it said so."""
+"""How long a peer is considered low on disk after its last notification."""
 RECOVERED = 1.125
-"""Of the reserve: so much has to be free again, or the state would change with every small file."""
+"""The multiple of the reserve that must be free before a node recovers. Without this hysteresis, every small file could flip the state."""
 HAND_OVER_S = 2.0
 HAND_OVER_PAUSE_S = 5.0
-"""Between two attempts. A group takes no writes during one, and a successor may refuse every time."""
+"""The interval between leadership transfer attempts. A group accepts no writes during a transfer, and a successor may refuse every time."""
 SNAPSHOT_PAUSE_S = 10.0
-"""Deletes free their space after two such pauses. A group that has not changed takes no snapshot."""
+"""The interval between snapshots. Deletes free their space after two intervals. A group that has not changed takes no snapshot."""
 
 
 class DiskReserve:
-    """`free_bytes`: None where it is not known."""
+    """Monitors free disk space. `free_bytes` returns None if the amount is unknown."""
 
     def __init__(self, node: HostingNode, config: NodeConfig, free_bytes: Callable[[], int | None]) -> None:
         self.is_low = False
@@ -41,7 +42,7 @@ class DiskReserve:
         self._free_bytes = free_bytes
         self._peers_low_until_ms: dict[NodeId, int] = {}
         self._low: set[NodeId] = set()
-        """As of the last check; this node too."""
+        """The nodes that were low on disk at the last check, which may include this node."""
         self._refusing: list[Replica] = []
         self._remedies: list[asyncio.Task[None]] = []
 
@@ -49,7 +50,7 @@ class DiskReserve:
         self._peers_low_until_ms[peer] = self._node.clock.now_ms() + NOTICE_MS
 
     async def watch(self, tell_peers: Callable[[], None]) -> None:
-        """Until it is cancelled. `tell_peers`: that this node is low."""
+        """Checks the disk until it is cancelled. `notify_peers` is called after each check at which this node is low on disk."""
         while True:
             self._check_disk()
             if self.is_low:
@@ -64,7 +65,7 @@ class DiskReserve:
         self.is_low = not self.is_low
         log = logger().bind(data=str(self._config.data), free_mib=free >> 20, reserve_mib=reserve >> 20)
         if self.is_low:
-            log.warning("low on disk", remedy="free space on its file system, or enlarge it")
+            log.warning("low on disk", remedy="free up space on the file system, or enlarge it")
             self._remedies = [self._node.start(self._keep_handing_over()), self._node.start(self._keep_compacting())]
         else:
             log.info("no longer low on disk")
@@ -85,8 +86,8 @@ class DiskReserve:
                 self._refusing.append(replica)
 
     async def _keep_handing_over(self) -> None:
-        await asyncio.sleep(3 * CHECK_S)  # equal disks fill together: hear first who else is low
-        while self._config.engine not in UNSAFE:  # there an operator chooses the primary
+        await asyncio.sleep(3 * CHECK_S)  # Identical disks fill up together, so first learn which peers are low too.
+        while self._config.engine not in UNSAFE:  # With an unsafe engine, an operator chooses the primary.
             await asyncio.gather(*(self._hand_over(replica) for replica in self._node.replicas if replica.is_leader))
             await asyncio.sleep(HAND_OVER_PAUSE_S)
 
@@ -99,7 +100,7 @@ class DiskReserve:
                     return
 
     async def _keep_compacting(self) -> None:
-        """Snapshots are otherwise taken when the log has grown, and it hardly does while writes are refused."""
+        """Takes snapshots periodically. They are normally triggered by log growth, but the log barely grows while writes are refused."""
         while True:
             await asyncio.sleep(SNAPSHOT_PAUSE_S)
             for replica in list(self._refusing):
@@ -109,4 +110,4 @@ class DiskReserve:
 
 def _refuse_new_data(replica: Replica, low: str, envelope: bytes) -> None:
     if replica.command_that_adds_data(envelope) is not None:
-        raise Overloaded(f"low on disk: {low}. New data is refused until there is room; deletes go on. See `quorate status`")
+        raise Overloaded(f"low on disk: {low}. New data is refused until space is freed, but deletes still work. See `quorate status`")

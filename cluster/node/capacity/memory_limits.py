@@ -1,4 +1,4 @@
-"""Finds out how much memory this process may use: the limits of its cgroup, its resource limits, and the machine's RAM.
+"""Determines how much memory this process may use, from its cgroup limits, its resource limits and the machine's RAM.
 
 Sources: cgroups(7), the kernel's Documentation/admin-guide/cgroup-v2.rst, proc_pid_mountinfo(5) and getrlimit(2).
 """
@@ -12,23 +12,23 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
-"""By file system type. Above memory.high the kernel throttles a process so much that its peers consider it down."""
+"""The limit files for each file system type. Above memory.high, the kernel throttles a process so much that its peers consider it down."""
 M_ARENA_MAX = -8
 """The parameter of mallopt(3) that limits the number of arenas."""
 THREAD_STACK_BYTES = 2 << 20
 
 
 class MemoryLimit(NamedTuple):
-    """One bound on the memory of this process."""
+    """One limit on the memory of this process."""
 
     size_bytes: int
     source: str
     is_shared: bool = False
-    """True if other nodes on this machine have to fit into the same memory."""
+    """True if other nodes on this machine share the same memory."""
 
 
 def memory_limits(root: Path = Path("/")) -> list[MemoryLimit]:
-    """Returns all bounds that apply to this process. `root` is the directory that contains /proc and /sys."""
+    """Returns all limits that apply to this process. `root` is the directory that contains /proc and /sys."""
     ram = MemoryLimit(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), "RAM", is_shared=True)
     return [ram, *_resource_limits(), *_cgroup_limits(root)]
 
@@ -36,7 +36,8 @@ def memory_limits(root: Path = Path("/")) -> list[MemoryLimit]:
 def conserve_address_space() -> None:
     """Gives new threads small stacks and one shared malloc arena if the address space is limited.
 
-    glibc otherwise reserves 72 MiB of address space for each thread, and the quota would count on memory that the node cannot have."""
+    Otherwise glibc reserves 72 MiB of address space for each thread, and the quota would rely on memory that the node cannot use.
+    """
     if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         import ctypes
 
@@ -64,7 +65,7 @@ def _cgroup_limits(root: Path) -> Iterator[MemoryLimit]:
         kind = file_system.split()[0]
         if kind not in own:
             continue
-        # A container sees only its own part of the hierarchy, even where /proc/self/cgroup names the whole path.
+        # A container sees only its own part of the hierarchy, even if /proc/self/cgroup shows the full path.
         below = own[kind].relative_to(mounted) if own[kind].is_relative_to(mounted) else PurePosixPath()
         for group in (below, *below.parents):
             for name in LIMIT_FILES[kind]:

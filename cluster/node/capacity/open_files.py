@@ -1,7 +1,7 @@
-"""Open files: a process may have a limited number of them, and the log needs some whatever clients do.
+"""Reserves file descriptors for the log, so that clients cannot exhaust the process's limit on open files.
 
-The rule: a new file gets the lowest free number, so the number of an accepted connection says how many files are open. A connection
-whose number is too close to the limit is refused, and what is left belongs to the log, to snapshots and to connections between nodes.
+A new file gets the lowest free descriptor, so the descriptor of an accepted connection shows how many files are open. A connection whose
+descriptor is too close to the limit is refused. The remaining descriptors are kept for the log, snapshots and peer connections.
 """
 
 import resource
@@ -11,48 +11,52 @@ from contextlib import suppress
 from quorate.logs import logger
 
 RESERVED_MAX = 1_000
-"""Files that no client's connection may use, and one more for each group, whose snapshots have files of their own; a quarter of the limit
-where that is less."""
+"""The number of descriptors that client connections may not use. One more is reserved for each group's snapshot files, and the total is
+capped at a quarter of the limit.
+"""
 BACKLOG_MAX = 100
 RESERVED_PARTS = {"client": 1.0, "http": 0.75, "peer": 0.5}
-"""How much of that the connections at each port leave free: /health answers when clients use all that they may, and connections of other
-nodes are accepted when HTTP clients do too."""
+"""The fraction of the reserve that the connections on each port must leave free. /health still responds when clients have used their share,
+and peers can still connect when HTTP clients have used theirs.
+"""
 WARNING_S = 10.0
-"""Between two lines of the log about refused connections: a client that does not give up tries many times a second."""
+"""The minimum interval between warnings about refused connections. A persistent client retries many times per second."""
 
 
 def raise_limit() -> None:
-    """As many open files as the system lets us: the usual 1,024 would end with the thousandth client."""
+    """Raises the limit on open files to the hard limit. The usual 1,024 would be exhausted by about a thousand clients."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
-        with suppress(ValueError, OSError):  # some systems say "unlimited" and mean less
+        with suppress(ValueError, OSError):  # Some systems report "unlimited" but enforce a lower limit.
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 class ConnectionLimit:
-    """Refuses the connections for which there are too few files."""
+    """Refuses connections when too few file descriptors are left."""
 
     def __init__(self, group_count: int) -> None:
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._files_max = limit if limit != resource.RLIM_INFINITY else 1 << 30
         self._reserved = min(RESERVED_MAX + group_count, self._files_max // 4)
         self.backlog = max(1, min(BACKLOG_MAX, self._reserved // 4))
-        """Connections that may wait at a port. One turn of the event loop accepts all of them, and only the next refuses one."""
+        """The listen backlog of each port. The event loop accepts all pending connections in one iteration, and can refuse them only in the
+        next.
+        """
         self._warned_at = -WARNING_S
         self.refused_count = 0
 
     def refusal(self, port: str, descriptor: int) -> str:
-        """Why the connection at this port whose socket has this number cannot be served; empty if it can."""
+        """Returns the reason for refusing the connection with this descriptor on this port, or an empty string to accept it."""
         if descriptor < self._files_max - self._reserved * RESERVED_PARTS[port]:
             return ""
-        return self.refuse(f"this process may have {self._files_max} files open, and the last of them are kept for its log")
+        return self.refuse(f"this process is limited to {self._files_max} open files, and the remaining ones are reserved for its log")
 
     def refuse(self, why: str) -> str:
-        """Count a refusal, and note it in the log unless that was done a moment ago."""
+        """Counts a refusal, and logs it unless another one was logged recently."""
         self.refused_count += 1
         now = get_running_loop().time()
         if now - self._warned_at >= WARNING_S:
             self._warned_at = now
-            remedy = "close connections that nobody uses, or raise the limit (ulimit -n, LimitNOFILE=)"
+            remedy = "close unused connections, or raise the limit (ulimit -n, LimitNOFILE=)"
             logger().warning("connection refused", reason=why, refused=self.refused_count, remedy=remedy)
         return why

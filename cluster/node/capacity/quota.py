@@ -1,12 +1,13 @@
 """The storage quota, which keeps the state of all groups within a node's memory.
 
-Every node hosts every group, so a leader measures the whole store locally and enforces the smallest quota of the voters. Nothing of this is
-stored or replicated. The rules:
-- Once the data has reached the quota, commands that add data are refused. Coordination (locks, leases, queue workers) may use a small
-  reserve above it, because those commands are how applications remove data.
-- History yields to data. The leaders trim it to a fraction of what the data leaves free, so a delete always frees memory.
-- Proposals in flight and the log since the last snapshot are in memory too, and are bounded in proportion to the quota. When they or
-  untrimmed history are in the way, a write is refused only for a moment, and the client retries it.
+Every node hosts every group, so a leader measures the whole store locally and enforces the smallest quota of the voters. None of this is
+stored or replicated. The rules are:
+
+- Once the data has reached the quota, commands that add data are refused. Coordination commands (locks, leases, queue workers) may use a
+  small reserve above the quota, because applications need them in order to remove data.
+- Data takes priority over history. The leaders trim history to a fraction of the unused quota, so a delete always frees memory.
+- Proposals in flight and the log since the last snapshot are also held in memory, and are bounded in proportion to the quota. If they or
+  untrimmed history use up the available memory, a write is refused only briefly, and the client retries it.
 """
 
 import asyncio
@@ -30,25 +31,29 @@ from quorate.protocols.core import MeasuredMachine, MemoryUse, NodeId
 
 MIB = 1 << 20
 PROCESS_BYTES = 128 * MIB
-"""The memory that the default quota leaves to the interpreter, its libraries, thread stacks and connection buffers."""
+"""The memory that the default quota leaves for the interpreter, its libraries, thread stacks and connection buffers."""
 MEMORY_PER_QUOTA = 4
-"""A node that installs a snapshot holds the store twice. The log and the allocator's fragmentation take up to as much again."""
+"""The memory needed per byte of quota. A node that installs a snapshot holds the store twice, and the log and allocator fragmentation use
+up to as much again.
+"""
 DEFAULT_BYTES_MIN = 16 * MIB
 
 RESERVE_SHARE = 1 / 16
 """The fraction of the quota that coordination commands may add to a full store."""
 HISTORY_SHARE = 1 / 4
-"""The fraction of the unused quota that history may take."""
+"""The fraction of the unused quota that history may use."""
 TRIMMED_SHARE = 3 / 4
-"""History is trimmed to this fraction of its budget, so that the next trim is not due at once."""
+"""History is trimmed to this fraction of its budget, so that the next trim is not due immediately."""
 
 IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE, SEGMENT_SHARE = 1 / 16, 1 / 2, 1 / 4, 1 / 8
-"""Fractions of the working memory: for proposals in flight, the log that starts a snapshot, the log kept below snapshots, a segment."""
+"""The fractions of the working memory for proposals in flight, the log size that triggers a snapshot, the log retained before snapshots,
+and one segment.
+"""
 WORKING_BYTES_MIN = 32 * MIB
-"""The working memory equals the quota, but a tiny quota must not throttle the cluster."""
+"""The minimum working memory. It normally equals the quota, but a tiny quota must not throttle the cluster."""
 
 CHECK_S = 1.0
-"""The interval of checks while little is written."""
+"""The interval between checks when the write rate is low."""
 UNMEASURED_SNAPSHOT_S = 10.0
 """While the quota is exceeded, a state machine that cannot report its size is measured by a snapshot this often."""
 
@@ -61,7 +66,7 @@ class Limit(NamedTuple):
 
 
 def own_limit(config: NodeConfig, memory: Iterable[MemoryLimit]) -> Limit:
-    """Returns the configured quota, or else the default for the tightest of the memory limits."""
+    """Returns the configured quota or, if there is none, a default derived from the tightest memory limit."""
     if config.store.quota_mib is not None:
         return Limit(config.store.quota_mib * MIB, "store.quota_mib")
     host = _machine(config.peer_address)
@@ -75,12 +80,12 @@ def own_limit(config: NodeConfig, memory: Iterable[MemoryLimit]) -> Limit:
 
 
 def _machine(address: str) -> str:
-    """Returns a name that is equal for addresses that are known to be on one machine."""
+    """Returns a name that is the same for all addresses that are known to be on the same machine."""
     return "localhost" if is_loopback(address) else split_address(address)[0]
 
 
 def with_bounded_log(config: NodeConfig, limit: Limit) -> NodeConfig:
-    """Lowers the log's settings to what a small quota leaves room for. Recovery and the rewriting of idle groups read whole segments."""
+    """Lowers the log settings to fit a small quota. Recovery and the rewriting of idle groups read whole segments into memory."""
     if not limit.size_bytes:
         return config
     working_mib = max(limit.size_bytes, WORKING_BYTES_MIN) // MIB
@@ -122,7 +127,7 @@ class Quota(AdmissionControl):
         """`peer_limits` returns the quotas in bytes that the peers have announced."""
         self.own = own
         self.limit_bytes = own.size_bytes
-        """The smallest quota of this node and the voters; 0 if none of them has one."""
+        """The smallest quota of this node and the voters, or 0 if none of them has one."""
         self.limiting_node = node.name
         self._node = node
         self._log = logger()
@@ -132,7 +137,7 @@ class Quota(AdmissionControl):
         self._unchecked_bytes = 0
         self._was_exceeded = False
         self._reserve_start_bytes: int | None = None
-        """The least data that a coordination command has found since the quota was exceeded."""
+        """The smallest data size that a coordination command has seen since the quota was exceeded."""
         self._next_unmeasured_snapshot_ms = 0
 
     def add(self, replica: Replica, service: Service) -> None:
@@ -142,7 +147,7 @@ class Quota(AdmissionControl):
 
     @property
     def used_bytes(self) -> int:
-        """The memory that the data and the history of all groups take."""
+        """The memory used by the data and history of all groups."""
         self._measure()
         return self._data_bytes + self._history_bytes
 
@@ -175,24 +180,26 @@ class Quota(AdmissionControl):
             limit = self._limit_with_reserve(self._groups[group].replica)
         if self._data_bytes >= limit:
             raise Overloaded(
-                f"the storage quota is exceeded: the data takes {self._data_bytes / MIB:,.1f} MiB, and the quota of {self.limiting_node} "
-                f"is {self.limit_bytes // MIB:,} MiB; delete data, or raise store.quota_mib",
+                f"the storage quota is exceeded: the data uses {self._data_bytes / MIB:,.1f} MiB, and the quota of "
+                f"{self.limiting_node} is {self.limit_bytes // MIB:,} MiB; delete data, or raise store.quota_mib",
                 quota_bytes=self.limit_bytes,
             )
         room = self._room(limit)
-        # A single write may overshoot, or one that is larger than the room could never be admitted.
+        # A single write may overshoot. Otherwise a write that is larger than the available memory could never be admitted.
         if room <= 0 or (self.in_flight_bytes and self.in_flight_bytes + size > room):
-            raise Overloaded(f"{self._node.name} is freeing memory to stay within its storage quota; retry after a pause")
+            raise Overloaded(f"{self._node.name} is freeing memory to stay within its storage quota; retry shortly")
 
     def _limit_with_reserve(self, replica: Replica) -> int:
-        """The reserve lies on top of the data, which is far above the quota after an upgrade or a move to a smaller machine."""
+        """Returns the limit including the reserve. The reserve is added on top of the data, which can be far above the quota after an
+        upgrade or a move to a smaller machine.
+        """
         start = max(self.limit_bytes, min(self._data_bytes, self._reserve_start_bytes or self._data_bytes))
-        if self._was_exceeded and replica.serving:  # A new leader may have yet to apply its log.
+        if self._was_exceeded and replica.serving:  # A new leader may not have applied its log yet.
             self._reserve_start_bytes = start
         return start + int(self.limit_bytes * RESERVE_SHARE)
 
     def on_applied(self, size: int) -> None:
-        # Growth through other leaders must use up the room too, so that the next proposal leads to a measurement.
+        # Growth through other leaders must count too, so that the next proposal triggers a measurement.
         self.in_flight_bytes += size
         self._unchecked_bytes += size
         if self._unchecked_bytes > self._working_bytes * IN_FLIGHT_SHARE:
@@ -203,14 +210,14 @@ class Quota(AdmissionControl):
         return max(self.limit_bytes, WORKING_BYTES_MIN)
 
     def _room(self, limit: int) -> int:
-        """Returns the memory that proposals in flight may take."""
+        """Returns the memory that proposals in flight may use."""
         working = self._working_bytes
         return min(limit - self._data_bytes - self._history_bytes, working - self._log_bytes, int(working * IN_FLIGHT_SHARE))
 
-    # Measuring, and freeing memory.
+    # Measuring and freeing memory.
 
     async def watch(self) -> None:
-        """Runs until it is cancelled."""
+        """Checks the quota periodically until it is cancelled."""
         self._log.info("storage quota", quota_mib=self.own.size_bytes // MIB, source=self.own.source)
         while True:
             self._check()
@@ -245,7 +252,7 @@ class Quota(AdmissionControl):
         self.in_flight_bytes_max = self._room(self.limit_bytes) if self.limit_bytes else float("inf")
 
     def _make_room(self) -> None:
-        """Starts the snapshots and the trimming of history that are due."""
+        """Starts any snapshots and history trimming that are due."""
         if not self.limit_bytes:
             return
         groups = self._groups.values()
@@ -277,12 +284,12 @@ class Quota(AdmissionControl):
 
 
 async def _trim(group: _Group, keep_bytes: int) -> None:
-    with suppress(QuorateError):  # The next check tries again, here or at the next leader.
+    with suppress(QuorateError):  # The next check retries, on this node or on the next leader.
         await group.service.trim_history(group.replica, keep_bytes)
 
 
 def fair_share(sizes: Iterable[int], budget: int) -> int:
-    """Returns the largest cap under which the sizes fit into the budget, so that a busy group does not cost quiet ones their history."""
+    """Returns the largest cap under which the sizes fit into the budget, so that a busy group does not evict the history of quiet ones."""
     ordered = sorted(sizes)
     for index, size in enumerate(ordered):
         if size * (len(ordered) - index) > budget:

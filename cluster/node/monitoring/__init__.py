@@ -1,1 +1,1 @@
-"""What a node reports about itself: status, readiness, metrics and recent activity."""
+"""A node's reports about itself: status, readiness, metrics and recent activity."""

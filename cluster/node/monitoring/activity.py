@@ -1,7 +1,7 @@
-"""The last ten minutes of one node, in memory, for the dashboard's charts and alarms.
+"""Keeps the last ten minutes of a node's activity in memory for the dashboard's charts and alarms.
 
-Time is divided into slots of the wall clock, so that the points of different nodes line up. A node that is down or paused records no
-point, which the charts show as a gap.
+Time is divided into slots of the wall clock, so that the points of different nodes line up. A node that is down or paused records no point,
+which the charts show as a gap.
 """
 
 import asyncio
@@ -20,13 +20,13 @@ from quorate.protocols.core import Status
 METHOD = "dashboard_activity"
 SLOT_MS = 2_000
 SLOT_COUNT = 300
-"""Ten minutes."""
+"""The number of slots in ten minutes."""
 LEADER_CHANGES_COUNT, LEADER_CHANGES_MS = 3, 3_600_000
 """A group is unstable if its leader changes this often within this time, as in deploy/alerts.yaml."""
 
 
 class Totals(NamedTuple):
-    """Counters since the node's start, or their increase within one slot."""
+    """Counters since the node started, or their increase within one slot."""
 
     write_count: int = 0
     read_count: int = 0
@@ -38,7 +38,7 @@ class Totals(NamedTuple):
 
 
 class Readings(NamedTuple):
-    """What the recorder reads from other parts of the node."""
+    """The values that the recorder reads from other parts of the node."""
 
     corrupt_frame_count: int = 0
     failed_handshake_count: int = 0
@@ -47,23 +47,27 @@ class Readings(NamedTuple):
 
 
 class Point(NamedTuple):
-    """What happened at one node in the `duration_ms` before `slot` began. Later releases only append fields."""
+    """The activity of one node in the `duration_ms` before `slot` began. Later releases may only append fields."""
 
     slot: int
     duration_ms: int = SLOT_MS
     increase: Totals = Totals()
     write_latencies: Sequence[Sequence[int]] = ()
-    """The index and the count of each bucket of LATENCY_NS_BOUNDS that is not empty."""
+    """The index and count of each non-empty bucket of LATENCY_NS_BOUNDS."""
     read_latencies: Sequence[Sequence[int]] = ()
     store_bytes: int = 0
     lags: Mapping[str, int] = {}
-    """Committed entries by node: those that this node has not applied, and those that its followers lack. Silent followers are absent."""
+    """The lag in committed entries by node: this node's unapplied entries, and those that its followers lack. Unresponsive followers are
+    omitted.
+    """
     entry_count: int = 0
-    """Entries appended to the logs of all groups. Every replica sees them, so this measure of the load outlives a leader."""
+    """The number of entries appended to the logs of all groups. Every replica sees them, so this measure of load survives the loss of a
+    leader.
+    """
 
 
 class Activity(NamedTuple):
-    """The reply to METHOD. Later releases only append fields."""
+    """The response to METHOD. Later releases may only append fields."""
 
     unix_ms: int
     points: Sequence[Point] = ()
@@ -71,7 +75,7 @@ class Activity(NamedTuple):
 
     @staticmethod
     def decode(reply: object) -> "Activity":
-        """Raises TypeError or ValueError if the reply has another form."""
+        """Decodes a response. Raises TypeError or ValueError if it is malformed."""
         if not isinstance(reply, list):
             raise TypeError(f"the reply to {METHOD} must be a list, got {reply!r:.100}")
         unix_ms, rows, *rest = reply[: len(Activity._fields)]
@@ -104,7 +108,7 @@ class ActivityRecorder:
 
     async def keep_recording(self) -> None:
         while True:
-            # A timer may fire a moment early, so the next slot is counted from the nearest boundary.
+            # A timer may fire slightly early, so the next slot is counted from the nearest boundary.
             unix_ms = self._node.unix_ms()
             await asyncio.sleep(((round(unix_ms / SLOT_MS) + 1) * SLOT_MS - unix_ms) / 1000)
             self.record()
@@ -153,7 +157,7 @@ class ActivityRecorder:
 
 
 def _add_lags(replica: Replica, status: Status, lags: Counter[str]) -> None:
-    """Only a leader knows what a follower lacks: the follower's own commit index is just as far behind."""
+    """Adds the lags that this replica knows of. Only a leader knows a follower's lag, because the follower's own commit index lags too."""
     lags[replica.node] += replica.applier.backlog
     if replica.is_leader:
         for name, progress in status.progress.items():

@@ -1,16 +1,18 @@
-"""The answers of /health, which says whether a node needs a restart, and of /ready, which says whether it may be sent clients."""
+"""Computes the results of /health, which reports whether a node needs a restart, and /ready, which reports whether it can serve clients."""
 
 from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import BUILT_IN_GROUPS
 
 STOPPED_GROUPS_SHOWN = 10
-"""Groups that /health names; a broken machine may have stopped thousands."""
+"""The maximum number of groups that /health lists. A faulty state machine may have stopped thousands."""
 
 
 def health(node: WiredNode) -> tuple[bool, str]:
-    """False once only a restart can help: the log failed, or every group stopped, those of services left aside. The reason names a
-    group that stopped alone too."""
+    """Returns whether the node is healthy, and a reason that also lists individual stopped groups.
+
+    A node is unhealthy if only a restart can help, because its log has failed or all groups other than service groups have stopped.
+    """
     if node.opened.journal.failed is not None:
         return False, f"the log failed: {node.opened.journal.failed}"
     stopped = [f"{name}: stopped: {replica.failure}" for name, replica in node.groups.items() if replica.failure]
@@ -19,7 +21,7 @@ def health(node: WiredNode) -> tuple[bool, str]:
 
 
 def ready(node: WiredNode) -> tuple[bool, str]:
-    """Whether the node has caught up with the leader of every group and is not about to stop; if not, the reason."""
+    """Returns whether the node has caught up with the leader of every group and is not shutting down, and the reason if it is not ready."""
     if node.stopping.is_set():
         return False, "stopping"
     if node.opened.journal.failed is not None:
@@ -35,16 +37,17 @@ def ready(node: WiredNode) -> tuple[bool, str]:
 
 
 def is_ignored(node: WiredNode, replica: Replica) -> bool:
-    """Whether this is the group of another package's service that has stopped, or that too few nodes host yet to elect a leader.
+    """Returns whether this is a third-party service group that has stopped, or that too few nodes host yet to elect a leader.
 
-    A broken service must not take all nodes out of service, and the rolling restart that installs one must be able to continue."""
+    A faulty service must not make all nodes unready, and the rolling restart that installs a service must be able to continue.
+    """
     if replica.group not in node.own_groups or replica.group in BUILT_IN_GROUPS:
         return False
     return bool(replica.failure) or (replica.core.leader is None and not replica.core.status.last)
 
 
 def obstacle_of(node: WiredNode, group: str, replica: Replica) -> str:
-    """Why this group is not ready; empty if it is."""
+    """Returns the reason why this group is not ready, or an empty string if it is ready."""
     status = replica.core.status
     if replica.failure:
         return f"{group}: stopped: {replica.failure}"

@@ -1,7 +1,7 @@
-"""The metrics of a node for Prometheus. docs/reference/metrics.md lists them, which a test compares with METRICS.
+"""The Prometheus metrics of a node. They are listed in docs/reference/metrics.md, which a test compares with METRICS.
 
-The rule: names follow the conventions of Prometheus, that is base units and the suffixes reserved for them; counters get `_total` when they
-are written out. A name of the release before stands beside the one that replaced it (OLD_NAMES).
+Names follow the Prometheus conventions for base units and their suffixes. Counters get the suffix `_total` when they are exported. A metric
+that was renamed since the previous release is also exported under its old name (OLD_NAMES).
 """
 
 import os
@@ -23,54 +23,60 @@ PREFIX = "quorate_"
 RECENT_MS = 60_000
 
 METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
-    "up": ("gauge", "1 while the process runs; labels say what runs"),
+    "up": ("gauge", "1 while the process is running; the labels identify the node and its version"),
     "client_connections": ("gauge", "open client connections"),
-    "connections_refused": ("counter", "connections refused for want of open files"),
-    "requests": ("counter", "client requests by kind (write, read, other), without pings, logins and status requests"),
-    "requests_failed": ("counter", "client requests that were answered with an error, redirections to the leader included"),
-    "request_duration_seconds": ("histogram", "time from the arrival of a write or read to its reply, estimated from a sample under load"),
-    "certificate_expiry_timestamp_seconds": ("gauge", "when each part of the node's certificate chain expires"),
+    "connections_refused": ("counter", "connections refused because too few file descriptors were left"),
+    "requests": ("counter", "client requests by kind (write, read, other), excluding pings, logins and status requests"),
+    "requests_failed": ("counter", "client requests that returned an error, including redirects to the leader"),
+    "request_duration_seconds": (
+        "histogram",
+        "time from the arrival of a write or read to its response; estimated from a sample under load",
+    ),
+    "certificate_expiry_timestamp_seconds": ("gauge", "expiry time of each part of the node's certificate chain"),
     "tls_files_unusable": ("gauge", "1 while the newest certificate files cannot be used"),
-    "tls_handshakes_failed": ("counter", "connections that ended at the TLS handshake"),
-    "access_refusals": ("counter", "requests that were forbidden, or would have been"),
-    "store_bytes": ("gauge", "memory that the data and history of all groups take"),
-    "store_quota_bytes": ("gauge", "the storage quota in force, which is the smallest of this node and the voters; 0 if there is none"),
+    "tls_handshakes_failed": ("counter", "connections that failed during the TLS handshake"),
+    "access_refusals": ("counter", "requests that were denied, or would have been denied in observe mode"),
+    "store_bytes": ("gauge", "memory used by the data and history of all groups"),
+    "store_quota_bytes": ("gauge", "effective storage quota, which is the smallest quota of this node and the voters; 0 if there is none"),
     "store_quota_exceeded": ("gauge", "1 while the data has reached the quota and writes that add data are refused"),
-    "group_data_bytes": ("gauge", "memory that the group's data takes"),
-    "group_history_bytes": ("gauge", "memory that the group's history takes; it is trimmed when the data needs the room"),
-    "group_log_bytes": ("gauge", "memory that the group's log since its last snapshot takes"),
-    "disk_free_bytes": ("gauge", "space left for the data directory"),
-    "disk_size_bytes": ("gauge", "size of the file system that has the data directory"),
+    "group_data_bytes": ("gauge", "memory used by the group's data"),
+    "group_history_bytes": ("gauge", "memory used by the group's history, which is trimmed when the data needs the space"),
+    "group_log_bytes": ("gauge", "memory used by the group's log since its last snapshot"),
+    "disk_free_bytes": ("gauge", "free space on the file system that contains the data directory"),
+    "disk_size_bytes": ("gauge", "size of the file system that contains the data directory"),
     "disk_low": ("gauge", "1 while less than disk.reserve_mib is free"),
     "disk_refusing_writes": ("gauge", "1 while a majority of the group's voters is low on disk"),
-    "last_backup_timestamp_seconds": ("gauge", "when a backup of the cluster was last completed; 0 if this node knows of none"),
-    "peer_up": ("gauge", "1 where this node's link to the peer is open"),
-    "peer_messages_sent": ("counter", "messages given to peer links"),
-    "peer_messages_dropped": ("counter", "messages dropped, because the link was closed or full"),
-    "peer_messages_strange": ("counter", "messages of disks that their group does not know"),
-    "peer_frames_sent": ("counter", "frames given to open links; heartbeats share them"),
-    "peer_frames_corrupt": ("counter", "peer messages with a wrong checksum"),
-    "peer_sent_bytes": ("counter", "bytes of the frames given to open links"),
-    "log_syncs": ("counter", "writes to the log's disk, each with one sync"),
-    "log_sync_seconds": ("counter", "time that all writes and their syncs took"),
-    "log_sync_duration_seconds": ("histogram", "time that one write and its sync took"),
-    "log_last_sync_seconds": ("gauge", "time that the last write and its sync took"),
-    "log_records": ("counter", "records written, one for each batch of a group"),
-    "log_merged_records": ("counter", "records that shared another's write"),
-    "log_rewritten_records": ("counter", "records of idle groups written again, so that old segments could go"),
-    "log_written_bytes": ("counter", "bytes written"),
-    "log_segments_begun": ("counter", "segments begun"),
-    "log_segment_stalls": ("counter", "segments that had to be made on the spot, because no spare was ready"),
-    "log_released_segments": ("counter", "segments that nothing needed any more"),
-    "log_background_failures": ("counter", "work beside the log that failed and is tried again later"),
-    "log_refused_writes": ("counter", "writes after the log had failed: neither written nor answered"),
-    "log_queued_bytes": ("counter", "bytes given to the log's thread"),
-    "log_taken_bytes": ("counter", "bytes that the log's thread has dealt with"),
-    "log_queue_bytes": ("gauge", "bytes that wait for the disk, or are being written"),
-    "has_leader": ("gauge", "1 where this node knows a leader of the group"),
-    "is_leader": ("gauge", "1 where this node leads the group"),
-    "spare_voters": ("gauge", "told by the leader alone: how many more voters may fail; negative if it cannot commit"),
-    "leader_changes": ("counter", "times this node saw the leader or the term change"),
+    "last_backup_timestamp_seconds": ("gauge", "completion time of the cluster's last backup; 0 if this node knows of none"),
+    "peer_up": ("gauge", "1 if this node's link to the peer is open"),
+    "peer_messages_sent": ("counter", "messages passed to peer links"),
+    "peer_messages_dropped": ("counter", "messages dropped because the link was closed or full"),
+    "peer_messages_strange": ("counter", "messages dropped because their group does not recognize the sender's disk"),
+    "peer_frames_sent": ("counter", "frames sent on open links; several heartbeats can share one frame"),
+    "peer_frames_corrupt": ("counter", "peer messages with an invalid checksum"),
+    "peer_sent_bytes": ("counter", "bytes sent on open links"),
+    "log_syncs": ("counter", "disk writes to the log, each with one sync"),
+    "log_sync_seconds": ("counter", "total time spent writing and syncing the log"),
+    "log_sync_duration_seconds": ("histogram", "duration of one log write, including its sync"),
+    "log_last_sync_seconds": ("gauge", "duration of the last log write, including its sync"),
+    "log_records": ("counter", "records written to the log, one for each batch of a group"),
+    "log_merged_records": ("counter", "records that shared a disk write with another record"),
+    "log_rewritten_records": ("counter", "records of idle groups that were rewritten so that old segments could be freed"),
+    "log_written_bytes": ("counter", "bytes written to the log"),
+    "log_segments_begun": ("counter", "log segments started"),
+    "log_segment_stalls": ("counter", "log segments that had to be created on demand because no spare was ready"),
+    "log_released_segments": ("counter", "log segments freed because they were no longer needed"),
+    "log_background_failures": ("counter", "background jobs of the log that failed and will be retried"),
+    "log_refused_writes": ("counter", "writes discarded without acknowledgement because the log had failed"),
+    "log_queued_bytes": ("counter", "bytes queued for the log thread"),
+    "log_taken_bytes": ("counter", "bytes processed by the log thread"),
+    "log_queue_bytes": ("gauge", "bytes that are waiting to be written or are being written"),
+    "has_leader": ("gauge", "1 if this node knows the leader of the group"),
+    "is_leader": ("gauge", "1 if this node is the leader of the group"),
+    "spare_voters": (
+        "gauge",
+        "number of additional voters that can fail; negative if the leader cannot commit; reported only by the leader",
+    ),
+    "leader_changes": ("counter", "changes of leader or term seen by this node"),
     "term": ("gauge", "the engine's term, epoch or ballot"),
     "commit_index": ("gauge", "last index known to be committed"),
     "applied_index": ("gauge", "last index applied to the state machine"),
@@ -78,13 +84,13 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "first_index": ("gauge", "first index still in this node's log"),
     "last_index": ("gauge", "last index in this node's log"),
     "snapshot_index": ("gauge", "index of the newest snapshot"),
-    "match_index": ("gauge", "what the leader knows to be durable on a peer"),
-    "proposals_waiting": ("gauge", "proposals of this node without an outcome yet"),
-    "apply_backlog": ("gauge", "entries committed and not yet applied"),
-    "turns": ("counter", "turns of the driver"),
-    "sessions": ("gauge", "open sessions of clients"),
+    "match_index": ("gauge", "last index that the leader knows to be durable on the peer"),
+    "proposals_waiting": ("gauge", "proposals on this node that are waiting for an outcome"),
+    "apply_backlog": ("gauge", "entries committed but not yet applied"),
+    "turns": ("counter", "iterations of the replica's driver"),
+    "sessions": ("gauge", "open client sessions"),
 }
-"""By name without prefix: kind and help."""
+"""The kind and help text of each metric, keyed by its name without the prefix."""
 
 OLD_NAMES = {
     "log_syncs": ("log_sync_count", 1),
@@ -101,14 +107,14 @@ OLD_NAMES = {
     "log_refused_writes": ("log_refused_count", 1),
     "peer_sent_bytes": ("peer_bytes_sent", 1),
 }
-"""The name before, and how many of its units are one of the new."""
+"""The previous name of each renamed metric, and the factor that converts the new unit to the old one."""
 
 Reading = tuple[str, Mapping[str, str], float | Distribution]
-"""(name without prefix, labels, value)"""
+"""A metric's name without the prefix, its labels and its value."""
 
 
 def samples(readings: Iterable[Reading]) -> Iterator[Sample]:
-    """With kind and help, under the new name and the old one."""
+    """Converts readings to samples with a kind and help text. A renamed metric is yielded under both its new and its old name."""
     for name, labels, value in readings:
         kind, text = METRICS[name]
         yield Sample(PREFIX + name, kind, text, labels, value)
@@ -118,14 +124,14 @@ def samples(readings: Iterable[Reading]) -> Iterator[Sample]:
 
 
 def of_disk(data: Path) -> Iterator[Reading]:
-    with suppress(OSError):  # it is gone
+    with suppress(OSError):  # The directory no longer exists.
         found = os.statvfs(data)
         yield "disk_free_bytes", {}, found.f_bavail * found.f_frsize
         yield "disk_size_bytes", {}, found.f_blocks * found.f_frsize
 
 
 def disk_size_bytes(data: Path) -> int:
-    """Returns 0 if the directory is gone."""
+    """Returns the size of the directory's file system, or 0 if the directory no longer exists."""
     try:
         return shutil.disk_usage(data).total
     except OSError:
@@ -142,7 +148,7 @@ def of_requests(meters: RequestMeters) -> Iterator[Reading]:
 
 
 class RecentSyncs:
-    """How long the writes of the last minute or two took, from counters that only grow."""
+    """Derives the sync latency of the last one to two minutes from cumulative counters."""
 
     def __init__(self, counters: Counters) -> None:
         self._counters = counters
@@ -150,7 +156,7 @@ class RecentSyncs:
         self._before = self._last = [0] * len(counters.sync_counts)
 
     def p99_us(self, now_ms: int) -> int:
-        """The bound that 99 of 100 kept; 0 if there was no write."""
+        """Returns the upper bound of the bucket that contains the 99th percentile, or 0 if there were no writes."""
         counts = list(self._counters.sync_counts)
         if now_ms - self._read_ms >= RECENT_MS:
             self._read_ms, self._before, self._last = now_ms, self._last, counts
@@ -196,7 +202,7 @@ def of_log(counters: Counters) -> Iterator[Reading]:
 
 
 def spare_voters(status: Status) -> int:
-    """By what the leader knows of the others."""
+    """Returns how many more voters can fail, based on the leader's view of its followers."""
     voters = [member.name for member in status.configuration.members if member.voter]
     counting = [
         name for name in voters if (progress := status.progress.get(name)) is None or (progress.recently_active and progress.caught_up)

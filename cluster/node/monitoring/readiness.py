@@ -1,12 +1,13 @@
-"""Whether this node has caught up with the leader of each group. `/ready`, systemd's READY=1 and `quorate status` rest on it.
+"""Tracks whether this node has caught up with the leader of each group. `/ready`, systemd's READY=1 and `quorate status` rely on this.
 
-A node's own commit index cannot tell: it is bounded by the entries that the node has received. So the node regularly passes a read barrier
-(ReadIndex, Ongaro's thesis 6.4), which completes once it has applied everything that the leader had committed when the barrier began.
+A node's own commit index cannot show it, because it is bounded by the entries that the node has received. The node therefore regularly runs
+a read barrier (ReadIndex, Ongaro's thesis 6.4), which completes once the node has applied everything that the leader had committed when the
+barrier began.
 
 Lag is measured in time, because under load a healthy follower is always many entries behind. A group has caught up when a barrier completes
-within the tolerance. It has fallen behind when a barrier takes twice as long, when no leader is known, or when the process was paused.
-
-A group that has caught up passes further barriers only while its log moves or somebody asks, so an idle group costs only its heartbeats.
+within the tolerance. It has fallen behind when a barrier takes twice as long, when no leader is known, or when the process was paused. A
+group that has caught up runs further barriers only while its log advances or its readiness is queried, so an idle group costs only its
+heartbeats.
 """
 
 import asyncio
@@ -21,20 +22,22 @@ from quorate.errors import QuorateError
 from quorate.protocols.core import HearsPrimary
 
 TOLERANCE_MS_MIN = 1_000
-"""The tolerance is the longest of this, the election timeout and TOLERANCE_HEARTBEATS heartbeats."""
+"""The minimum tolerance. The actual tolerance is the longest of this value, the election timeout and TOLERANCE_HEARTBEATS heartbeats."""
 TOLERANCE_HEARTBEATS = 8
-"""Leaves room for SETTLING_HEARTBEATS."""
+"""The minimum tolerance in heartbeats, which leaves room for SETTLING_HEARTBEATS."""
 SETTLING_HEARTBEATS = 3
-"""With log shipping, a primary needs the answers to two heartbeats to notice that a replica lacks entries, and then ships them."""
+"""With log shipping, a primary needs the responses to two heartbeats to notice that a replica lacks entries, and only then ships them."""
 BARRIER_INTERVAL_MS = 500
 BARRIER_INTERVAL_MS_PER_GROUP = 20
-"""A node with many groups checks each less often, about 50 per second in all. The default group keeps the shortest interval."""
+"""A node with many groups checks each one less often, about 50 per second in total. The default group keeps the shortest interval."""
 BARRIERS_MAX = 100
-"""Barriers under way at once. Without a bound, those of 1,000 groups delay each other on a busy node, and are repeated for being late."""
+"""The maximum number of concurrent barriers. Without a limit, the barriers of 1,000 groups delay each other on a busy node and must be
+retried.
+"""
 POLL_S, CATCHING_UP_POLL_S = 0.25, 0.02
-"""How often the groups are examined: normally, and while one that has a leader has not caught up."""
+"""The polling interval in normal operation, and while a group that has a leader is catching up."""
 POLL_S_PER_GROUP = 0.0001
-"""Many groups are examined less often while they catch up, so that the examination does not compete with them."""
+"""A node with many groups polls less often while they catch up, so that polling does not compete with them."""
 
 
 class Readiness:
@@ -58,7 +61,7 @@ class Readiness:
         return lag.check()
 
     async def run(self) -> None:
-        """Start the barriers that are due, until cancelled."""
+        """Starts barriers as they become due, until it is cancelled."""
         while True:
             self._notice_pause()
             self._polled_ms = self._clock.now_ms()
@@ -74,7 +77,9 @@ class Readiness:
             await asyncio.sleep(min(POLL_S, max(CATCHING_UP_POLL_S, POLL_S_PER_GROUP * len(self._lags))) if is_waiting else POLL_S)
 
     def _notice_pause(self) -> None:
-        """After a pause the node may be far behind although every group still knows its leader."""
+        """Resets readiness after the process was paused, because the node may be far behind even though every group still knows
+        its leader.
+        """
         now_ms = self._clock.now_ms()
         if now_ms - self._polled_ms > self._tolerance_ms:
             self._polled_ms = now_ms
@@ -83,7 +88,7 @@ class Readiness:
 
 
 class _Lag:
-    """The barriers of one group, one at a time. It is the Responder that they answer to."""
+    """Runs the barriers of one group, one at a time, and acts as their Responder."""
 
     takes_more = True
 
@@ -94,19 +99,19 @@ class _Lag:
         self._reporting = replica.core if isinstance(replica.core, HearsPrimary) else None
         self._is_caught_up = False
         self.was_asked = False
-        """Whether somebody has asked about this group since the latest barrier began."""
+        """True if this group's readiness has been queried since the latest barrier began."""
         self._examined_ms = 0
         self._position = (0, 0)
         """The last index of the log and the applied index when the latest barrier began."""
         self.began_ms = 0
-        """When the latest barrier began."""
+        """The time at which the latest barrier began."""
         self._is_pending = False
         self._waiting_since_ms: int | None = None
-        """When the first barrier after the last completed one began. A refusal and its retry do not reset it."""
+        """The start time of the first barrier after the last completed one. A refusal and its retry do not reset it."""
         self._steps: Iterator[None] = iter(())
 
     def check(self) -> bool:
-        """Whether the group has caught up. Once it has fallen behind, only a new barrier makes this true again."""
+        """Returns whether the group has caught up. Once it has fallen behind, only a new barrier can make this true again."""
         is_overdue = self._waiting_since_ms is not None and self._clock.now_ms() - self._waiting_since_ms > 2 * self._tolerance_ms
         if is_overdue or not self._has_leader:
             self._is_caught_up = False
@@ -121,11 +126,11 @@ class _Lag:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a barrier counts against BARRIERS_MAX. One that is overdue does not: it may never be answered."""
+        """True if a barrier counts against BARRIERS_MAX. An overdue barrier does not count, because it may never complete."""
         return self._is_pending and self._clock.now_ms() - self.began_ms <= 2 * self._tolerance_ms
 
     def poll(self, interval_ms: int, *, may_begin: bool) -> bool:
-        """Begin a barrier if one is due. Returns whether one began."""
+        """Starts a barrier if one is due, and returns whether it did."""
         now_ms, is_caught_up = self._clock.now_ms(), self.check()
         if self._is_pending:
             next(self._steps, None)
@@ -138,7 +143,7 @@ class _Lag:
         if now_ms - self._examined_ms < interval_ms or self._leads_alone:
             return False
         self._examined_ms = now_ms
-        # A replica of log shipping never forgets its primary, so only the absence of heartbeats shows that it is cut off.
+        # A log shipping replica never forgets its primary, so only missing heartbeats show that it is cut off.
         return self.was_asked or self._position != self._current_position() or self._reporting is not None
 
     def _current_position(self) -> tuple[int, int]:
@@ -150,7 +155,7 @@ class _Lag:
 
     @property
     def _leads_alone(self) -> bool:
-        """Whether nobody else can commit anything."""
+        """True if this node is the leader and the only voter, so no other node can commit anything."""
         replica = self._replica
         return replica.is_leader and replica.core.configuration.voters == {replica.node}
 
@@ -170,12 +175,14 @@ class _Lag:
             self.fail(0, error)
 
     def _barrier_from_heartbeats(self, core: HearsPrimary) -> Iterator[None]:
-        """A replica of log shipping has no read barrier. It waits until it holds, and has acknowledged, what its primary announced."""
+        """Emulates a read barrier for a log shipping replica, which waits until it has stored and acknowledged what its primary
+        announced.
+        """
         replica, first, term = self._replica, core.primary_report, self._replica.core.status.term
         announced = None
         while replica.core.status.term == term and not replica.is_leader:
             report = core.primary_report
-            if replica.snapshots.is_receiving:  # the primary announces nothing until it ships entries again
+            if replica.snapshots.is_receiving:  # The primary announces nothing until it ships entries again.
                 first, announced = report, None
             elif announced is None and report.heartbeat_count >= first.heartbeat_count + SETTLING_HEARTBEATS:
                 announced = report.commit
@@ -195,4 +202,4 @@ class _Lag:
         self._is_pending = False
 
     def defer(self, work: object) -> None:
-        raise AssertionError("a barrier always takes its answer")
+        raise AssertionError("a barrier never defers its response")

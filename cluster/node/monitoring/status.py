@@ -1,4 +1,4 @@
-"""What a node reports about itself: its identity and status for clients, in plain types, and its samples for /metrics."""
+"""Builds a node's identity and status for clients, using only plain types, and its samples for /metrics."""
 
 from collections.abc import Iterator
 
@@ -49,7 +49,9 @@ def status(node: WiredNode) -> dict[str, object]:
 
 
 def status_of(node: WiredNode, group: str) -> dict[str, object]:
-    """What clients of one group need; no group where it is not hosted. The whole status of a thousand would hold up the others."""
+    """Returns the status of a single group, which is omitted if it is not hosted. A full status of a thousand groups would delay other
+    requests.
+    """
     replica = node.groups.get(group)
     if replica is None:
         return identity(node) | {"ready": False, "ready_detail": node.why_absent(group)}
@@ -71,7 +73,7 @@ def _group_status(node: WiredNode, replica: Replica) -> dict[str, object]:
 
 
 def group_status(replica: Replica) -> dict[str, object]:
-    """The fields of a group that its replica alone determines."""
+    """Returns the status fields of a group that depend only on its replica."""
     status = replica.core.status
     leader = status.configuration.get(status.leader) if status.leader else None
     members: list[dict[str, object]] = []

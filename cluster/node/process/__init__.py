@@ -1,1 +1,1 @@
-"""The operating system process around a node: signals, systemd, and the start and end of the event loop."""
+"""The operating system process that runs a node: signals, systemd integration, and starting and stopping the event loop."""

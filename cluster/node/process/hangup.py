@@ -1,7 +1,7 @@
-"""SIGHUP, which logrotate and `systemctl reload` send: a server survives it and reopens its log file.
+"""Handles SIGHUP, which logrotate and `systemctl reload` send. A server keeps running and reopens its log file.
 
-The log, the audit lines and tracebacks all go to the standard error, so it is that file descriptor which is reopened. Only a process of
-Quorate's own uses this module; an embedded node leaves signals to its program.
+The log, audit lines and tracebacks all go to standard error, so that is the file descriptor that is reopened. Only Quorate's own processes
+use this module. An embedded node leaves signals to the host program.
 """
 
 import os
@@ -13,27 +13,29 @@ from contextlib import contextmanager, suppress
 
 STANDARD_OUTPUT, STANDARD_ERROR = 1, 2
 LOG_MODE = 0o640
-"""Audit lines name users and keys, so a new log file is not for everybody to read."""
+"""The permissions of a new log file. Audit lines contain user names and keys, so the file is not world-readable."""
 
 _log_path: str | None = None
-"""The name that the file of the standard error had before any rotation. Empty if it is not a file, and None until that is known."""
+"""The path of the standard error file before any rotation. It is empty if standard error is not a file, and None until that is known."""
 
 
 def hold_back() -> None:
-    """Keeps SIGHUP pending until a thread waits for it. Later threads and child processes inherit this, so it ends none of them."""
+    """Keeps SIGHUP pending until a thread waits for it. New threads and child processes inherit the mask, so the signal cannot
+    kill them.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
     _remember_log_path()
 
 
 def log_to(path: "os.PathLike[str]") -> None:
-    """Makes this file the standard error, now and after each `reopen_log`. Raises OSError if it cannot be opened."""
+    """Redirects standard error to this file, now and after each `reopen_log`. Raises OSError if the file cannot be opened."""
     global _log_path
     _redirect(os.path.abspath(path), [STANDARD_ERROR])
     _log_path = os.path.abspath(path)
 
 
 def reopen_log() -> str:
-    """Opens the log file again by its name, and returns a description of the outcome. On failure the old file stays in use."""
+    """Reopens the log file by its path, and returns a description of the outcome. On failure, the old file stays in use."""
     if not _log_path:
         return "not a file"
     descriptors = [STANDARD_ERROR]
@@ -41,7 +43,7 @@ def reopen_log() -> str:
         if os.path.sameopenfile(STANDARD_OUTPUT, STANDARD_ERROR):
             descriptors.append(STANDARD_OUTPUT)
     with suppress(OSError):
-        # A supervisor may have opened a file that this process has no right to open.
+        # A supervisor may have opened a file that this process has no permission to open.
         if os.path.samestat(os.stat(_log_path), os.fstat(STANDARD_ERROR)):
             return f"still {_log_path}"
     try:
@@ -53,7 +55,9 @@ def reopen_log() -> str:
 
 @contextmanager
 def surviving_hangup() -> Iterator[None]:
-    """For servers other than nodes: inside the block, SIGHUP reopens the log. One that writes to a terminal still ends when that closes."""
+    """Makes SIGHUP reopen the log inside the block, for servers other than nodes. A server that logs to a terminal still exits when it
+    closes.
+    """
     if os.isatty(STANDARD_ERROR) or threading.current_thread() is not threading.main_thread():
         yield
         return

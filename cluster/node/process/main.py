@@ -1,4 +1,4 @@
-"""The process of one node: its memory, its threads and its signals, around the event loop that runs the node."""
+"""Runs a node as a process. Sets up garbage collection, threads and signal handling around the event loop."""
 
 import asyncio
 import gc
@@ -24,28 +24,30 @@ from quorate.cluster.node.process.startup import resume_garbage_collection
 from quorate.errors import QuorateError
 
 YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS = 10_000, 2, 50_000
-"""Thresholds of the garbage collector. It looks through 30,000 objects at once, in about 3 ms, while requests wait. State is acyclic and
-large: looking through all of it, which takes seconds, is put off for a billion objects."""
+"""The garbage collector's thresholds. A collection scans 30,000 objects in about 3 ms, during which requests wait. The state is large and
+acyclic, so a full collection, which takes seconds, is deferred until a billion objects have been allocated.
+"""
 SWITCH_INTERVAL_S = 0.0005
-"""How long the loop may keep the interpreter from the log's thread, which wants it for microseconds after each sync."""
+"""How long the event loop may hold the GIL while the log thread is waiting. That thread needs it for microseconds after each sync."""
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 STOP_WITHIN_S = 8.0
-"""From the signal to the end of the process, whatever the disk does. Docker kills after 10 s."""
+"""The maximum time from the stop signal until the process exits, even if the disk hangs. Docker kills a container after 10 s."""
 
 
 def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
-    """Call `stop` on the first of STOP_SIGNALS, and end the process if it still runs `within_s` later.
+    """Calls `stop` when one of STOP_SIGNALS arrives, and exits the process if it is still running `within_s` seconds later.
 
-    A thread waits for the signal, because the event loop may itself be waiting for a disk that no longer answers."""
+    A thread waits for the signal, because the event loop may be blocked on an unresponsive disk.
+    """
 
     def wait() -> None:
         signal.sigwait(STOP_SIGNALS)
-        with suppress(RuntimeError):  # the loop is closed: the node ends already
+        with suppress(RuntimeError):  # The loop is closed, so the node is already shutting down.
             stop()
         sleep_blocking(within_s)
-        why = f"still running {within_s:g} s after the signal to stop; the disk may not answer"
-        # The log's own file may be on that disk.
-        logging = Thread(target=logs.logger().error, args=("ended without a clean shutdown",), kwargs={"reason": why}, daemon=True)
+        why = f"still running {within_s:g} s after the stop signal; the disk may be unresponsive"
+        # The log file may be on that disk too.
+        logging = Thread(target=logs.logger().error, args=("exiting without a clean shutdown",), kwargs={"reason": why}, daemon=True)
         logging.start()
         logging.join(1)
         os._exit(1)
@@ -54,7 +56,7 @@ def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
 
 
 def _reload_on_signal(node: Node, loop: asyncio.AbstractEventLoop) -> None:
-    """On each SIGHUP, reopen the log and reload the certificates. The signal has its own thread, because opening a file can block."""
+    """Reopens the log and reloads the certificates on each SIGHUP. The signal has its own thread, because opening a file can block."""
     log = logs.logger().bind(node=node.name)
 
     def reload(log_file: str) -> None:
@@ -63,7 +65,7 @@ def _reload_on_signal(node: Node, loop: asyncio.AbstractEventLoop) -> None:
     def wait() -> None:
         while True:
             signal.sigwait([signal.SIGHUP])
-            with suppress(RuntimeError):  # the loop is closed, and the process is about to end
+            with suppress(RuntimeError):  # The loop is closed, and the process is about to exit.
                 loop.call_soon_threadsafe(reload, hangup.reopen_log())
 
     Thread(target=wait, name="hangups", daemon=True).start()
@@ -74,14 +76,14 @@ def check_log_file(config: NodeConfig) -> None:
     if (file := config.logging.file) is None:
         return
     if file.is_dir() or not (os.access(file, os.W_OK) if file.exists() else file.parent.is_dir() and os.access(file.parent, os.W_OK)):
-        raise ConfigError(f"logging.file = {file} cannot be written; name a file in an existing directory that this user may write to")
+        raise ConfigError(f"logging.file = {file} cannot be written; choose a file in an existing directory that this user can write to")
 
 
 def run(
     config: NodeConfig, environment: Environment | None = None, *, stop_within_s: float = STOP_WITHIN_S, warnings: Sequence[str] = ()
 ) -> int:
     """Runs one node until SIGTERM or SIGINT, and returns the exit code. `warnings` about its settings are logged first."""
-    # Blocked, they wait for the thread that takes them; new threads inherit this.
+    # Blocked signals stay pending until the signal thread takes them. New threads inherit the mask.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     hangup.hold_back()
     if config.logging.file is not None:
@@ -92,7 +94,7 @@ def run(
     conserve_address_space()
     for what in unknown_variables():
         logs.logger().warning("unknown variable", what=what)
-    # One of them may report a new, empty data directory, which no log level may hide.
+    # One of the warnings may report a new, empty data directory, which no log level may hide.
     report = logs.logger().error if config.logging.level == "error" else logs.logger().warning
     for what in warnings:
         report("check the settings", what=what)
@@ -117,5 +119,5 @@ async def _run(config: NodeConfig, environment: Environment | None, stop_within_
         finally:
             telling.cancel()
     except ExceptionGroup as group:
-        # The task group wraps what ended it; the first cause is the one to tell.
+        # The task group wraps the errors that stopped it. Report the first one.
         raise group.exceptions[0] from None

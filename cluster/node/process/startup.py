@@ -1,4 +1,4 @@
-"""Reduces the CPU time that a process of Quorate's own spends on imports. A program that embeds Quorate is never affected.
+"""Reduces the CPU time that Quorate's own processes spend on imports. A program that embeds Quorate is never affected.
 
 Imports create many objects and almost no garbage, so the garbage collector is paused during them. The objects are then frozen, which keeps
 later collections, including those at exit, from traversing them.
@@ -30,7 +30,7 @@ def resume_garbage_collection() -> None:
 
 @contextmanager
 def hiding_module(name: str) -> Iterator[None]:
-    """Makes importing this module fail inside the block, so that a library does without an optional dependency."""
+    """Makes importing the module fail inside the block, so that a library skips an optional dependency."""
     if name in sys.modules:
         yield
         return

@@ -1,7 +1,7 @@
-"""How a process of Quorate's own ends: by a signal, by its own hand, or with the process that started it.
+"""Terminates Quorate's own processes on a signal, on request, or when the process that started them exits.
 
-The first process of a container (PID 1) is special: the kernel spares it every signal that it has no handler for (man 7 pid_namespaces),
-and SIGKILL if it sends that itself.
+The first process of a container (PID 1) is special. The kernel ignores every signal for which it has no handler (man 7 pid_namespaces),
+including a SIGKILL that it sends to itself.
 """
 
 import os
@@ -10,13 +10,13 @@ import threading
 from types import FrameType
 
 KILLED = 128 + signal.SIGKILL
-"""What a shell and a container engine report of a killed process."""
+"""The exit status that shells and container engines report for a killed process."""
 STOP_S = 20.0
-"""A process that has not stopped by then is killed."""
+"""How long a process may take to stop before it is killed."""
 
 
 def end_on_signals() -> None:
-    """From now on SIGTERM and SIGHUP end the first process as they end any other by default, until it sets handlers of its own."""
+    """Makes SIGTERM and SIGHUP terminate PID 1 like any other process, until it installs its own handlers."""
     if os.getpid() == 1:
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, _end)
@@ -27,22 +27,22 @@ def _end(number: int, frame: FrameType | None) -> None:
 
 
 def kill_self() -> None:
-    """End at once, as by kill -9: nothing is flushed."""
+    """Exits immediately without flushing anything, like kill -9."""
     os.kill(os.getpid(), signal.SIGKILL)
-    os._exit(KILLED)  # only the first process comes here
+    os._exit(KILLED)  # Only PID 1 reaches this line.
 
 
 def end_with_stdin() -> None:
-    """Stop this process when standard input ends: only the process that started it holds the other end."""
+    """Stops this process when standard input is closed. Only the parent process holds the other end."""
 
     def watch() -> None:
         while os.read(0, 4096):
             pass
         os.kill(os.getpid(), signal.SIGTERM)
-        threading.Event().wait(STOP_S)  # Every command imports this module first, so it does without quorate.clock.
+        threading.Event().wait(STOP_S)  # Every command imports this module first, so it avoids quorate.clock.
         kill_self()
 
-    # The signal must reach the main thread, which stops the node in order: block it in the new thread, which inherits the mask.
+    # The signal must reach the main thread, which stops the node gracefully, so it is blocked in the mask that the new thread inherits.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGINT))
-    threading.Thread(target=watch, name="ends with stdin", daemon=True).start()
+    threading.Thread(target=watch, name="stdin watcher", daemon=True).start()
     signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -1,7 +1,8 @@
-"""What a node gives to a backup: the state of one of its groups, in pieces that the client asks for.
+"""Serves backups by returning the state of a group in chunks that the client requests.
 
-The rule: the state is frozen at one index, after everything that was committed when the client asked. It is encoded as the client takes it,
-so a slow one holds up nobody; what is written meanwhile is kept twice, until the last piece was taken or the connection ends.
+The state is frozen at one index, which includes everything that was committed when the request arrived. It is encoded as the client reads
+it, so a slow client blocks nobody. Data that is overwritten in the meantime is kept twice, until the last chunk has been read or the
+connection closes.
 """
 
 import asyncio
@@ -19,24 +20,24 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded
 
 PIECE_BYTES = 256 << 10
-"""Small enough that other replies do not wait for it, large enough that the round trip does not count."""
+"""The size of a chunk. It is small enough not to delay other responses, and large enough to make the round trip negligible."""
 READERS_MAX = 4
-"""Each may keep a copy of what is replaced while it reads: memory, up to the size of the state."""
+"""The maximum number of concurrent backups. Each may keep a copy of overwritten data in memory, up to the size of the state."""
 BUSY_ENTRIES = 16
-"""A node that has applied so many since the last piece is busy."""
+"""A node is considered busy if it has applied this many entries since the last chunk."""
 PAUSE_PER_WORK = 30
-"""A busy node pauses so many times as long as a piece took, so a backup gets a thirtieth of its time."""
+"""A busy node waits this many times as long as a chunk took to encode, so a backup gets a thirtieth of its time."""
 PAUSE_S_MAX = 0.25
-"""Far below what a client waits for a piece."""
+"""The maximum wait, which is far below the client's timeout for a chunk."""
 BARRIER_S = 10.0
-"""A few failovers: the state waits for a leader that long."""
+"""How long to wait for a leader, which is enough for a few failovers."""
 
 
 class FrozenState:
-    """The state of a group at one index, encoded piece by piece."""
+    """The state of a group at one index, encoded one chunk at a time."""
 
     def __init__(self, parts: Iterator[bytes], applied_count: Callable[[], int], cpu_s: Callable[[], float] = thread_time) -> None:
-        """`applied_count`: entries that the node has applied, in all groups."""
+        """`applied_count` returns the number of entries that the node has applied in all groups."""
         self._applied_count = applied_count
         self._last_count = applied_count()
         self._cpu_s = cpu_s
@@ -48,7 +49,7 @@ class FrozenState:
         self._is_whole = False
 
     async def next(self) -> bytes | dict[str, object]:
-        """The next piece; after the last one {size, digest} of all."""
+        """Returns the next chunk or, after the last one, the {size, digest} of the entire state."""
         await self._give_way()
         while len(self._ready) < PIECE_BYTES and not self._is_whole:
             began = self._cpu_s()
@@ -76,15 +77,18 @@ class FrozenState:
 
 
 class BackupService:
-    """`backup` begins to read a group, {machine, index, term}; `backup_piece` gives what follows. One group at a time on a connection."""
+    """Provides the backup methods. A connection reads one group at a time.
+
+    `backup` starts reading a group and returns {machine, index, term}. `backup_piece` returns the next chunk.
+    """
 
     def __init__(self, node: HostingNode, machine_of: Callable[[str], str], record: Callable[[int], None]) -> None:
-        """`machine_of`: the name of a group's state machine. `record` keeps the time at which a client said `backup_done`."""
+        """`machine_of` returns the name of a group's state machine. `record` stores the time at which a client called `backup_done`."""
         self._node = node
         self._record = record
         self._machine_of = machine_of
         self._reading: dict[ServerConnection, FrozenState | None] = {}
-        """Every connection over which a group was read; None between two groups."""
+        """The state that each backup connection is reading, or None if it is between two groups."""
 
     def methods(self) -> dict[str, Method]:
         return {
@@ -94,7 +98,7 @@ class BackupService:
         }
 
     def _done(self, connection: ServerConnection, id: int) -> None:
-        with suppress(OSError):  # a full disk: the time is known until the next start
+        with suppress(OSError):  # If the disk is full, the time is kept in memory until the next restart.
             self._record(self._node.unix_ms())
         connection.reply(id, None)
 
@@ -105,7 +109,9 @@ class BackupService:
         await replica.barrier(timeout=BARRIER_S)
         others = [other.peer_name for other, state in self._reading.items() if state is not None and other is not connection]
         if len(others) >= READERS_MAX:
-            raise Overloaded(f"{self._node.name} gives backups to {', '.join(others)} already; wait for them, or ask another node")
+            raise Overloaded(
+                f"{self._node.name} is already sending backups to {', '.join(others)}; wait for them to finish, or use another node"
+            )
         async with replica.applier.paused():
             index, term, encode = replica.applier.index, replica.applier.term, replica.applier.machine.freeze()
         if connection.is_open:
@@ -117,7 +123,7 @@ class BackupService:
     def _piece(self, connection: ServerConnection, id: int) -> None:
         state = self._reading.get(connection)
         if state is None:
-            raise BadRequest("no group is being read over this connection; begin with `backup`")
+            raise BadRequest("no backup is in progress on this connection; call `backup` first")
         self._node.answer(connection, id, self._next(connection, state))
 
     async def _next(self, connection: ServerConnection, state: FrozenState) -> bytes | dict[str, object]:

@@ -1,4 +1,4 @@
-"""What clients may ask of a node: the methods of its client port. Parameter types are checked before a handler runs."""
+"""The core RPC methods of a node's client port. Parameter types are checked before a handler runs."""
 
 import asyncio
 from abc import abstractmethod
@@ -20,14 +20,14 @@ from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member,
 
 CONSISTENCIES = tuple(Consistency)
 STORAGE_LENGTH_MAX = 128
-"""Storage ids are 32 letters; more is no id."""
+"""The maximum length of a storage id. An ordinary id has 32 characters."""
 
 
 class ServingNode(HostingNode):
-    """A node that also tells clients about itself."""
+    """A node that also reports its identity and status to clients."""
 
     def service_of(self, group: str) -> Service:
-        """The one whose state machine this group has; the base class for a machine that comes without one."""
+        """Returns the service that provides the group's state machine, or a base `Service` if the machine has none."""
         return Service(self, NoSettings())
 
     @abstractmethod
@@ -41,7 +41,7 @@ class ServingNode(HostingNode):
 
 
 class ClientService:
-    """Replicated commands, reads, membership and status over msgpack-RPC."""
+    """Serves replicated commands, reads, membership changes and status over msgpack-RPC."""
 
     def __init__(self, node: ServingNode) -> None:
         self._node = node
@@ -57,14 +57,16 @@ class ClientService:
             "propose": Method(self._propose, (str, bytes), log.to_propose, log.claim, log.written_key),
             "query": Method(self._query, (str, int, bytes), log.to_query),
             "reconfigure": Method(self._reconfigure, (str, list), lambda group, change: audited(f"members of group {group}: {change}")),
-            "transfer": Method(self._transfer, (str, str), lambda group, to: audited(f"hand group {group} over to {to or 'another'}")),
+            "transfer": Method(
+                self._transfer, (str, str), lambda group, to: audited(f"transfer leadership of group {group} to {to or 'another node'}")
+            ),
             "snapshot": Method(self._snapshot, (str,), OPERATOR),
             "digest": Method(self._digest, (str,), OPERATOR),
         }
 
     def _propose(self, connection: ServerConnection, id: int, group: str, command: bytes) -> None:
         if len(command) > ENVELOPED_BYTES_MAX:
-            raise TooLarge(f"a command of {len(command)} bytes; at most {ENVELOPED_BYTES_MAX}")
+            raise TooLarge(f"a command must be at most {ENVELOPED_BYTES_MAX} bytes, got {len(command)}")
         responder = connection if connection.caller is None else self._log_needs.redacting(group, connection, connection.caller)
         self._node.replica(group).propose_for(responder, id, command)
 
@@ -96,18 +98,18 @@ class ClientService:
 
 
 async def answering(connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
-    """Reply with what `work` returns; what it raises becomes the reply."""
+    """Responds to a request with the result of `work`, or with the error that it raises."""
     try:
         connection.reply(id, await work)
     except QuorateError as error:
         connection.fail(id, error)
     except OSError as error:
-        # A full disk fails this request alone; an exception that left this task would end the node.
-        connection.fail(id, Unavailable(f"the disk refused: {error}"))
+        # A full disk fails only this request. An exception that escaped this task would stop the node.
+        connection.fail(id, Unavailable(f"disk error: {error}"))
 
 
 def decode_change(row: list[object]) -> MembershipChange:
-    """["add", name, number, storage, promote, peer_address, client_address], ["promote", name], ["remove", name] ..."""
+    """Decodes a membership change, such as ["add", name, number, storage, promote, peer_address, client_address] or ["remove", name]."""
     match row:
         case ["add", str(name), int(number), str(storage), bool(promote), str(peer), str(client)]:
             member = Member(name, number, storage, voter=False, promote=promote, peer_address=peer, client_address=client)
@@ -132,7 +134,7 @@ def _check_addresses(name: str, addresses: dict[str, str]) -> None:
 
 
 def _check_member(member: Member) -> None:
-    """Refused here, because every node would apply it once it is in the log."""
+    """Validates a new member before it is proposed, because every node applies it once it is in the log."""
     try:
         checked_name(member.name)
     except ValueError as error:
@@ -140,15 +142,16 @@ def _check_member(member: Member) -> None:
     client = {"client address": member.client_address} if member.client_address else {}
     _check_addresses(member.name, {"peer address": member.peer_address, **client})
     if not 1 <= member.number <= NUMBER_MAX:
-        raise BadRequest(f"member {member.name}: a number is 1 to {NUMBER_MAX}, not {member.number}")
+        raise BadRequest(f"member {member.name}: number must be between 1 and {NUMBER_MAX}, got {member.number}")
     if not 1 <= len(member.storage) <= STORAGE_LENGTH_MAX:
-        raise BadRequest(f"member {member.name}: a storage id is needed; `quorate status` of the node shows it")
+        raise BadRequest(f"member {member.name}: a storage id is required; `quorate status` shows the id of the node")
 
 
 async def digest(replica: Replica) -> dict[str, object]:
-    """Returns the digest of all sessions and the whole state, which is equal on replicas that have applied the same entries.
+    """Returns the digest of all sessions and the entire state, which is equal on replicas that have applied the same entries.
 
-    The state is frozen at one index, and encoded in slices between other work. Raises Unavailable if the replica has stopped."""
+    The state is frozen at one index, and encoded in slices between other work. Raises Unavailable if the replica has stopped.
+    """
     applier = replica.applier
     async with applier.paused():
         index, term, encode = applier.index, applier.term, applier.machine.freeze()

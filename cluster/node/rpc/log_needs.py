@@ -1,4 +1,4 @@
-"""What `propose` and `query` need of their callers: the session is the caller's own, and the group's service says the rest."""
+"""Determines the permissions for `propose` and `query`. The session must belong to the caller, and the group's service decides the rest."""
 
 from collections.abc import Callable, Iterable
 from functools import cache, lru_cache
@@ -15,17 +15,17 @@ from quorate.errors import Overloaded, QuorateError
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status
 
 SESSIONS_OF_USER_MAX = SESSIONS_MAX // 2
-"""So that one user cannot take the places of all others."""
+"""The maximum number of sessions per user, so that one user cannot use up all sessions."""
 NO_SESSION = 0
-"""No entry has this index."""
+"""A session id that never exists, because no entry has this index."""
 
 _NAMING = Struct("<BQ")
-"""So begins every envelope that names a session."""
+"""The prefix of every envelope that refers to a session."""
 _DONE = bytes((Status.DONE,))
 
 
 class LogNeeds:
-    """`service_of` a group: the one whose state machine it has."""
+    """Computes the permissions for log requests. `service_of` returns the service that provides a group's state machine."""
 
     def __init__(self, node: HostingNode, service_of: Callable[[str], Service]) -> None:
         self._node = node
@@ -61,10 +61,10 @@ class LogNeeds:
         kind = envelope[0] if envelope else PLAIN
         if kind == OPEN and len(envelope) > NONCE_BYTES:
             if len(sessions) >= SESSIONS_OF_USER_MAX and sum(each.nonce.startswith(owner) for each in sessions) >= SESSIONS_OF_USER_MAX:
-                raise Overloaded(f"this user is at its limit of {SESSIONS_OF_USER_MAX} sessions: close clients that are not needed")
+                raise Overloaded(f"this user has reached the limit of {SESSIONS_OF_USER_MAX} sessions; close unused clients")
             return [group, envelope[:1] + owned_nonce(owner, envelope[1 : 1 + NONCE_BYTES]) + envelope[1 + NONCE_BYTES :]]
         if kind != PLAIN and len(envelope) >= _NAMING.size and sessions.get(_NAMING.unpack_from(envelope)[1]) is None:
-            # It has ended, or is another's that is being opened just now. A node that serves knows every session that a client knows.
+            # The session has ended, or another user is opening it right now. A serving leader knows every session that a client knows.
             if not replica.serving:
                 raise replica.not_leader()
             return [group, _NAMING.pack(kind, NO_SESSION) + envelope[_NAMING.size :]]
@@ -75,7 +75,7 @@ class LogNeeds:
         return [group, envelope if claimed is None else envelope[:begins] + claimed]
 
     def written_key(self, owner: bytes, group: str, envelope: bytes) -> tuple[str, bytes] | None:
-        """Of a plain write in the caller's own session, as nearly all are."""
+        """Returns the group and key if this is a plain write in the caller's own session, as nearly all writes are."""
         if len(envelope) <= COMMAND_OFFSET:
             return None
         _, sessions, service = self._hosted(group)
@@ -93,7 +93,7 @@ class LogNeeds:
 
 
 class _Redacting:
-    """Passes the result of a command through its service's `redacted`, also when a session repeats a stored result."""
+    """Passes the result of a command through its service's `redacted`, including stored results that a session replays."""
 
     __slots__ = ("_caller", "_connection", "_group", "_service")
 
