@@ -125,7 +125,7 @@ ROWS: tuple[Row, ...] = (
     _row(
         shared.InstallsOldSnapshots,
         21,
-        "interface: Recovery",
+        "thesis 5.1",
         "a snapshot older than the high watermark is rejected",
         SNAPSHOT_STATE,
         *WRONG_LOG,

@@ -121,20 +121,20 @@ ROWS: tuple[Row, ...] = (
     _row(
         GenerationNotPersisted,
         0,
-        "log-shipping.md",
+        "protocols/logship",
         "a node persists the generation and the primary that it follows",
         consensus.TERM_GROWS,
         consensus.ONE_VOTE,
         *WRONG,
     ),
     _row(LeadsBeforeItsGenerationIsDurable, 5, "interface: Sends", "a primary sends nothing until its generation is durable", *WRONG),
-    _row(ListensToOlderGenerations, 0, "log-shipping.md", "messages from older generations are ignored", consensus.ONE_VOTE, *WRONG),
-    _row(DoesNotStepDown, 0, "log-shipping.md", "a primary steps down when it learns of a newer generation", consensus.ONE_VOTE, *WRONG),
+    _row(ListensToOlderGenerations, 0, "protocols/logship", "messages from older generations are ignored", consensus.ONE_VOTE, *WRONG),
+    _row(DoesNotStepDown, 0, "protocols/logship", "a primary steps down when it learns of a newer generation", consensus.ONE_VOTE, *WRONG),
     # Shipping
     _row(ShipsBeforeSync, 0, "sync_binlog", "the primary ships only entries that are durable on its own disk", *WRONG),
     _row(AcknowledgesBeforeSync, 0, "sync_relay_log", "a replica acknowledges only durable entries", *WRONG),
-    _row(TakesEntriesAnywhere, 0, "log-shipping.md", "entries are accepted only after a position at which both logs match", *WRONG),
-    _row(TruncatesWhatMatches, 0, "log-shipping.md", "matching entries are never truncated", *WRONG),
+    _row(TakesEntriesAnywhere, 0, "protocols/logship", "entries are accepted only after a position at which both logs match", *WRONG),
+    _row(TruncatesWhatMatches, 0, "protocols/logship", "matching entries are never truncated", *WRONG),
     _row(
         LateSyncsVouch, 0, "interface: Truncation", "a truncation also applies to writes that are in flight", consensus.DURABLE_TRUE, *WRONG
     ),
@@ -145,11 +145,11 @@ ROWS: tuple[Row, ...] = (
     _row(
         ReadsBeforeTakingOver,
         0,
-        "log-shipping.md",
+        "protocols/logship",
         "a new primary serves reads only after committing the entries that it inherited",
         consensus.FRESH_READ,
     ),
-    _row(TwoChangesAtOnce, 3, "log-shipping.md", "only one membership change is in progress at a time", consensus.ONE_CHANGE),
-    _row(HandsOverTooEarly, 6, "log-shipping.md", "the target of a switchover holds the entire log", GOOD_ORDER, *WRONG),
-    _row(ForgetsThatItHandedOver, 148, "log-shipping.md", "the old primary commits nothing after a switchover", GOOD_ORDER, *WRONG),
+    _row(TwoChangesAtOnce, 3, "protocols/logship", "only one membership change is in progress at a time", consensus.ONE_CHANGE),
+    _row(HandsOverTooEarly, 6, "protocols/logship", "the target of a switchover holds the entire log", GOOD_ORDER, *WRONG),
+    _row(ForgetsThatItHandedOver, 148, "protocols/logship", "the old primary commits nothing after a switchover", GOOD_ORDER, *WRONG),
 )

@@ -247,7 +247,7 @@ ROWS: tuple[Row, ...] = (
         *WRONG_LOG,
     ),
     _row(driver.LetsEmptyBatchesOvertake, 0, "interface: Sync", "the messages of an empty batch wait for all earlier batches", *WRONG_LOG),
-    _row(driver.TearsBatches, 10, "interface: Atomic batches", "a batch survives a crash entirely or not at all", *WRONG_LOG),
+    _row(driver.TearsBatches, 10, "protocols/core", "a batch survives a crash entirely or not at all", *WRONG_LOG),
     _row(
         NoClip,
         17,
@@ -278,10 +278,10 @@ ROWS: tuple[Row, ...] = (
     _row(ReadsByARoundUnderWay, 167, "thesis 6.4", "a read is confirmed by a heartbeat round that was sent after the read arrived", *STALE),
     _row(driver.AnswersBeforeApplying, 1, "thesis 6.4", "a read waits until its index is applied", *STALE),
     _row(LeaseForEver, 10, "thesis 6.4.1", "a lease expires", *STALE_LEASE),
-    _row(LeaseFromTheAnswer, 152, "interface: Ticks", "a lease starts when its heartbeat is sent", *STALE_LEASE),
+    _row(LeaseFromTheAnswer, 152, "interface: Leases", "a lease starts when its heartbeat is sent", *STALE_LEASE),
     _row(BreaksLeasePromises, 12, "thesis 6.4.1", "a node does not vote while a lease that it granted may be in use", *STALE_LEASE),
-    _row(ForgetsPromisesAtStart, 178, "interface: Ticks", "a restarted voter grants no vote for one lease period", *STALE_LEASE),
-    _row(KeepsLeaseDuringHandOver, 98, "interface: Ticks", "the lease is dropped before a leadership transfer", *STALE_LEASE),
+    _row(ForgetsPromisesAtStart, 178, "interface: Leases", "a restarted voter grants no vote for one lease period", *STALE_LEASE),
+    _row(KeepsLeaseDuringHandOver, 98, "interface: Leases", "the lease is dropped before a leadership transfer", *STALE_LEASE),
     _row(
         driver.FeedsBeforeTicking,
         725,
@@ -308,12 +308,12 @@ ROWS: tuple[Row, ...] = (
         consensus.ONE_CHANGE,
         *WRONG_LOG,
     ),
-    _row(driver.CountsWipedDisks, 3, "interface: Durability", "a node with a wiped disk does not vote under its old name", *WRONG_LOG),
+    _row(driver.CountsWipedDisks, 3, "thesis 3.8", "a node with a wiped disk does not vote under its old name", *WRONG_LOG),
     # Snapshots
     _row(
         InstallsOldSnapshots,
         17,
-        "interface: Recovery",
+        "thesis 5.1",
         "a snapshot older than the commit index is rejected",
         consensus.SNAPSHOT_STATE,
         *WRONG_LOG,
