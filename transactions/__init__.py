@@ -1,16 +1,18 @@
-"""Distributed transactions whose coordinator is a replicated log.
+"""Distributed transactions with a coordinator that is backed by a replicated log.
 
-    tx = Coordinator("127.0.0.1:7001")
-    bank = tx.database("bank", "postgresql+asyncpg://...", mode="xa")
+```python
+coordinator = Coordinator("127.0.0.1:7001")
+bank = coordinator.database("bank", "postgresql+asyncpg://...", mode="xa")
+async with coordinator, coordinator.begin(timeout=10):
+    async with bank.session() as session:
+        ...
+```
 
-    async with tx, tx.begin(timeout=10):
-        async with bank.session() as session:
-            ...
+docs/guides/transactions/overview.md describes the transaction modes and how to choose between them.
 
-How to choose among the kinds of transactions, and all about each: docs/guides/transactions/overview.md.
-
-`coordinator` and `topics/broker` run in the nodes. The other packages run in the application, and the modules beside them are shared.
-The public names are listed in __init__.pyi and are imported on first use, so that a node loads no database driver.
+The `coordinator` and `topics/broker` packages run in the nodes. The other packages run in the application, and both sides share the
+top-level modules. The public names are listed in __init__.pyi. They are imported on first use, so that a node does not load any database
+driver.
 """
 
 import lazy_loader

@@ -1,4 +1,4 @@
-"""The coordinator's log as its operators use it: what is unfinished, and the few things that people may decide."""
+"""The operator's client of the coordinator: lists unfinished transactions, retries branches and resolves heuristic outcomes."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -20,20 +20,25 @@ def _rows_named(count: int, keys: Sequence[bytes]) -> str:
 
 
 class Known(NamedTuple):
-    """What the log says of a transaction, as of a linearizable read."""
+    """The outcome of a transaction according to a linearizable read of the log."""
 
     answer: Answer
-    """OK: it is unfinished. CLOSED: it has ended. UNKNOWN: there never was one that committed. FORGOTTEN: it ended long ago."""
+    """OK if the transaction is unfinished, CLOSED if it has ended, UNKNOWN if it never committed, or FORGOTTEN if its outcome
+    has expired.
+    """
     outcome: Outcome
-    """Where nothing else is known, ROLLED_BACK."""
+    """The outcome, which is presumed to be ROLLED_BACK if the log has no record of the transaction."""
     reason: str = ""
 
 
 class Administration(CoordinatorLog):
-    """Beside what every client may do."""
+    """Extends the coordinator's client with administrative operations."""
 
     async def begin_without_caller(self, *, lasts: float) -> str:
-        """A transaction that no process keeps alive: only its deadline rolls it back. Its gid. A repetition begins another one."""
+        """Begins a transaction that no process owns, and returns its gid.
+
+        Only its deadline rolls the transaction back automatically. The call is not idempotent: a retry begins another transaction.
+        """
         if not self.id:
             await self.open()
         gid = self.new_gid()
@@ -41,15 +46,15 @@ class Administration(CoordinatorLog):
         return gid
 
     async def survey(self, *, gid: str = "", limit: int, timeout: float = CALL_S) -> Survey:
-        """Of one transaction, or the most urgent ones of all, as the leader knows them."""
+        """Returns the leader's report on one transaction, or on the most urgent transactions if `gid` is empty."""
         reply = await self._client.call("transactions_unfinished", gid, limit, timeout=timeout, repeatable=True)
         try:
             return Survey.from_row(reply)
         except (TypeError, ValueError) as error:
-            raise BadRequest(f"not an answer of a coordinator: {error}") from None
+            raise BadRequest(f"invalid response from the coordinator: {error}") from None
 
     async def locks(self, *, timeout: float = CALL_S) -> dict[tuple[str, str], str]:
-        """The rows that branches of the AT mode have locked, in words, by gid and branch; at most LOCKS_SHOWN_MAX branches."""
+        """Returns a description of the rows that each AT branch has locked, by gid and branch, for at most LOCKS_SHOWN_MAX branches."""
         result = await self._ask(ListLocks("", LOCKS_SHOWN_MAX), timeout)
         held = result.branches if isinstance(result, ListedLocks) else ()
         return {(each.gid, each.branch): _rows_named(each.row_count, each.keys) for each in held}
@@ -58,14 +63,14 @@ class Administration(CoordinatorLog):
         result = await self._ask(GetOutcome(gid), timeout)
         if isinstance(result, Decision):
             return Known(Answer(result.tag), OUTCOMES[result.state], result.reason)
-        return Known(Answer(result.tag), Outcome.ROLLED_BACK, "the coordinator does not know it: it was never committed")
+        return Known(Answer(result.tag), Outcome.ROLLED_BACK, "the coordinator has no record of the transaction, so it was never committed")
 
     async def retry(self, *, gid: str = "", database: str = "", timeout: float = CALL_S) -> int:
-        """Try branches again now. How many are open."""
+        """Retries open branches immediately, and returns their number."""
         reply = await self._client.call("transactions_retry", gid, database, timeout=timeout, repeatable=True)
         return reply if isinstance(reply, int) else 0
 
     async def resolve(self, gid: str, branch: str, note: str, *, timeout: float = CALL_S) -> None:
-        """Say what became of a branch; nobody works on it any more."""
+        """Records the outcome of a branch. The coordinator then stops retrying the branch."""
         if not isinstance(await self._write(Resolve(gid, branch, note), timeout), Done):
-            raise Refused(f"transaction {gid} is not unfinished: there is nothing to resolve")
+            raise Refused(f"transaction {gid} has ended or does not exist, so there is nothing to resolve")

@@ -1,4 +1,4 @@
-"""The commands and queries of the coordinator, and their results. coordinator/decisions.py carries the commands out."""
+"""The commands and queries of the coordinator, and their results. coordinator/decisions.py applies the commands."""
 
 from collections.abc import Sequence
 from enum import IntEnum
@@ -36,21 +36,21 @@ class Query(IntEnum):
 
 
 PlainReport = tuple[str, str, int, str]
-"""The fields of a Report. Clients queue these, because the garbage collector does not track a tuple of plain values."""
+"""The fields of a Report as a plain tuple. Clients queue these, because the garbage collector does not track a tuple of plain values."""
 
 
 class Report(NamedTuple):
-    """What became of one branch."""
+    """The outcome of one branch."""
 
     gid: str
     branch: str
     state: int
-    """A BranchState. Any other than the decided one makes the branch heuristic."""
+    """A BranchState. A state that differs from the decision makes the branch heuristic."""
     note: str
 
 
 class Expiry(NamedTuple):
-    """A transaction to roll back if it is unknown or past its deadline, or if it was begun by `worker`, which is gone."""
+    """A transaction to roll back if it is unknown, is past its deadline, or was begun by `worker`, which has died."""
 
     gid: str
     worker: str = ""
@@ -69,27 +69,27 @@ class LockedRows(NamedTuple):
 
 
 class Identity(Record, tag=Answer.OK):
-    """The coordinator's id, and the time by its clock."""
+    """The coordinator's id and the current time on its clock."""
 
     id: str
     now_ms: int
 
 
 class Registered(Record, tag=Answer.OK):
-    """The log has the transaction and the branches."""
+    """The result that confirms that the log contains the transaction and the branches."""
 
     deadline_ms: int
     began_ms: int
 
 
 class Locked(Record, tag=Answer.OK):
-    """The branch is registered at this position among the branches, and holds its rows."""
+    """The result that confirms that the branch is registered at `branch_index` and holds its row locks."""
 
     branch_index: int
 
 
 class Decision(Record, tag=Answer.OK):
-    """The state of a transaction, and why it was rolled back. Only a query can find it ACTIVE."""
+    """The state of a transaction, and the reason for a rollback. Only a query can return the state ACTIVE."""
 
     state: State
     reason: str
@@ -101,16 +101,16 @@ class Decision(Record, tag=Answer.OK):
 
 
 class AlreadyDecided(Decision, tag=Answer.CLOSED):
-    """The transaction has ended, or was decided before a command that would have added to it. Nothing was changed."""
+    """The result for a transaction that has ended, or that was decided before a command tried to extend it. Nothing was changed."""
 
 
 class Taken(Record, tag=Answer.TAKEN):
-    """Another transaction has changed this row, or is undoing it."""
+    """The result for a row that is locked by another transaction, which has changed it or is undoing that change."""
 
     gid: str
     state: State
     since_ms: int
-    """When that transaction began, or was decided."""
+    """The time at which the lock holder was decided, or at which it began if it is undecided."""
     key: bytes
 
     @classmethod
@@ -155,17 +155,17 @@ Ended = AlreadyDecided | Forgotten
 """The results for a transaction that has ended."""
 
 
-# Commands. Each may be repeated.
+# Commands. All of them are idempotent.
 
 
 class Identify(Request[Identity], tag=Command.IDENTIFY):
-    """Names this coordinator for all time. The first id counts."""
+    """Assigns the coordinator's permanent id. Only the first such command has an effect."""
 
     id: str
 
 
 class Begin(Request[Registered | Ended | Unknown], tag=Command.BEGIN):
-    """Begins a transaction, and registers the branches that are known by then."""
+    """Begins a transaction and registers the branches that are already known."""
 
     gid: str
     worker: str
@@ -187,21 +187,21 @@ class Lock(Request[Locked | Taken | Ended | Unknown], tag=Command.LOCK):
     gid: str
     worker: str
     timeout_ms: int
-    """Unless this is 0, the command begins the transaction, even if a row is taken."""
+    """If this is not 0, the command also begins the transaction, even if a row is locked."""
     phases: int
     branch: Item[Registration]
     keys: Sequence[Item[bytes]]
 
 
 class Decide(Request[Decision | Ended | Unknown], tag=Command.DECIDE):
-    """Asks for a commit or a rollback. The result is what was decided, now or earlier."""
+    """Requests a commit or a rollback. The result is the actual decision, which may have been made earlier."""
 
     gid: str
     commit: bool
     ready: Sequence[str]
     """The branches that voted yes."""
     refused: Sequence[str]
-    """The branches that voted no and did nothing."""
+    """The branches that voted no and had no effect."""
     reason: str
 
 
@@ -214,19 +214,19 @@ class Commit(Request[Decision | Ended], tag=Command.COMMIT):
 
 
 class Finish(Request[Done], tag=Command.FINISH):
-    """Reports what became of branches, of any number of transactions."""
+    """Reports the outcomes of branches, which may belong to different transactions."""
 
     reports: Sequence[Item[PlainReport]]
 
 
 class Expire(Request[Done], tag=Command.EXPIRE):
-    """Rolls back transactions that nobody will decide."""
+    """Rolls back transactions that have timed out or been abandoned."""
 
     transactions: Sequence[Item[Expiry]]
 
 
 class Resolve(Request[Done | Ended | Unknown], tag=Command.RESOLVE):
-    """Records an operator's statement of what became of a branch. Nobody works on the branch afterwards."""
+    """Records an operator's resolution of a branch. The branch is not retried afterwards."""
 
     gid: str
     branch: str
@@ -252,21 +252,21 @@ class Show(Request[Shown | Ended | Unknown], tag=Query.SHOW):
 
 
 class ListUnfinished(Request[Listed], tag=Query.LIST):
-    """Reads the unfinished transactions after a gid."""
+    """Lists the unfinished transactions whose gid sorts after `after`."""
 
     after: str
     limit: int
 
 
 class FindTaken(Request[Done | Taken | Rejected], tag=Query.TAKEN):
-    """Finds the first of these rows that another transaction holds."""
+    """Finds the first of these rows that another transaction has locked."""
 
     gid: str
     keys: Sequence[bytes]
 
 
 class ListLocks(Request[ListedLocks | Rejected], tag=Query.LOCKS):
-    """Reads the row locks of the transactions after a gid."""
+    """Lists the row locks of the transactions whose gid sorts after `after`."""
 
     after: str
     limit: int

@@ -1,7 +1,7 @@
-"""Is a database fit for transactions, and does it hold branches that nobody will finish?
+"""Checks that a database is set up for transactions, and finds prepared branches that no process will finish.
 
-The rule: nothing is changed unless asked for. An orphan is a prepared branch of this coordinator whose transaction the log does not have:
-seen in the database twice, with a linearizable read of the log after each.
+Nothing is changed unless the caller requests it. An orphan is a prepared branch of this coordinator whose transaction is not in the log. It
+must be seen in the database twice, with a linearizable read of the log after each time.
 """
 
 import asyncio
@@ -18,11 +18,11 @@ from quorate.transactions.sql.database import Mode, SqlDatabase
 from quorate.transactions.sql.tables import Tables
 
 PASSES_S = 1.0
-"""Between the two looks: a branch that is just being finished is gone by then."""
+"""The delay between the two passes, which is enough for a branch that is being finished to disappear."""
 
 
 class Finding(NamedTuple):
-    """One thing that was looked at."""
+    """The result of one check."""
 
     database: str
     what: str
@@ -34,7 +34,7 @@ class Finding(NamedTuple):
 
 
 class Orphan(NamedTuple):
-    """A prepared branch that nobody will finish."""
+    """A prepared branch that no process will finish."""
 
     branch: BranchId
     known: Known
@@ -43,15 +43,15 @@ class Orphan(NamedTuple):
     def why(self) -> str:
         match self.known.answer:
             case Answer.UNKNOWN:
-                return "the log has never heard of its transaction"
+                return "the log has no record of its transaction"
             case Answer.FORGOTTEN:
-                return "its transaction ended longer ago than outcomes are remembered"
+                return "its transaction is too old, and the outcome is no longer retained"
             case _:
                 return f"its transaction has ended: {self.known.outcome.value}"
 
 
 async def examine(name: str, address: str, log: Administration, *, finish: bool, mode: Mode = "xa") -> list[Finding]:
-    """Checks the requirements of `mode`. With `finish`, rolls orphans back, or commits those whose transaction was committed."""
+    """Checks the requirements of `mode`. With `finish`, it commits the orphans of committed transactions and rolls back the others."""
     try:
         # Opening a database in local mode would write its identity.
         database = SqlDatabase(name, address, mode="xa" if mode == "xa" else "at")
@@ -72,7 +72,7 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
             product = database.dialect.product(connection)
             if mode == "xa":
                 await database.dialect.check_xa(connection)
-                findings.append(Finding(name, "settings", True, f"{product} prepares transactions"))
+                findings.append(Finding(name, "settings", True, f"{product} supports prepared transactions"))
                 await tables.check_recovery(connection)
             else:
                 findings.append(Finding(name, "settings", True, f'{product} supports mode="{mode}"'))
@@ -80,12 +80,14 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
                 await _rehearse_undo(database, tables, connection)
             await tables.rehearse(connection)
             if not await tables.coordinator_id(connection):
-                findings.append(Finding(name, "tables", True, "not used yet; a program that declares this database makes them"))
+                findings.append(
+                    Finding(name, "tables", True, "not used yet; the tables are created when an application declares this database")
+                )
                 return findings
         await database.open(log.id)
     except QuorateError as error:
-        return [*findings, Finding(name, "tables and rights" if findings else "settings", False, error.message)]
-    findings.append(Finding(name, "tables and rights", True, f"used by this coordinator, {log.id}"))
+        return [*findings, Finding(name, "tables and privileges" if findings else "settings", False, error.message)]
+    findings.append(Finding(name, "tables and privileges", True, f"used by this coordinator, {log.id}"))
     if mode != "xa":
         return findings
     orphans = await _orphans(database, log)
@@ -117,7 +119,7 @@ async def _orphans(database: SqlDatabase, log: Administration) -> list[Orphan]:
 
 
 async def _ownerless(database: SqlDatabase, log: Administration) -> list[Orphan]:
-    """One look. A branch is in the log before it is prepared, so a read that comes after has it."""
+    """Finds orphan candidates in one pass. A branch is registered before it is prepared, so a later read of the log must include it."""
     found = []
     for branch in await database.prepared():
         if branch.coordinator == log.id:
@@ -130,7 +132,10 @@ async def _ownerless(database: SqlDatabase, log: Administration) -> list[Orphan]
 async def _finished(database: SqlDatabase, orphan: Orphan) -> Finding:
     if orphan.known.answer == Answer.FORGOTTEN:
         return Finding(
-            database.name, "orphan", False, f"{orphan.branch}: {orphan.why}; find out what the others did, and finish it by hand"
+            database.name,
+            "orphan",
+            False,
+            f"{orphan.branch}: {orphan.why}; check what the other participants did, and finish the branch manually",
         )
     try:
         finished = await database.finish(orphan.branch, commit=orphan.known.outcome is Outcome.COMMITTED, details={})

@@ -1,7 +1,7 @@
 """Typed records for the commands, queries and results of the coordinator and of topics.
 
-A record is sent and stored as the msgpack array [tag, *fields], so its tag and the order of its fields never change. A request declares its
-possible results as a type argument, which lets mypy check both the handler that returns one and the caller that reads it.
+A record is sent and stored as the msgpack array [tag, *fields], so its tag and the order of its fields must never change. A request
+declares its possible results as a type argument, which lets mypy check both the handler that returns a result and the caller that reads it.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,7 +16,7 @@ from msgpack.exceptions import UnpackException
 from quorate.errors import BadRequest
 
 STAMP = Struct("<Q")
-"""The prefix of each command in the log: Unix time in milliseconds, by the leader's clock."""
+"""The prefix of each command in the log: the leader's Unix time in milliseconds."""
 MALFORMED = (ValueError, TypeError, UnpackException)
 """The errors that decoding arbitrary bytes can raise."""
 
@@ -26,11 +26,11 @@ N = TypeVar("N", bound=NamedTuple)
 
 
 class Refusal(Exception):
-    """Raised by a handler whose command changes nothing. The message becomes the result `Rejected`."""
+    """Raised by a handler to reject a command without changing anything. Its message is returned in a `Rejected` result."""
 
 
 class Unchecked:
-    """Stands for a decoded value of unknown type, so that mypy makes a handler check it. It has no instances."""
+    """A placeholder for a decoded value of unknown type, which makes mypy require a check in the handler. It has no instances."""
 
 
 Item: TypeAlias = T | Unchecked
@@ -39,7 +39,7 @@ Item: TypeAlias = T | Unchecked
 
 @dataclass_transform(eq_default=False)
 class Record:
-    """The base of requests and results. A subclass is a dataclass, and names its tag: `class Done(Record, tag=Answer.OK)`."""
+    """The base class of requests and results. Each subclass is a dataclass and names its tag: `class Done(Record, tag=ResultTag.OK)`."""
 
     tag: ClassVar[IntEnum]
     types: ClassVar[tuple[type, ...]]
@@ -82,19 +82,21 @@ class Answer(IntEnum):
 
 
 class Done(Record, tag=Answer.OK):
-    """The command was applied, and there is nothing to report."""
+    """The result of a command that was applied and has nothing to report."""
 
 
 class Unknown(Record, tag=Answer.UNKNOWN):
-    """There is no such transaction or topic. Where a decision was asked for, the transaction counts as rolled back."""
+    """The result for a transaction or topic that does not exist. In response to a decision request, it means that the transaction is rolled
+    back.
+    """
 
 
 class Forgotten(Record, tag=Answer.FORGOTTEN):
-    """The transaction is older than the outcomes that are remembered."""
+    """The result for a transaction that is so old that its outcome is no longer retained."""
 
 
 class Rejected(Record, tag=Answer.REFUSED):
-    """The request is malformed or exceeds a limit, and changed nothing. Any request can have this result."""
+    """The result of a request that is malformed or exceeds a limit, and has changed nothing. Any request can have this result."""
 
     message: str
 
@@ -109,18 +111,18 @@ class Request(Record, Generic[R]):
         cls._results = by_tag(*get_args(cls.__dict__["__orig_bases__"][0]))
 
     def reply(self, result: R) -> tuple[object, ...]:
-        """Returns the array with which a state machine answers this request."""
+        """Returns the array that a state machine sends in response to this request."""
         return result.row
 
     def result(self, row: list[Any]) -> R:
-        """Returns the result in a decoded answer. Raises BadRequest for one that is not declared, such as `Rejected`."""
+        """Converts a decoded response into a result. Raises BadRequest for an undeclared result, such as `Rejected`."""
         try:
             result: R = self._results[row[0]].from_row(row)
         except (*MALFORMED, LookupError):
             match row:
                 case [Answer.REFUSED, message]:
                     raise BadRequest(str(message)) from None
-            raise BadRequest(f"not an answer to {self.tag.name}: {row!r:.100}") from None
+            raise BadRequest(f"invalid response to {self.tag.name}: {row!r:.100}") from None
         return result
 
 
@@ -130,7 +132,7 @@ def by_tag(union: object) -> dict[int, type[Any]]:
 
 
 def read_query(kinds: Mapping[int, type[R]], row: object) -> R | None:
-    """Returns the query in a decoded array, or None if it is none of these kinds."""
+    """Converts a decoded array into a query, or returns None if it matches none of `kinds`."""
     match row:
         case [int() | float() as tag, *arguments] if kind := kinds.get(cast(int, tag)):
             if len(arguments) == len(kind.types) and all(map(isinstance, arguments, kind.types)):
@@ -139,12 +141,13 @@ def read_query(kinds: Mapping[int, type[R]], row: object) -> R | None:
 
 
 def row_reader(kind: type[N], field_count: int | None = None) -> Callable[[object], N]:
-    """Returns a function that turns a row of a command into a named tuple, or raises Refusal if a field has the wrong type.
+    """Returns a function that converts a row of a command into a named tuple, and raises Refusal if a field has the wrong type.
 
-    With `field_count`, the row has only so many fields, and the others get their defaults."""
+    With `field_count`, the row contains only that many leading fields, and the others get their defaults.
+    """
     types = tuple(kind.__annotations__.values())[:field_count]
     defaults = [kind._field_defaults[name] for name in kind._fields[len(types) :]]
-    new = tuple.__new__  # It takes half the time of the generated constructor.
+    new = tuple.__new__  # This takes half the time of the generated constructor.
 
     def read(row: object) -> N:
         if type(row) is not list or tuple(map(type, row)) != types:
@@ -155,7 +158,7 @@ def row_reader(kind: type[N], field_count: int | None = None) -> Callable[[objec
 
 
 def stamped(now_ms: int, command: bytes) -> bytes:
-    """Returns the log entry of a command that the leader accepted at this time."""
+    """Returns the log entry for a command that the leader accepted at `now_ms`."""
     return STAMP.pack(now_ms) + command
 
 

@@ -1,4 +1,4 @@
-"""What can go wrong with a transaction as a whole. All are QuorateErrors, beside those of the client."""
+"""The outcomes and errors of global transactions. All of the errors are subclasses of QuorateError."""
 
 from enum import Enum
 
@@ -7,53 +7,65 @@ from quorate.errors import Refused as Refused
 
 
 class Outcome(Enum):
-    """Of a transaction."""
+    """The outcome of a global transaction."""
 
     UNDECIDED = "undecided"
+    """The transaction has not been decided yet."""
     COMMITTED = "committed"
+    """The transaction has been committed."""
     ROLLED_BACK = "rolled back"
+    """The transaction has been rolled back."""
     ROLLING_BACK = "rolling back"
     """The decision is to roll back, but some changes are still visible. They are undone in the background, after which
-    `Coordinator.outcome` returns ROLLED_BACK or MIXED."""
+    `Coordinator.outcome` returns `ROLLED_BACK` or `MIXED`.
+    """
     MIXED = "mixed"
-    """Decided, but a participant did otherwise, or nothing proves what it did. `quorate transactions show` tells which."""
+    """A participant did not follow the decision, or its outcome cannot be determined. `quorate transactions show` identifies it."""
 
 
 class RolledBack(Refused):
-    """A participant refused, or the time was over: all of the transaction was rolled back."""
+    """The transaction was rolled back because a participant voted no or the transaction timed out."""
 
 
 class RollingBack(RolledBack):
-    """The transaction will not commit, but some of its changes are not undone yet. `await tx.outcome(error.gid)` reports the result."""
+    """The transaction will not commit, but some of its changes have not been undone yet. `await coordinator.outcome(error.gid)` reports the
+    result.
+    """
 
     definite = False
+    """False, because some of the transaction's changes may remain."""
 
     @property
     def gid(self) -> str:
+        """The id of the transaction."""
         return str(self.details.get("gid", ""))
 
 
 class Closed(Refused):
-    """The transaction has been decided: it takes no further work. Nothing of it was done."""
+    """The transaction has already been decided and accepts no further work. The operation had no effect."""
 
 
 class NotJoined(Refused):
-    """A service that was called did not take part in the transaction, which was rolled back."""
+    """A called service did not join the transaction, so the transaction was rolled back."""
 
 
 class NoTransaction(BadRequest):
-    """This works only inside `async with tx.begin()`. Nothing was done."""
+    """The operation must be called inside `async with coordinator.begin()`. It had no effect."""
 
 
 class InDoubt(Uncertain):
-    """The coordinator could not be reached when the transaction was decided. Ask `await tx.outcome(error.gid)`."""
+    """The outcome is unknown because the coordinator was unreachable during the commit. Query it with `await
+    coordinator.outcome(error.gid)`.
+    """
 
     @property
     def gid(self) -> str:
+        """The id of the transaction."""
         return str(self.details.get("gid", ""))
 
 
 class Mixed(QuorateError):
-    """The transaction was decided, but a participant did otherwise by itself. An operator has to look at it."""
+    """A participant did not follow the transaction's decision (a heuristic outcome). An operator must resolve it."""
 
     definite = False
+    """False, because part of the transaction may have taken effect."""

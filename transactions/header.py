@@ -1,8 +1,8 @@
-"""The HTTP header by which a request names its transaction, and the response reports the service's vote.
+"""The HTTP header that propagates a transaction in a request and carries the service's vote in the response.
 
-Quorate-Transaction: <gid>; left=8.5                    seconds until the deadline
-Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  the answer: it took part, and these branches are prepared
-Quorate-Transaction: <gid>; failed=1                    it took part, and must not be committed
+Quorate-Transaction: <gid>; left=8.5                     request: the number of seconds until the deadline
+Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  response: the service joined and has prepared these branches
+Quorate-Transaction: <gid>; failed=1                     response: the service joined and votes no
 """
 
 from collections.abc import Mapping
@@ -13,12 +13,12 @@ from quorate.transactions.records import is_gid
 
 HEADER = "Quorate-Transaction"
 LEFT_S = 30.0
-"""For work in a transaction whose caller does not say how long it lasts."""
+"""The default time until the deadline, for a header without `left`."""
 LEFT_S_MAX = 30 * 86_400.0
 
 
 class Invitation(NamedTuple):
-    """What a request says of the transaction that it belongs to."""
+    """The `Quorate-Transaction` header of a request: the transaction's id and the seconds until its deadline."""
 
     gid: str
     left: float = LEFT_S
@@ -28,17 +28,17 @@ class Invitation(NamedTuple):
 
     @classmethod
     def parse(cls, header: str) -> "Invitation":
-        """BadRequest for what is none."""
+        """Parses the header. Raises BadRequest if it is invalid."""
         gid, values = parse_header(header)
         try:
             left = min(max(float(values.get("left", LEFT_S)), 0.001), LEFT_S_MAX)
         except ValueError:
-            raise BadRequest(f"{HEADER}: `left` is a number of seconds, not {values['left']!r:.40}") from None
+            raise BadRequest(f"`left` in the {HEADER} header must be a number of seconds, got {values['left']!r:.40}") from None
         return cls(gid, left)
 
 
 def votes_of(gid: str, header: str | None) -> tuple[str, ...] | None:
-    """The branches that a service has prepared, by the header of its answer; None if it failed in its part."""
+    """Returns the prepared branches that a service lists in its response header, or None if the service voted no."""
     if header is None:
         return ()
     answered, values = parse_header(header)
@@ -52,5 +52,5 @@ def voted_branches(values: Mapping[str, str]) -> tuple[str, ...]:
 def parse_header(header: str) -> tuple[str, dict[str, str]]:
     gid, *rest = (part.strip() for part in header.split(";"))
     if not is_gid(gid):
-        raise BadRequest(f"{HEADER}: it begins with the transaction's id, 32 hexadecimal digits, not {gid!r:.60}")
+        raise BadRequest(f"the {HEADER} header must start with a transaction id of 32 hexadecimal digits, got {gid!r:.60}")
     return gid, {name.strip(): value.strip() for name, _, value in (part.partition("=") for part in rest)}

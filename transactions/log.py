@@ -1,4 +1,4 @@
-"""The coordinator's log as its clients use it: one method for each command. All may be repeated, so all are until the deadline."""
+"""The client of the coordinator's log, with one method for each command. Commands are idempotent and are retried until they time out."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -42,39 +42,41 @@ from quorate.transactions.tasks import TaskOwner
 from quorate.units import INTEGER_MAX
 
 REPORT_S = 0.1
-"""How long what was finished waits for more, to share one entry of the log: well below driver.GRACE_MS, after which others do it too."""
+"""How long reports of finished branches are collected so that they share one log entry. It is well below `driver.GRACE_MS`, after which the
+branches are assigned to other workers.
+"""
 REPORTS_MAX = 500
-"""Rows of one report."""
+"""The maximum number of branch reports in one command."""
 CALL_S = 5.0
 OPEN_MIN = 5
-"""With fewer transactions in this process, hardly another command would come."""
+"""The minimum number of open transactions for group commit. With fewer, another command is unlikely to arrive in time."""
 TURNS = 12
-"""With 16 transactions in flight more turns save no more rounds."""
+"""The number of event loop iterations that a batch waits. With 16 transactions in flight, waiting longer saves no further rounds."""
 WAIT_S_MAX = 0.02
-"""No further turn is waited for after so long: rows stay locked meanwhile."""
+"""The maximum time that a batch waits, because rows stay locked in the meantime."""
 
 _DONE = bytes((Status.DONE,))
 OUTCOMES = {State.ACTIVE: Outcome.UNDECIDED, State.COMMITTED: Outcome.COMMITTED, State.ROLLED_BACK: Outcome.ROLLED_BACK}
 
 
 class Gathering:
-    """Group commit in the client: the transactions of a busy process go to the coordinator's log together.
+    """Batches the log commands of one process's concurrent transactions, so that they share a round of replication.
 
-    A round of replication costs the cluster nearly the same for one command as for twenty. So a registration waits for others, as with
-    PostgreSQL's `commit_delay` and `commit_siblings`, but for turns of the event loop instead of a time: an idle loop makes them in
-    microseconds, and a busy one does the work of other transactions meanwhile.
+    A round of replication costs nearly the same for one command as for twenty. A registration therefore waits for others, as with
+    PostgreSQL's `commit_delay` and `commit_siblings`. The wait is measured in event loop iterations instead of time. An idle loop completes
+    them in microseconds, and a busy loop runs other transactions in the meantime.
 
-    A decision never waits, and takes along what does. If decisions waited too, all transactions would soon wait for the same answer, and
-    the process would be idle meanwhile.
+    A decision never waits, and it flushes the waiting commands. If decisions also waited, all transactions would soon be waiting for the
+    same response while the process sat idle.
     """
 
     def __init__(self) -> None:
         self.open_count = 0
-        """Transactions that have begun here and not ended; kept by them."""
+        """The number of open transactions in this process. The transactions update it themselves."""
         self._over: asyncio.Event | None = None
 
     async def wait(self) -> None:
-        """All that wait go on in one turn, so that their commands leave in one packet."""
+        """Waits for the batch to be flushed. All waiters resume in the same loop iteration, so their commands are sent in one packet."""
         if self._over is None:
             if self.open_count < OPEN_MIN:
                 return
@@ -84,7 +86,7 @@ class Gathering:
         await self._over.wait()
 
     def end(self) -> None:
-        """Those that wait go on now."""
+        """Releases all waiters immediately."""
         if self._over is not None:
             self._over.set()
             self._over = None
@@ -100,7 +102,7 @@ class Gathering:
 
 
 class CoordinatorLog(TaskOwner):
-    """Belongs to one process that takes part, named `worker`."""
+    """One participating process's client of the coordinator's log. `worker` is the id of that process."""
 
     def __init__(self, client: Client, make_id: Callable[[int], str] = token_hex) -> None:
         super().__init__()
@@ -108,10 +110,10 @@ class CoordinatorLog(TaskOwner):
         self._make_id = make_id
         self.worker = make_id(8)
         self.id = ""
-        """The coordinator's, once `open` has returned."""
+        """The coordinator's id, which is set by `open`."""
         self.gathering = Gathering()
         self._ahead_ms = 0
-        """How far the coordinator's clock is ahead of this process's event loop."""
+        """The offset of the coordinator's clock from the clock of this process's event loop."""
         self._reports: list[PlainReport] = []
         self._reporting: asyncio.Task[None] | None = None
 
@@ -125,23 +127,26 @@ class CoordinatorLog(TaskOwner):
         return f"{self.now_ms():012x}{self._make_id(10)}"
 
     def now_ms(self) -> int:
-        """By the coordinator's clock."""
+        """Returns the current time on the coordinator's clock."""
         return int(asyncio.get_running_loop().time() * 1000) + self._ahead_ms
 
     async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float) -> None:
-        """`lasts`: seconds until it is rolled back, if nobody has decided."""
+        """Begins a transaction, which is rolled back if it is still undecided after `lasts` seconds."""
         await self.gathering.wait()
         await self._register(Begin(gid, self.worker, _duration_ms(lasts), phases, list(map(registration, branches))), lasts)
 
     async def register(self, gid: str, branches: Sequence[Branch], *, timeout: float) -> None:
-        """Closed if it has been decided."""
+        """Registers branches. Raises Closed if the transaction has been decided."""
         await self._register(Register(gid, list(map(registration, branches))), timeout)
 
     async def lock(
         self, gid: str, branch: Branch, keys: Sequence[bytes], *, lasts: float | None, phases: int, timeout: float
     ) -> "int | Taken":
-        """Register a branch with the rows that it has changed; its place among the branches. Closed if it has been decided. `lasts` as in
-        `begin`; None for a transaction that has begun."""
+        """Registers a branch with global locks on the rows that it has changed, and returns its index or the conflicting lock.
+
+        `lasts` has the same meaning as in `begin`, and is None if the transaction has already begun. Raises Closed if the transaction has
+        been decided.
+        """
         await self.gathering.wait()
         lasts_ms = _duration_ms(lasts) if lasts is not None else 0
         result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), list(keys)), timeout)
@@ -152,12 +157,12 @@ class CoordinatorLog(TaskOwner):
         raise _closed(gid, result)
 
     async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "Taken | None":
-        """The first of these rows that another transaction has."""
+        """Returns the first of these rows that another transaction has locked, or None."""
         result = await self._ask(FindTaken(gid, list(keys)), min(timeout, TIMEOUT_S_MAX))
         return result if isinstance(result, Taken) else None
 
     async def settled(self, gid: str, *, timeout: float) -> None:
-        """Wait until a transaction is decided, or the time is over."""
+        """Waits until a transaction has been decided or the timeout has expired."""
         timeout = min(timeout, TIMEOUT_S_MAX - CALL_S)
         with suppress(QuorateError):
             await self._client.call("transactions_settled", gid, int(timeout * 1000), timeout=timeout + CALL_S, repeatable=True)
@@ -165,39 +170,42 @@ class CoordinatorLog(TaskOwner):
     async def decide(
         self, gid: str, *, commit: bool, ready: Iterable[str] = (), refused: Iterable[str] = (), reason: str = "", timeout: float
     ) -> tuple[Outcome, str]:
-        """What was decided, now or before, and why. `ready` voted yes; `refused` did nothing."""
+        """Requests a decision, and returns the actual decision and its reason.
+
+        `ready` lists the branches that voted yes, and `refused` lists those that had no effect.
+        """
         self.gathering.end()
         return _decision(await self._write(Decide(gid, commit, list(ready), list(refused), reason[:1_000]), timeout))
 
     async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float) -> tuple[Outcome, str]:
-        """Begin and commit at once, if nobody has rolled it back; see `Commit`."""
+        """Begins and commits a transaction in one entry, unless it has already been rolled back. See `Commit`."""
         return _decision(await self._write(Commit(gid, self.worker, list(map(registration, branches))), timeout))
 
     async def outcome(self, gid: str, *, timeout: float) -> tuple[Outcome, bool]:
-        """And whether the log knows the transaction: what it has never heard of, it has never committed."""
+        """Returns the outcome and whether the log has a record of the transaction. The log has never committed an unknown transaction."""
         if not is_gid(gid):
-            raise BadRequest(f"a transaction's id is {GID_LENGTH} hexadecimal digits, not {gid!r:.80}")
+            raise BadRequest(f"a transaction id must be {GID_LENGTH} hexadecimal digits, got {gid!r:.80}")
         match await self._ask(GetOutcome(gid), timeout):
             case Decision() as decision:
                 return OUTCOMES[decision.state], True
             case Unknown():
                 return Outcome.ROLLED_BACK, False
             case Forgotten():
-                raise BadRequest(f"transaction {gid}: it is longer ago than outcomes are remembered")
+                raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
 
     async def show(self, gid: str, *, timeout: float = CALL_S) -> Transaction | None:
-        """None if it has ended, or never was."""
+        """Returns an unfinished transaction, or None if it has ended or never existed."""
         result = await self._ask(Show(gid), timeout)
         return result.transaction if isinstance(result, Shown) else None
 
     def finished(self, gid: str, branch: str, state: BranchState, note: str = "") -> None:
-        """Tell what became of a branch, soon: until then another process may finish it again."""
+        """Queues a report of a branch's outcome. Until the report is written, another process may finish the branch again."""
         self._reports.append((gid, branch, int(state), note))
         if self._reporting is None:
             self._reporting = asyncio.create_task(self._report())
 
     async def undone(self, gid: str, branch: str, state: BranchState, note: str) -> None:
-        """Tell at once what became of a branch that has row locks: they are free from then on."""
+        """Reports the outcome of an AT rollback immediately, because the report releases the branch's row locks."""
         with suppress(QuorateError):
             await self._write(Finish([Report(gid, branch, state, note)]), CALL_S)
 
@@ -207,30 +215,30 @@ class CoordinatorLog(TaskOwner):
                 if len(self._reports) < REPORTS_MAX:
                     await asyncio.sleep(REPORT_S)
                 rows, self._reports = self._reports[:REPORTS_MAX], self._reports[REPORTS_MAX:]
-                rows.sort(key=itemgetter(0))  # the machine ends a transaction in one step if its rows stand together
-                with suppress(QuorateError):  # the leader has somebody finish them again, and then they are told anew
+                rows.sort(key=itemgetter(0))  # The state machine ends a transaction in one step if its reports are adjacent.
+                with suppress(QuorateError):  # The leader will have the branches finished again, which produces new reports.
                     await self._write(Finish(rows), CALL_S)
         finally:
             self._reporting = None
 
     async def close(self) -> None:
-        """Once everything that was finished is told."""
+        """Waits until all background work has ended and all queued reports have been sent."""
         await self._wait_for_spawned()
         if self._reporting is not None:
             await self._reporting
 
-    # The process as a worker
+    # Worker requests
 
     def work(self, capabilities: Iterable[str]) -> Subscription:
-        """Offer to carry out decisions. Each notification is [gid, commit, branch]."""
+        """Subscribes to phase-two orders. Each notification is [gid, commit, branch]."""
         return self._client.subscribe("transactions_work", self.worker, sorted(capabilities), end="transactions_leave", timeout=CALL_S)
 
     async def alive(self) -> bool:
-        """Tell the leader that this process lives. False if it has to offer its work anew."""
+        """Sends a heartbeat to the leader. Returns False if this process must subscribe again."""
         return bool(await self._client.call("transactions_alive", self.worker, timeout=CALL_S, repeatable=True))
 
     async def failed(self, gid: str, branch: str, error: str) -> None:
-        """Tell why a decision could not be carried out, for people."""
+        """Reports why a branch could not be finished, so that operators can see the error."""
         with suppress(QuorateError):
             await self._client.call("transactions_failed", gid, branch, error[:1_000], timeout=CALL_S, repeatable=True)
 
@@ -246,7 +254,7 @@ class CoordinatorLog(TaskOwner):
             timeout = TIMEOUT_S_MAX
         reply = await self._client.call("transactions_write", pack(command.row), timeout=timeout, repeatable=True)
         if type(reply) is not bytes or reply[:1] != _DONE:
-            raise BadRequest(f"not an answer of a coordinator: {reply!r:.100}")
+            raise BadRequest(f"invalid response from the coordinator: {reply!r:.100}")
         return command.result(unpackb(reply[1:]))
 
     async def _ask(self, query: Request[R], timeout: float) -> R:
@@ -255,26 +263,28 @@ class CoordinatorLog(TaskOwner):
 
 def _closed(gid: str, result: Ended | Unknown) -> Closed:
     if isinstance(result, AlreadyDecided):
-        return Closed(f"transaction {gid} was {OUTCOMES[result.state].value} already{f': {result.reason}' if result.reason else ''}")
-    return Closed(f"transaction {gid} is not known to the coordinator: it was rolled back")
+        return Closed(f"transaction {gid} was already {OUTCOMES[result.state].value}{f': {result.reason}' if result.reason else ''}")
+    return Closed(f"transaction {gid} is unknown to the coordinator, so it counts as rolled back")
 
 
 def _decision(result: Decision | Ended | Unknown) -> tuple[Outcome, str]:
     if isinstance(result, Decision):
         return OUTCOMES[result.state], result.reason
     if isinstance(result, Unknown):
-        return Outcome.ROLLED_BACK, "the coordinator does not know it"
-    raise BadRequest("it is longer ago than outcomes are remembered")
+        return Outcome.ROLLED_BACK, "the coordinator has no record of the transaction"
+    raise BadRequest("the transaction is too old; its outcome is no longer retained")
 
 
 def _duration_ms(seconds: float) -> int:
-    """An infinite time is sent as the largest integer, so that the coordinator refuses it and names its limit."""
+    """Converts seconds to milliseconds. Infinity becomes the largest integer, so that the coordinator rejects it and reports its limit."""
     return max(1, int(min(seconds * 1000, INTEGER_MAX)))
 
 
 async def settled(work: Coroutine[object, object, None]) -> None:
-    """Wait until `work` has ended, whatever happens to the caller; then a cancellation that came meanwhile goes on, also if `work` failed:
-    who catches that error and tries again would never end."""
+    """Runs `work` to completion even if the caller is cancelled, and then propagates the cancellation.
+
+    The cancellation takes precedence over an error from `work`. Otherwise a caller that catches the error and retries would never stop.
+    """
     task = asyncio.create_task(work)
     try:
         await wait_until_ended(task)

@@ -1,7 +1,7 @@
-"""What the coordinator's log holds: transactions, their branches, and the keys of the rows that they lock.
+"""The records in the coordinator's log: transactions, their branches, and the keys of the rows that they lock.
 
-A transaction is ACTIVE until one entry decides it, once and for all; it ends when every branch has carried that out. Records are never
-changed but replaced, so a frozen view of them stays as it was.
+A transaction is ACTIVE until one log entry decides it irrevocably. It ends when every branch has followed the decision. Records are
+replaced instead of modified, so a frozen view of them never changes.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,20 +16,20 @@ GROUP = "_transactions"
 """The group that holds the coordinator's log."""
 
 GID_LENGTH = 32
-"""Hexadecimal digits: 12 of the time at which it began, unix time in milliseconds, and 20 of chance."""
+"""The number of hexadecimal digits in a gid: 12 for the start time in Unix milliseconds, followed by 20 random digits."""
 KEY_LENGTH_MAX = 64
-"""The longest key of a locked row, in bytes. A longer primary key is replaced by its digest."""
+"""The maximum length of a locked row's key, in bytes. A longer primary key is replaced by its digest."""
 KEYS_MAX = 10_000
-"""The most rows that one branch may lock, because one log entry holds all their keys."""
+"""The maximum number of rows that one branch may lock, because one log entry holds all their keys."""
 DIGEST = b"\xc1"
 """The first byte of a row key that is a digest. No msgpack value begins with it."""
 
 pack: Callable[[object], bytes] = Packer(autoreset=True).pack
-"""Of commands and their results. One Packer for all: `packb` makes a new one, with its buffer, each time."""
+"""Packs commands and their results. It reuses one Packer, whereas `packb` allocates a new Packer and buffer for each call."""
 
 
 class State(IntEnum):
-    """Of a transaction."""
+    """The state of a global transaction."""
 
     ACTIVE = 0
     COMMITTED = 1
@@ -37,98 +37,101 @@ class State(IntEnum):
 
 
 STATES_BY_NUMBER = ACTIVE, COMMITTED, ROLLED_BACK = State.ACTIVE, State.COMMITTED, State.ROLLED_BACK
-"""For hot paths, because calling State, or looking a member up in it, takes several times as long."""
+"""The states as plain names for hot paths, because calling State or looking up one of its members takes several times as long."""
 
 
 class BranchState(IntEnum):
-    """Of a branch. It only moves forward."""
+    """The state of a branch, which only moves forward."""
 
     OPEN = 0
-    """Registered: it may be worked on, prepared, or not even begun."""
+    """The branch is registered. It may be running, prepared, or not yet begun."""
     COMMITTED = 1
     ROLLED_BACK = 2
     HEURISTIC = 3
-    """The resource decided alone, or nothing proves what it did: kept until an operator resolves it."""
+    """The resource decided on its own, or its outcome cannot be determined. The branch is kept until an operator resolves it."""
     RESOLVED = 4
-    """An operator has said what became of it."""
+    """An operator has recorded the outcome of the branch."""
     REFUSED = 5
-    """It said no, and did nothing: whatever is decided, there is nothing to do."""
+    """The branch voted no and had no effect, so it needs no phase two."""
 
 
 AS_DECIDED = {State.COMMITTED: BranchState.COMMITTED, State.ROLLED_BACK: BranchState.ROLLED_BACK}
 
 
 _OPEN = BranchState.OPEN
-"""Looked up once: it is compared for every transaction, on every node."""
+"""An alias that avoids the enum lookup, because every node compares it for every transaction."""
 _ENDED = {state: {done, BranchState.RESOLVED, BranchState.REFUSED} for state, done in AS_DECIDED.items()}
 _state_of = attrgetter("state")
 
 
 class Mode(IntEnum):
-    """How a branch takes part."""
+    """The way in which a branch takes part in a transaction."""
 
     XA = 1
     """A database that prepares and then waits for the decision."""
     ACTION = 2
-    """A function whose effect is immediate, with what confirms it or takes it back: TCC and saga."""
+    """A TCC action or a saga step, which takes effect immediately and is later confirmed or compensated."""
     SERVICE = 3
-    """Another service, called back over HTTP by the node that leads."""
+    """An HTTP service that the leader node calls back."""
     AT = 4
-    """A database whose local transaction commits at once, and is undone from images of its rows."""
+    """A database whose local transaction commits immediately and is rolled back from row images in the undo log."""
 
 
 Registration = tuple[str, int, str, str, bytes, bytes, str, str]
-"""A branch in a command: its fields up to `trace`, without what became of it."""
+"""A branch as it appears in a command: its fields up to `trace`, without the state and the note."""
 
 
 class Branch(NamedTuple):
-    """One participant's part."""
+    """One participant's share of a global transaction."""
 
     id: str
     mode: int
     resource: str
-    """The database, or the service."""
+    """The name of the database or service."""
     action: str = ""
-    """Name of the function, for ACTION and SERVICE."""
+    """The name of the function, for the modes ACTION and SERVICE."""
     arguments: bytes = b""
-    """Of the function, packed by the client."""
+    """The function's arguments, packed by the client."""
     details: bytes = b""
-    """What another process needs to finish the branch, packed by the client."""
+    """The data that another process needs to finish the branch, packed by the client."""
     worker: str = ""
-    """The process that works on it."""
+    """The id of the process that runs the branch."""
     trace: str = ""
-    """The caller's `traceparent`: phase two joins its trace."""
+    """The caller's `traceparent`, so that phase two joins the same trace."""
     state: BranchState = BranchState.OPEN
     note: str = ""
-    """Why it is heuristic, or who resolved it and why."""
+    """The reason for a heuristic outcome, or the operator's note on its resolution."""
 
     @property
     def undone_in_turn(self) -> str | None:
-        """Of the open branches for which this is the same, only the latest is taken back: the others may be what it was built on."""
+        """The group of branches that must be undone in reverse order, or None if this branch is independent.
+
+        Of the open branches in one group, only the latest can be undone, because it may depend on the earlier ones.
+        """
         if self.mode == Mode.AT:
             return self.resource
         return "" if self.mode == Mode.ACTION and not self.resource else None
 
 
 registration: Callable[[Branch], Registration] = itemgetter(slice(8))
-"""Returns the fields of a branch that a command has."""
+"""Returns the fields of a branch that are sent in a command."""
 
 
 class Transaction(NamedTuple):
-    """One that has not ended."""
+    """The coordinator's record of an unfinished global transaction."""
 
     gid: str
     worker: str
-    """The process that began it and will decide; if it dies before that, the transaction is rolled back."""
+    """The process that began the transaction and will decide it. If that process dies first, the transaction is rolled back."""
     began_ms: int
-    """By the clock of the node that led then, as all times here."""
+    """The start time. Like all times in this record, it comes from the clock of the node that was the leader at the time."""
     deadline_ms: int
     phases: int
     branches: tuple[Branch, ...]
     state: State = State.ACTIVE
     decided_ms: int = 0
     reason: str = ""
-    """Why it was rolled back."""
+    """The reason for a rollback."""
 
     @property
     def open_branches(self) -> tuple[Branch, ...]:
@@ -136,7 +139,7 @@ class Transaction(NamedTuple):
 
     @property
     def due_branches(self) -> tuple[Branch, ...]:
-        """The open ones that can carry out the decision now."""
+        """The open branches that can be committed or rolled back now."""
         if self.state != State.ROLLED_BACK:
             return self.open_branches
         latest = {branch.undone_in_turn: branch for branch in self.open_branches}
@@ -144,16 +147,16 @@ class Transaction(NamedTuple):
 
     @property
     def has_ended(self) -> bool:
-        """Decided, and every branch did as decided, or an operator has looked at it."""
+        """True if the transaction is decided and every branch has followed the decision, had no effect, or been resolved by an operator."""
         return self.state != ACTIVE and _ENDED[self.state].issuperset(map(_state_of, self.branches))
 
     @property
     def awaits_others(self) -> bool:
-        """Whether a branch is open in another process than the one that began it."""
+        """True if the transaction has an open branch in a process other than the one that began it."""
         return bool([branch for branch in self.branches if branch.worker != self.worker and branch.state == _OPEN])
 
     def is_ended_by(self, finished: Sequence[str]) -> bool:
-        """Whether all its branches are open, and among these."""
+        """Returns True if all branches are open and are listed in `finished`."""
         return not [branch for branch in self.branches if branch.state != _OPEN or branch.id not in finished]
 
     def decided(self, state: State, now_ms: int, reason: str) -> "Transaction":
@@ -163,11 +166,11 @@ class Transaction(NamedTuple):
         return Transaction(*self[:5], branches, *self[6:])
 
     def needs_locks(self, branch: Branch) -> bool:
-        """Whether its rows may still change by what this transaction does."""
+        """Returns True if this transaction may still change the branch's rows."""
         return self.state == State.ACTIVE or (self.state == State.ROLLED_BACK and branch.state in (BranchState.OPEN, BranchState.HEURISTIC))
 
     def with_branch(self, id: str, state: BranchState, note: str = "") -> "Transaction":
-        """One branch in another state, if it was open; RESOLVED takes the place of every other."""
+        """Returns a copy in which one open branch has a new state. RESOLVED also replaces any other state."""
         for place, branch in enumerate(self.branches):
             if branch.id == id and (branch.state == _OPEN or state == BranchState.RESOLVED):
                 changed = Branch(*registration(branch), state, note)
@@ -176,14 +179,14 @@ class Transaction(NamedTuple):
 
     @classmethod
     def from_row(cls, row: Sequence[Any]) -> "Transaction":
-        """As msgpack gives it back."""
+        """Builds the record from a decoded msgpack array."""
         gid, worker, began_ms, deadline_ms, phases, branches, state, decided_ms, reason = row
         made = tuple(Branch(*fields)._replace(state=BranchState(branch_state), note=note) for *fields, branch_state, note in branches)
         return cls(gid, worker, began_ms, deadline_ms, phases, made, State(state), decided_ms, reason)
 
 
 def began_ms(gid: str) -> int:
-    """When the transaction began, by what its caller knew of the coordinator's clock."""
+    """Returns the start time of a transaction, according to its caller's estimate of the coordinator's clock."""
     return int(gid[:12], 16)
 
 
@@ -192,7 +195,7 @@ def is_gid(value: object) -> bool:
 
 
 def capability(branch: Branch) -> str:
-    """What a process must have declared to finish the branch."""
+    """Returns the database, action or service that a process must have declared in order to finish the branch."""
     match branch.mode:
         case Mode.XA | Mode.AT:
             return f"database:{branch.resource}"
@@ -203,13 +206,13 @@ def capability(branch: Branch) -> str:
 
 
 def row_key(database: str, table: str, values: Sequence[object]) -> bytes:
-    """Names a row by its primary key: packed, every part with its length in front."""
-    key: bytes = packb((database, table, *values), default=str)  # dates and decimals
+    """Returns the lock key of a row. The parts of its primary key are packed with length prefixes."""
+    key: bytes = packb((database, table, *values), default=str)  # `str` covers dates and decimals.
     return key if len(key) <= KEY_LENGTH_MAX else DIGEST + blake2b(key, digest_size=32).digest()
 
 
 def row_named(key: bytes) -> str:
-    """For people."""
+    """Returns a human-readable form of a row key."""
     if key.startswith(DIGEST):
         return f"row {key[1:9].hex()}"
     database, table, *values = unpackb(key)

@@ -1,7 +1,9 @@
-"""What can take part in a transaction, as the coordinator's clients see it: X/Open's resource managers.
+"""The interfaces of the participants in a transaction, which correspond to the resource managers of X/Open XA.
 
-The rule: `prepare` returns only once the branch is durable and can be committed whatever happens next; `finish` may be repeated, by any
-process, as often as need be, and always tells what the resource holds in the end.
+Invariants:
+
+- `prepare` returns only once the branch is durable and can be committed whatever happens next.
+- `finish` is idempotent, may be called by any process, and always returns the final state of the branch in the resource.
 """
 
 import re
@@ -16,102 +18,116 @@ from quorate.errors import BadRequest
 T = TypeVar("T")
 
 BRANCH_LENGTH_MAX = 64
-"""What MariaDB takes for one part of a name."""
+"""The maximum length of a branch name, which is MariaDB's limit for one part of an XID."""
 PREFIX = "quorate"
 TOPICS = "_topics"
-"""The resource manager of messages, and the group of the cluster that has them. Names of databases begin with a letter."""
+"""The name of the resource manager for messages, and of the group that stores them. It cannot clash with a database name, which starts with
+a letter.
+"""
 
 _TEXT = re.compile(rf"{PREFIX}-([0-9a-f]{{16}})-([0-9a-f]{{32}})-([A-Za-z0-9_.]{{1,{BRANCH_LENGTH_MAX}}})")
 
 
 class BranchId(NamedTuple):
-    """Names a branch everywhere: in the log, in a database, in the answer of another service."""
+    """The global id of a branch, as used in the log, in databases and in the responses of other services."""
 
     coordinator: str
-    """16 hexadecimal digits: which replicated log decides about it."""
+    """The id of the coordinator that decides the branch, as 16 hexadecimal digits."""
     gid: str
-    """32 hexadecimal digits: the transaction."""
+    """The id of the transaction, as 32 hexadecimal digits."""
     branch: str
-    """Letters, digits, "_" and ".": unique within the transaction."""
+    """A name that is unique within the transaction. It consists of letters, digits, "_" and "."."""
 
     def __str__(self) -> str:
         return f"{PREFIX}-{self.coordinator}-{self.gid}-{self.branch}"
 
     @classmethod
     def parse(cls, text: str) -> "BranchId | None":
-        """None for what is no branch of ours."""
+        """Parses a branch id, or returns None if the text is not the id of a Quorate branch."""
         found = _TEXT.fullmatch(text)
         return cls(*found.groups()) if found else None
 
 
 class Finished(Enum):
-    """What a resource holds in the end. Everything but the first two is kept until an operator has looked at it."""
+    """The final state of a branch in its resource. A heuristic outcome is kept until an operator resolves it."""
 
     COMMITTED = "committed"
     ROLLED_BACK = "rolled back"
     HEURISTIC = "heuristic"
-    """The resource decided alone, against the coordinator; or nothing proves what it did."""
+    """The resource decided on its own against the coordinator, or its outcome cannot be determined."""
 
 
 class Work(ABC):
-    """One branch in the process that works on it: an open local transaction."""
+    """The open local transaction of a branch, in the process that runs it."""
 
     details: Mapping[str, str | int] = {}
-    """What another process needs to finish the branch, such as a connection's number. Kept with the branch in the log."""
+    """The data that another process needs to finish the branch, such as a connection id. The log stores it with the branch."""
 
     @property
     def session(self) -> object:
-        """What the application works with: an AsyncSession for a database, and otherwise this object."""
+        """The object that the application uses: an AsyncSession for a database, and otherwise this object."""
         return self
 
     @property
     def leftover(self) -> str:
-        """After a rollback in this process, describes the changes that it did not undo. Empty if there are none."""
+        """A description of the changes that a rollback in this process did not undo, or an empty string if there are none."""
         return ""
 
     @abstractmethod
     async def prepare(self) -> None:
-        """Vote yes: durable, and committed or rolled back only by `finish`. Any error is a no, and the branch is rolled back.
-        After a cancellation or a lost connection the outcome is unknown, and `finish` settles it. The session is closed."""
+        """Votes yes by making the branch durable, and closes the session. After that, only `finish` can commit or roll back the branch.
+
+        Any error is a no vote and rolls the branch back. After a cancellation or a lost connection the outcome is unknown, and `finish`
+        resolves it.
+        """
 
     async def commit(self) -> None:
-        """Decide the transaction: it has no other branch that could say no, and this one has not said so in `prepare`. Uncertain if nobody
-        knows what became of it; after any other error it is rolled back."""
+        """Commits the branch, which decides the transaction. It is called after `prepare` has succeeded and when no other branch can vote
+        no.
+
+        Raises Uncertain if the outcome is unknown. After any other error, the branch has been rolled back.
+        """
         raise NotImplementedError(type(self).__name__)
 
     @abstractmethod
     async def abandon(self) -> None:
-        """Roll back what is not prepared. Never raises: a transaction whose connection is lost is rolled back by its database."""
+        """Rolls back the branch unless it is prepared. It never raises, because a database rolls back when the connection is lost."""
 
 
 class ResourceManager(ABC):
-    """One database, or anything else that can prepare, commit and roll back."""
+    """A database or any other resource that can prepare, commit and roll back."""
 
     name: str
     asks_for_decisions = False
-    """What is left prepared here asks the coordinator by itself, so its log need not know of a branch before it is prepared."""
+    """True if the resource queries the coordinator about abandoned branches, so that they need not be registered before they
+    are prepared.
+    """
     decides = False
-    """It cannot prepare: the commit of its branch decides the transaction, which has nothing else but messages."""
+    """True if the resource cannot prepare. Its commit then decides the transaction, whose only other branch can be messages."""
     has_details = False
-    """Its branches have `details`, which are known once they have begun."""
+    """True if the resource's branches have `details`, which are known only after a branch has begun."""
 
     @abstractmethod
     async def open(self, coordinator: str) -> None:
-        """Before the first branch: see whether the resource can do what is asked of it, prepare what is needed there, and remember the
-        coordinator's id in it. BadRequest says in a sentence what is missing and how to mend it, or that another coordinator works here."""
+        """Checks the resource's configuration, sets it up, and stores the coordinator's id in it. It is called before the first branch.
+
+        Raises BadRequest if another coordinator uses the resource, or with advice if something is missing.
+        """
 
     @abstractmethod
     async def begin(self, branch: BranchId, *, timeout: float) -> Work:
-        """A local transaction for this branch. No lock in it is waited for longer than `timeout` seconds."""
+        """Begins a local transaction for the branch. Lock waits in that transaction time out after `timeout` seconds."""
 
     @abstractmethod
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
-        """Carry out the coordinator's decision. A rollback also makes a `prepare` that comes later fail. Unavailable while the
-        resource cannot be reached, or cannot finish this branch yet: repeat it later."""
+        """Commits or rolls back the branch. A rollback also makes a later `prepare` fail.
+
+        Raises Unavailable if the resource is unreachable or cannot finish the branch yet. The caller should then retry later.
+        """
 
     @abstractmethod
     async def prepared(self) -> list[BranchId]:
-        """The branches that wait here for a decision, of whatever coordinator."""
+        """Returns the prepared branches in this resource, including those of other coordinators."""
 
     @abstractmethod
     async def close(self) -> None: ...
@@ -121,18 +137,19 @@ class DecidingResource(ResourceManager):
     """A database whose local commit can decide a transaction."""
 
     settles = False
-    """Whether this process is asked what became of its transactions."""
+    """True if this process responds to status checks for the database's transactions."""
     identity = ""
-    """Once it is open: its name, a colon, and what tells it apart from other databases of that name, such as the files of SQLite on two
-    machines. Only the right one may be asked what became of a transaction."""
+    """The name of the database, a colon, and a unique id, set by `open`. The id distinguishes databases with the same name, such as SQLite
+    files on two machines, because a status check must reach the right one.
+    """
 
     @abstractmethod
     async def settle(self, branch: BranchId) -> bool:
-        """Whether the branch has committed. If not, it never will from now on."""
+        """Returns whether the branch has committed. If it has not, this call ensures that it never will."""
 
 
 class Operation(Enum):
-    """What an action does in its database."""
+    """The phase of a TCC action."""
 
     TRY = "try"
     CONFIRM = "confirm"
@@ -140,35 +157,43 @@ class Operation(Enum):
 
 
 class LocalResource(ABC):
-    """A database in which actions run, each in one local transaction that commits at once."""
+    """A database that runs TCC actions. Each phase runs in one local transaction, which commits immediately."""
 
     @abstractmethod
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
-        """Do `work`, which gets a session, once: a row beside its effect says that it was done. None if it was done before, and for a
-        CANCEL whose TRY was never done. That TRY, if it comes later, is Refused. An error of `work` leaves nothing behind."""
+        """Runs `work` with a session at most once, and records that in a barrier row in the same transaction.
+
+        Returns None if the operation has already run, and for a CANCEL whose TRY never ran. If that TRY arrives later, it raises Refused.
+        An error in `work` rolls everything back.
+        """
 
 
 class UndoingResource(ABC):
-    """A database whose transactions commit at once, and keep what undoes them."""
+    """A database whose local transactions commit immediately and write an undo log (AT mode)."""
 
     @abstractmethod
     async def undo(self, branch: BranchId) -> str:
-        """Take a local transaction back, and make it fail if it commits later. Empty; or what could not be taken back, and why: others have
-        changed it since. An error means: again, later."""
+        """Undoes a local transaction, or makes its commit fail if it has not committed yet.
+
+        Returns an empty string on success, or a description of the rows that could not be restored because they have since been changed.
+        After an error, the call is retried later.
+        """
 
     @abstractmethod
     async def forget(self, branch: BranchId) -> None:
-        """It will never be undone."""
+        """Deletes the undo log of a branch whose transaction has committed."""
 
 
 def check_name(name: str, what: str, length_max: int = 32) -> str:
-    """BadRequest for a name that could not stand in a branch's id."""
+    """Returns the name, or raises BadRequest if it cannot be used in a branch id."""
     if not re.fullmatch(rf"[A-Za-z][A-Za-z0-9_]{{0,{length_max - 1}}}", name):
-        raise BadRequest(f"{what}: a name is 1 to {length_max} letters, digits and '_', and begins with a letter, not {name!r:.80}")
+        raise BadRequest(
+            f"the {what} name must be 1 to {length_max} letters, digits or underscores and start with a letter, got {name!r:.80}"
+        )
     return name
 
 
 def name_of_group(group: str) -> str:
-    """Under which the coordinator's log knows a group of the cluster whose keys take part. Databases have no dot in their names."""
+    """Returns the resource name of a key-value group. It cannot clash with a database name, which contains no dot."""
     fits = re.fullmatch(r"[A-Za-z0-9_]{1,40}", group)
     return f"keys.{group if fits else blake2b(group.encode(), digest_size=16).hexdigest() + '.'}"

@@ -1,4 +1,4 @@
-"""The leader's report on unfinished transactions: who is awaited, since when, and what error the last attempt met."""
+"""The leader's status report on unfinished transactions: the participants that they are waiting for, for how long, and the last errors."""
 
 from typing import Any, NamedTuple
 
@@ -10,46 +10,46 @@ BRANCH_STATES = {state: state.name.lower().replace("_", " ") for state in Branch
 
 
 class Awaited(NamedTuple):
-    """A branch that has not done what was decided."""
+    """A branch that has not followed the decision yet."""
 
     branch: str
     participant: str
-    """For instance "database bank"."""
+    """The participant, for example "database bank"."""
     is_heuristic: bool
-    """An operator has to say what became of it."""
+    """True if the branch has a heuristic outcome, which an operator must resolve."""
     worker_count: int | None
-    """Connected processes that can finish it; None where that is not known."""
+    """The number of connected processes that can finish the branch, or None if it is unknown."""
     attempt_count: int
     next_ms: int
-    """Time of day of the next attempt; 0 if none is planned, because nobody could make it."""
+    """The Unix time of the next attempt, or 0 if none is scheduled because no process could make it."""
     error: str
-    """What the last attempt met, or why the branch is heuristic."""
+    """The error of the last attempt, or the reason for the heuristic outcome."""
 
     @property
     def why(self) -> str:
-        """What stands in the way, in words."""
+        """A description of what is blocking the branch."""
         if self.is_heuristic:
-            return f"heuristic: {self.error or 'nothing proves what it did'}"
+            return f"heuristic: {self.error or 'its outcome cannot be determined'}"
         if self.worker_count == 0:
             return "no connected process can finish it"
         return self.error or "being finished"
 
 
 class Unfinished(NamedTuple):
-    """One transaction. Its branches come without their arguments: these may be large, and secret."""
+    """The status of one unfinished transaction. The arguments of its branches are omitted, because they may be large or secret."""
 
     transaction: Transaction
     awaited: tuple[Awaited, ...] = ()
 
     @property
     def since_ms(self) -> int:
-        """Since when somebody is awaited: the one who decides, or the branches."""
+        """The time since which the transaction has been waiting for its decision or, once decided, for its branches."""
         return self.transaction.decided_ms or self.transaction.began_ms
 
     @property
     def waits_for(self) -> str:
         if self.transaction.state == State.ACTIVE:
-            return "whoever began it, to decide"
+            return "its initiator to decide"
         return ", ".join(dict.fromkeys(each.participant for each in self.awaited))
 
     @property
@@ -77,9 +77,9 @@ class Survey(NamedTuple):
     """The most urgent unfinished transactions."""
 
     now_ms: int
-    """Time of day, by the clock of the node that answers."""
+    """The Unix time on the clock of the responding node."""
     total: int
-    """Of all unfinished ones."""
+    """The total number of unfinished transactions."""
     shown: tuple[Unfinished, ...]
 
     def as_json(self) -> dict[str, Any]:
@@ -87,16 +87,16 @@ class Survey(NamedTuple):
 
     @classmethod
     def from_row(cls, row: object) -> "Survey":
-        """As it comes over the wire. ValueError or TypeError for anything else."""
+        """Builds the report from its wire format. Raises ValueError or TypeError if the row is malformed."""
         if not isinstance(row, list):
-            raise TypeError(f"not a survey: {row!r:.100}")
+            raise TypeError(f"expected a status report, got {row!r:.100}")
         now_ms, total, shown = row
         found = (Unfinished(Transaction.from_row(each), tuple(map(Awaited._make, awaited))) for each, awaited in shown)
         return cls(now_ms, total, tuple(found))
 
 
 def participant(branch: Branch) -> str:
-    """Who has to finish it: "database bank", "keys of orders", "action book", "service stock", "messages"."""
+    """Describes the participant of a branch, such as "database bank", "keys of orders", "action book", "service stock" or "messages"."""
     if branch.resource == TOPICS:
         return "messages"
     return capability(branch).replace("database:keys.", "keys of ").replace(":", " ", 1)

@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class TaskOwner:
-    """The base of an object whose background tasks must run to their end before it closes."""
+    """The base class of objects whose background tasks must run to completion before the object closes."""
 
     def __init__(self) -> None:
         self._background: set[asyncio.Task[object]] = set()
@@ -34,15 +34,17 @@ async def cancel_all(*tasks: asyncio.Task[object]) -> None:
 
 
 async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
-    """Returns when the event is set or the time is over."""
+    """Waits until the event is set or the timeout has expired."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
 
 
 async def together(works: Sequence[Awaitable[object]]) -> None:
-    """At the same time; the first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt."""
-    if len(works) < 2:  # as most transactions have it: without a task for it
+    """Awaits all of `works` concurrently, and raises the first error once all have ended. Cancelling a vote would leave its branch in
+    doubt.
+    """
+    if len(works) < 2:  # This is the common case, which needs no task.
         for work in works:
             await work
         return

@@ -1,6 +1,6 @@
-"""`quorate transactions doctor`, `work` and `outbox`: the commands that connect to databases themselves.
+"""`quorate transactions doctor`, `work`, `explain` and `outbox`: the commands that connect directly to databases.
 
-An address of a database may hold a password, which every user of a machine can read on a command line: it is named by an environment
+A database URL may contain a password, and every user of a machine can read command lines. The URL is therefore read from an environment
 variable or a file.
 """
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from quorate.transactions.outbox.administration import Survey
 
 LETTERS_MAX = 500
-"""Named in one command."""
+"""The maximum number of dead letters that one command can name."""
 
 DatabasesOption = Annotated[
     list[str],
@@ -33,7 +33,8 @@ DatabasesOption = Annotated[
         "--database",
         metavar="NAME=env:VARIABLE",
         show_default=False,
-        help="Repeatable. The name under which programs declare it, and where its address is: `env:VARIABLE` or `file:PATH`.",
+        help="The name under which applications declare the database, and the source of its URL: `env:VARIABLE` or `file:PATH`. "
+        "Repeatable.",
     ),
 ]
 
@@ -49,15 +50,16 @@ def doctor(
     invocation: Invocation,
     databases: DatabasesOption,
     finish_orphans: Annotated[
-        bool, typer.Option("--finish-orphans", help="Roll back the orphans that are found; commit those whose transaction was committed.")
+        bool, typer.Option("--finish-orphans", help="Commit the orphans of committed transactions, and roll back the others.")
     ] = False,
     mode: Annotated[
-        _Mode, typer.Option("--mode", metavar="MODE", help="The mode in which programs declare these databases: xa, at or local.")
+        _Mode, typer.Option("--mode", metavar="MODE", help="The mode in which applications declare these databases: xa, at or local.")
     ] = _Mode.XA,
 ) -> None:
-    """Check databases for transactions: settings, privileges, tables, and prepared branches that nobody will finish.
+    """Check that databases are ready for transactions.
 
-    Exit code 1 if something is wrong.
+    The checks cover settings, privileges, tables, and orphans (prepared branches that no process will finish). The exit code is 1 if a
+    check fails.
 
     Examples:
 
@@ -83,7 +85,7 @@ def doctor(
     if invocation.json:
         output.document([finding.as_json() for finding in findings])
     else:
-        columns = [Column("DATABASE"), Column("LOOKED AT"), Column(""), Column("FOUND")]
+        columns = [Column("DATABASE"), Column("CHECK"), Column(""), Column("FOUND")]
         output.table(columns, [[each.database, each.what, "ok" if each.is_fine else "WRONG", printable(each.detail)] for each in findings])
     if not all(finding.is_fine for finding in findings):
         raise ExitWith(Exit.NO)
@@ -92,9 +94,10 @@ def doctor(
 @surviving_hangup()
 @common_options(json=False)
 def work(invocation: Invocation, databases: DatabasesOption) -> None:
-    """Finish branches in databases until Ctrl-C, for when no program runs that declares them.
+    """Commit or roll back unfinished branches in databases until interrupted with Ctrl-C.
 
-    Nodes hold no passwords of databases, so some process has to carry their decisions out. Programs with a Coordinator do it by themselves.
+    Nodes do not store database passwords, so another process must apply their decisions. An application with a Coordinator does this
+    automatically. Use this command when no application that declares the databases is running.
 
     Examples:
 
@@ -112,7 +115,7 @@ def work(invocation: Invocation, databases: DatabasesOption) -> None:
         for name, address in addresses.items():
             coordinator.finish_branches_in(name, address)
         async with coordinator:
-            output.line(f"finishing branches in {', '.join(addresses)}; Ctrl-C ends it")
+            output.line(f"finishing branches in {', '.join(addresses)}; press Ctrl-C to stop")
             await asyncio.Event().wait()
 
     with suppress(KeyboardInterrupt):
@@ -123,7 +126,7 @@ def work(invocation: Invocation, databases: DatabasesOption) -> None:
 def explain(
     invocation: Invocation,
     statement: Annotated[
-        str, typer.Argument(metavar="STATEMENT", show_default=False, help="As a program runs it; `:name` for a parameter.")
+        str, typer.Argument(metavar="STATEMENT", show_default=False, help="The SQL statement. Write parameters as `:name`.")
     ],
     database: Annotated[
         str,
@@ -131,13 +134,13 @@ def explain(
             "--database",
             metavar="URL",
             show_default=False,
-            help="Its address, if that has no password; else where it is: `env:VARIABLE` or `file:PATH`.",
+            help="The database URL. If it contains a password, pass `env:VARIABLE` or `file:PATH` instead.",
         ),
     ],
 ) -> None:
-    """Say what a statement would lock and undo in the AT mode, or why it is refused. It is not run.
+    """Show what a statement would lock and undo in AT mode, or why it would be refused.
 
-    Exit code 2 if it is refused.
+    The statement is not run. The exit code is 2 if it would be refused.
 
     Examples:
 
@@ -154,8 +157,10 @@ def explain(
     kind, _, where = database.partition(":")
     address = _address(invocation, kind, where, "the database") if kind in ("env", "file") else database
     if address == database and (":" in address.rpartition("@")[0].partition("://")[2] or "password=" in address):
-        raise UsageError("an address with a password can be read by others on a command line: pass env:VARIABLE or file:PATH")
-    logging.getLogger("sqlglot").setLevel(logging.ERROR)  # Its warnings repeat the statement, with any control characters in it.
+        raise UsageError(
+            "--database must not contain a password, because other users can read the command line; pass env:VARIABLE or file:PATH"
+        )
+    logging.getLogger("sqlglot").setLevel(logging.ERROR)  # Its warnings echo the statement, including control characters.
     try:
         found = asyncio.run(explain_statement(address, statement))
     except BadRequest as refusal:
@@ -176,16 +181,16 @@ def outbox(
     databases: DatabasesOption,
     retry: Annotated[
         list[str] | None,
-        typer.Option("--retry", metavar="ID", show_default=False, help="Repeatable. Publish this dead letter again; `all`: each of them."),
+        typer.Option("--retry", metavar="ID", show_default=False, help="Retry this dead letter, or `all` of them. Repeatable."),
     ] = None,
     drop: Annotated[
         list[str] | None,
-        typer.Option("--drop", metavar="ID", show_default=False, help="Repeatable. Remove this dead letter; `all`: each of them."),
+        typer.Option("--drop", metavar="ID", show_default=False, help="Delete this dead letter, or `all` of them. Repeatable."),
     ] = None,
 ) -> None:
-    """Show local message tables: what waits to be published, which relays have claimed it, and what was given up, with the last error.
+    """Show the status of outboxes: unpublished messages, the relays that have claimed them, and dead letters with their last error.
 
-    It asks the databases alone, and needs no cluster. Exit code 1 if there is no such dead letter.
+    This command connects only to the databases and needs no cluster. The exit code is 1 if `--retry` or `--drop` matches no dead letter.
 
     Examples:
 
@@ -200,10 +205,10 @@ def outbox(
 
     addresses = _addresses(invocation, databases)
     if retry and drop:
-        raise UsageError("--retry and --drop exclude each other")
+        raise UsageError("--retry and --drop cannot be used together")
     chosen = retry or drop or []
     if len(chosen) > LETTERS_MAX:
-        raise UsageError(f"name up to {LETTERS_MAX} dead letters, or `all`")
+        raise UsageError(f"at most {LETTERS_MAX} dead letters can be named, got {len(chosen)}; use `all` to select every one")
 
     async def work_on(name: str, address: str) -> "tuple[int, Survey]":
         connections = Connections(name, address)
@@ -234,15 +239,15 @@ def outbox(
 
 
 def _addresses(invocation: Invocation, databases: list[str]) -> dict[str, str]:
-    """By name, from NAME=env:VARIABLE and NAME=file:PATH."""
+    """Returns the database URLs by name, from arguments of the form NAME=env:VARIABLE or NAME=file:PATH."""
     found: dict[str, str] = {}
     for each in databases:
         name, _, place = each.partition("=")
         kind, _, where = place.partition(":")
         if not (name and where and kind in ("env", "file")):
             raise UsageError(
-                "--database takes NAME=env:VARIABLE or NAME=file:PATH, as in bank=env:BANK: "
-                "an address may hold a password, which others can read on a command line"
+                "--database must be NAME=env:VARIABLE or NAME=file:PATH, as in bank=env:BANK, because a URL may contain a "
+                "password and other users can read the command line"
             )
         if name in found:
             raise UsageError(f"--database names {name} twice")
@@ -251,12 +256,12 @@ def _addresses(invocation: Invocation, databases: list[str]) -> dict[str, str]:
 
 
 def _address(invocation: Invocation, kind: str, where: str, name: str) -> str:
-    """From an environment variable or a file."""
+    """Reads a database URL from an environment variable or a file."""
     try:
         text = read_text(expand_path(where), bytes_max=SECRET_BYTES_MAX) if kind == "file" else invocation.environment.get(where, "")
     except ValueError as error:
-        raise UsageError(f"{name}: its address cannot be read from {where}: {error}") from None
+        raise UsageError(f"cannot read the URL of {name} from {where}: {error}") from None
     address = text.strip()
     if not address:
-        raise UsageError(f"{where} is empty; it should hold the address of {name}, like postgresql://user:password@host:5432/name")
+        raise UsageError(f"{where} is empty; it must contain the URL of {name}, such as postgresql://user:password@host:5432/name")
     return address

@@ -1,6 +1,6 @@
-"""What `quorate transactions` shows people of a survey: the list, the time line of one transaction, who holds locks.
+"""Formats the output of `quorate transactions`: the list, the timeline of one transaction, the locks and the outboxes.
 
-Names, reasons and errors come from other programs: control characters in them never reach the terminal.
+Names, reasons and errors come from other programs, so their control characters are escaped before they reach the terminal.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def printable(text: str) -> str:
-    """Without control characters that a terminal would interpret."""
+    """Returns the text with terminal control characters escaped."""
     return visible(text.encode("utf-8", "surrogatepass"))
 
 
@@ -34,7 +34,7 @@ def _row(each: Unfinished, now_ms: int) -> list[str]:
 
 
 def show_one(each: Unfinished, now_ms: int) -> None:
-    """Its time line, and its branches."""
+    """Prints the timeline and the branches of one transaction."""
     for line in _time_line(each, now_ms):
         output.line(line)
     if each.transaction.branches:
@@ -47,12 +47,12 @@ def _time_line(each: Unfinished, now_ms: int) -> Iterator[str]:
     transaction = each.transaction
     yield f"{_clock(transaction.began_ms)}  begun{f' by process {printable(transaction.worker)}' if transaction.worker else ''}"
     if transaction.state == State.ACTIVE:
-        yield f"{_clock(now_ms)}  undecided; waits for {printable(each.waits_for)}"
-        yield f"{_clock(transaction.deadline_ms)}  rolled back, if nobody has decided by then"
+        yield f"{_clock(now_ms)}  undecided; waiting for {printable(each.waits_for)}"
+        yield f"{_clock(transaction.deadline_ms)}  will be rolled back if still undecided"
     else:
         reason = f": {printable(transaction.reason)}" if transaction.reason else ""
         yield f"{_clock(transaction.decided_ms)}  {STATES[transaction.state]}{reason}"
-        yield f"{_clock(now_ms)}  waits for {printable(each.waits_for)}, for {_duration(each.since_ms, now_ms)}"
+        yield f"{_clock(now_ms)}  waiting for {printable(each.waits_for)} ({_duration(each.since_ms, now_ms)} so far)"
 
 
 def _branches(each: Unfinished, now_ms: int) -> Iterator[list[str]]:
@@ -67,7 +67,7 @@ def _branches(each: Unfinished, now_ms: int) -> Iterator[list[str]]:
 
 
 class Lock(NamedTuple):
-    """A branch that is prepared in a database, or about to be; or one of the AT mode, with the rows that it has changed."""
+    """An XA branch that is prepared or about to be, or an AT branch with the rows that it has locked."""
 
     database: str
     branch: str
@@ -75,11 +75,11 @@ class Lock(NamedTuple):
     state: str
     began_ms: int
     rows: str = ""
-    """Empty where only the database knows them."""
+    """The locked rows. This is empty for an XA branch, whose locks only the database knows."""
 
 
 def locks_of(found: Survey, rows: Mapping[tuple[str, str], str]) -> list[Lock]:
-    """By database, the oldest first. `rows`: see Administration.locks."""
+    """Returns the branches that hold locks, sorted by database and then oldest first. `rows` comes from `Administration.locks`."""
     locks = [
         Lock(
             branch.resource,
@@ -113,7 +113,7 @@ def show_locks(locks: list[Lock], now_ms: int) -> None:
 
 
 def _duration(from_ms: int, to_ms: int) -> str:
-    """The two may be of different clocks."""
+    """Formats the time between two timestamps. It is never negative, although they may come from different clocks."""
     return format_duration(max(0, to_ms - from_ms))
 
 
@@ -122,7 +122,7 @@ def _clock(ms: int) -> str:
 
 
 def show_outboxes(surveys: "Sequence[OutboxSurvey]") -> None:
-    """What waits in each local message table, and then what was given up."""
+    """Prints the backlog of each outbox, followed by the dead letters."""
     counts = [Column("WAITING", number=True), Column("OLDEST", number=True)]
     rows = []
     for each in surveys:
@@ -148,4 +148,4 @@ def show_outboxes(surveys: "Sequence[OutboxSurvey]") -> None:
         ],
     )
     if (more := sum(each.dead for each in surveys) - len(letters)) > 0:
-        output.error_line(f"{more:,} more, given up earlier: see the table quorate_dead_letters")
+        output.error_line(f"{more:,} more not shown; older dead letters are in the table quorate_dead_letters")

@@ -1,4 +1,4 @@
-"""`quorate transactions messages`: topics, who is behind, what waits for its transaction, and dead letters."""
+"""`quorate transactions messages`: shows and manages topics, consumer groups, held messages and dead letters."""
 
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
     from quorate.transactions.topics.records import Failed
 
 PERIOD_YEARS_MAX = 3_000
-"""Allows `999999d`, which people write for "forever"."""
+"""The longest accepted period. It allows `999999d`, which users write to mean "forever"."""
 T = TypeVar("T")
 
 SHOWN_LENGTH = 60
-"""Of a body, in a table."""
+"""The maximum length of a body in a table."""
 
-HELP = """Messages that programs send with their transactions: topics, and the groups that consume them.
+HELP = """Show and manage transactional messages: topics and their consumer groups.
 
-Without a sub-command it lists every group with what it has not done, and messages that wait for the decision of their transaction.
+Without a subcommand, this lists the backlog of every group, and the messages that are held until their transaction is decided.
 
 Examples:
 
@@ -36,9 +36,10 @@ Examples:
 messages_app = typer.Typer(invoke_without_command=True, help=HELP, rich_markup_mode="markdown")
 
 TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", show_default=False, help="The topic.")]
-GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", show_default=False, help="The group of consumers.")]
+GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", show_default=False, help="The consumer group.")]
 SequencesArgument = Annotated[
-    list[int] | None, typer.Argument(metavar="[NUMBER]...", min=0, show_default=False, help="Sequence numbers of messages. [default: all]")
+    list[int] | None,
+    typer.Argument(metavar="[NUMBER]...", min=0, show_default=False, help="The sequence numbers of the messages. [default: all]"),
 ]
 
 
@@ -58,9 +59,9 @@ def dead(
     invocation: Invocation,
     topic: TopicArgument,
     group: GroupArgument,
-    after: Annotated[int, typer.Option("--after", metavar="NUMBER", min=0, help="Only those after this one.")] = 0,
+    after: Annotated[int, typer.Option("--after", metavar="NUMBER", min=0, help="Start after this sequence number.")] = 0,
 ) -> None:
-    """List messages that a group has failed to consume 16 times, 100 at most.
+    """List up to 100 dead letters: messages that a group has failed to handle 16 times.
 
     Example:
 
@@ -79,20 +80,20 @@ def dead(
 @messages_app.command("retry")
 @common_options()
 def retry(invocation: Invocation, topic: TopicArgument, group: GroupArgument, numbers: SequencesArgument = None) -> None:
-    """Deliver dead letters again, once their cause is mended.
+    """Redeliver dead letters after the cause of their failure has been fixed.
 
     Example:
 
     - `quorate transactions messages retry orders billing`
     """
     count = _with_topics(invocation, lambda topics: topics.revive(topic, group, numbers or ()))
-    _tell_count(count, "delivered again", json=invocation.json)
+    _tell_count(count, "queued for redelivery", json=invocation.json)
 
 
 @messages_app.command("drop")
 @common_options()
 def drop(invocation: Invocation, topic: TopicArgument, group: GroupArgument, numbers: SequencesArgument = None) -> None:
-    """Forget dead letters for good.
+    """Delete dead letters permanently.
 
     Example:
 
@@ -106,17 +107,21 @@ def drop(invocation: Invocation, topic: TopicArgument, group: GroupArgument, num
 @common_options()
 def resolve(
     invocation: Invocation,
-    transaction: Annotated[str, typer.Argument(metavar="TRANSACTION", show_default=False, help="As the list shows it.")],
+    transaction: Annotated[
+        str, typer.Argument(metavar="TRANSACTION", show_default=False, help="The id that `quorate transactions messages` shows.")
+    ],
     outcome: Annotated[str, typer.Argument(metavar="OUTCOME", case_sensitive=False, show_default=False, help="`publish` or `drop`.")],
 ) -> None:
-    """Publish or drop messages that wait for a database that is gone for good. Look first whether it has committed.
+    """Publish or drop messages that are waiting for a permanently lost database.
+
+    Find out first whether their transaction committed.
 
     Example:
 
     - `quorate transactions messages resolve 019b4c2a7f003fa9c81d5e6b7a0912cd drop`
     """
     if outcome not in ("publish", "drop"):
-        raise UsageError(f"messages are to `publish` or to `drop`, not {outcome!r}")
+        raise UsageError(f"OUTCOME must be `publish` or `drop`, got {outcome!r}")
     is_published = _with_topics(invocation, lambda topics: topics.resolve(transaction, publish=outcome == "publish"))
     invocation.report({"transaction": transaction, "published": is_published}, "published" if is_published else "dropped")
 
@@ -128,21 +133,24 @@ def replay(
     topic: TopicArgument,
     group: GroupArgument,
     start: Annotated[
-        int | None, typer.Option("--from", metavar="NUMBER", min=0, help="From this sequence number on, also if that skips some.")
+        int | None,
+        typer.Option("--from", metavar="NUMBER", min=0, help="Start at this sequence number, even if that skips unconsumed messages."),
     ] = None,
-    since: Annotated[str | None, typer.Option("--since", metavar="TIME", help='Published in the last "30m", "2h" or "1d".')] = None,
+    since: Annotated[
+        str | None, typer.Option("--since", metavar="TIME", help='Replay the messages of this recent period, such as "30m", "2h" or "1d".')
+    ] = None,
 ) -> None:
-    """Deliver messages to a group again, as far as they are kept.
+    """Redeliver retained messages to a group.
 
     Example:
 
     - `quorate transactions messages replay orders billing --since 2h`
     """
     if (start is None) == (since is None):
-        raise UsageError("say where to begin: --from NUMBER, or --since TIME")
+        raise UsageError("pass exactly one of --from NUMBER and --since TIME")
     since_ms = None if since is None else unix_ms() - _parsed_ms("--since", since)
     first = _with_topics(invocation, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms))
-    invocation.report({"topic": topic, "group": group, "next": first}, f"the group goes on with message {first}")
+    invocation.report({"topic": topic, "group": group, "next": first}, f"the group continues at message {first}")
 
 
 @messages_app.command("keep")
@@ -150,11 +158,17 @@ def replay(
 def keep(
     invocation: Invocation,
     topic: TopicArgument,
-    period: Annotated[str, typer.Option("--for", metavar="TIME", help='Such as "30m", "12h" or "7d".')] = "1d",
-    count: Annotated[int, typer.Option("--count", metavar="N", min=0, help="While the topic has no more messages than this.")] = 100_000,
-    mib: Annotated[int, typer.Option("--mib", metavar="MIB", min=0, help="While they take no more memory than this.")] = 32,
+    period: Annotated[str, typer.Option("--for", metavar="TIME", help='The retention period, such as "30m", "12h" or "7d".')] = "1d",
+    count: Annotated[
+        int, typer.Option("--count", metavar="N", min=0, help="Remove consumed messages early if the topic has more messages than this.")
+    ] = 100_000,
+    mib: Annotated[
+        int, typer.Option("--mib", metavar="MIB", min=0, help="Remove consumed messages early if the topic uses more MiB than this.")
+    ] = 32,
 ) -> None:
-    """Say how long messages are kept that every group is done with. What a group has not done is always kept.
+    """Set the retention of messages that every group has consumed.
+
+    Messages that a group has not consumed are always retained.
 
     Example:
 
@@ -164,7 +178,7 @@ def keep(
     _with_topics(invocation, lambda topics: topics.keep(topic, ms=ms, count=count, size=mib << 20))
     invocation.report(
         {"topic": topic, "ms": ms, "count": count, "bytes": mib << 20},
-        f"kept for {format_duration(ms)}, while there are at most {count:,}, of {mib} MiB",
+        f"consumed messages are kept for {format_duration(ms)}, up to a limit of {count:,} messages or {mib} MiB",
     )
 
 
@@ -173,9 +187,11 @@ def keep(
 def forget(
     invocation: Invocation,
     topic: TopicArgument,
-    group: Annotated[str, typer.Argument(metavar="[GROUP]", show_default=False, help="The group. [default: the topic itself]")] = "",
+    group: Annotated[
+        str, typer.Argument(metavar="[GROUP]", show_default=False, help="The group to remove. [default: remove the topic]")
+    ] = "",
 ) -> None:
-    """Remove a group that consumes no more, with its dead letters; or a topic without groups, with its messages.
+    """Remove an unused group with its dead letters, or remove a topic that has no groups with its messages.
 
     Example:
 
@@ -216,7 +232,7 @@ def _show(found: "Survey", now_ms: int) -> None:
     columns = [
         output.Column("TOPIC"),
         output.Column("GROUP"),
-        *(output.Column(title, number=True) for title in ("NOT DONE", "OLDEST", "FAILED", "DEAD")),
+        *(output.Column(title, number=True) for title in ("BACKLOG", "OLDEST", "FAILED", "DEAD")),
     ]
     rows = []
     for topic in found.topics:
@@ -252,7 +268,7 @@ def _as_json(found: "Survey") -> dict[str, output.Json]:
 
 
 def _body_repr(letter: "Failed") -> str:
-    """The decoded body, or the stored bytes if they cannot be decoded."""
+    """Returns the repr of the decoded body, or of the stored bytes if they cannot be decoded."""
     from quorate.transactions.topics.client.topics import UndecodableBody, decode_body
 
     try:

@@ -1,4 +1,4 @@
-"""`quorate transactions`: what is unfinished and who is awaited, and what an operator can do about it."""
+"""`quorate transactions`: lists unfinished transactions, and lets an operator retry, roll back or resolve them."""
 
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -20,11 +20,11 @@ T = TypeVar("T")
 
 LIMIT = 100
 LIMIT_MAX = 1_000
-"""As many as one answer holds."""
+"""The maximum number of transactions in one response."""
 
-HELP = """Distributed transactions that have not ended: who is awaited, and what to do about it.
+HELP = """Show and manage unfinished distributed transactions.
 
-Without a sub-command it lists them, the most urgent first. `quorate txn` is another command, for keys.
+Without a subcommand, this lists them, most urgent first. For key-value transactions, see `quorate txn`.
 
 Examples:
 
@@ -33,14 +33,16 @@ Examples:
 """
 transactions_app = typer.Typer(invoke_without_command=True, help=HELP, rich_markup_mode="markdown")
 
-GidArgument = Annotated[str, typer.Argument(metavar="GID", show_default=False, help="The transaction's id.")]
+GidArgument = Annotated[str, typer.Argument(metavar="GID", show_default=False, help="The transaction id.")]
 
 
 @transactions_app.callback()
 @common_options()
 def transactions(
     invocation: Invocation,
-    limit: Annotated[int, typer.Option("--limit", metavar="N", min=1, max=LIMIT_MAX, help="How many are listed.")] = LIMIT,
+    limit: Annotated[
+        int, typer.Option("--limit", metavar="N", min=1, max=LIMIT_MAX, help="The maximum number of transactions to list.")
+    ] = LIMIT,
 ) -> None:
     from quorate.cli.transactions.listing import show_all
 
@@ -49,19 +51,19 @@ def transactions(
         output.document(found.as_json())
         return
     if not found.shown:
-        output.line("no transaction is unfinished")
+        output.line("no unfinished transactions")
         return
     show_all(found)
     if found.total > len(found.shown):
-        output.error_line(f"{found.total - len(found.shown):,} more, less urgent; --limit shows up to {LIMIT_MAX:,}")
+        output.error_line(f"{found.total - len(found.shown):,} more not shown; use --limit to show up to {LIMIT_MAX:,}")
 
 
 @transactions_app.command("show")
 @common_options()
 def show(invocation: Invocation, gid: GidArgument) -> None:
-    """Show one transaction: its time line, who is awaited, the next attempt, the last error.
+    """Show one transaction: its timeline, its pending branches, their next attempt and their last error.
 
-    Exit code 1 if the coordinator does not know it.
+    The exit code is 1 if the coordinator has no record of the transaction.
 
     Example:
 
@@ -83,11 +85,11 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
     elif found.shown:
         show_one(found.shown[0], found.now_ms)
     elif is_known:
-        output.line(f"{known.outcome.value}; every branch has carried that out")
+        output.line(f"{known.outcome.value}; all branches have finished")
     elif known.answer == Answer.FORGOTTEN:
-        output.line("it ended longer ago than outcomes are remembered, or never was")
+        output.line("the transaction never existed, or its outcome is no longer retained")
     else:
-        output.line("no such transaction: it was never committed")
+        output.line("no such transaction; it was never committed")
     if not is_known:
         raise ExitWith(Exit.NO)
 
@@ -95,8 +97,9 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
 @transactions_app.command("locks")
 @common_options()
 def locks(invocation: Invocation) -> None:
-    """Show which transactions hold locks in databases: their branches there are prepared, or about to be. Those of the AT mode come with
-    the rows that they have changed.
+    """Show the transactions that hold locks in databases.
+
+    An XA branch is listed if it is prepared or about to be. An AT branch is listed with the rows that it has changed.
 
     Example:
 
@@ -116,19 +119,19 @@ def locks(invocation: Invocation) -> None:
     else:
         output.line("no transaction holds locks")
     if found.total > len(found.shown):
-        output.error_line(f"only the {len(found.shown):,} most urgent of {found.total:,} unfinished transactions were looked at")
+        output.error_line(f"only the {len(found.shown):,} most urgent of {found.total:,} unfinished transactions were examined")
 
 
 @transactions_app.command("retry")
 @common_options()
 def retry(
     invocation: Invocation,
-    gid: Annotated[str | None, typer.Argument(metavar="GID", show_default=False, help="The transaction's id.")] = None,
-    database: Annotated[str | None, typer.Option("--database", metavar="NAME", help="All branches in that database.")] = None,
+    gid: Annotated[str | None, typer.Argument(metavar="GID", show_default=False, help="The transaction id.")] = None,
+    database: Annotated[str | None, typer.Option("--database", metavar="NAME", help="Retry all branches in this database.")] = None,
 ) -> None:
-    """Try now to finish a transaction, or all branches in a database, instead of at the next attempt.
+    """Retry the pending branches of a transaction or a database immediately, without waiting for the backoff.
 
-    Exit code 1 if nothing is waiting there.
+    The exit code is 1 if there are no pending branches.
 
     Examples:
 
@@ -136,15 +139,15 @@ def retry(
     - `quorate transactions retry --database bank`
     """
     if (gid is None) == (database is None):
-        raise UsageError("name a transaction, or a database with --database")
+        raise UsageError("pass either a transaction id or --database")
     if gid is not None:
         _check(gid)
     count = _with_log(invocation, lambda log: log.retry(gid=gid or "", database=database or "", timeout=invocation.timeout))
     if invocation.json:
         output.document({"branches": count})
     else:
-        tried = "1 branch is" if count == 1 else f"{count:,} branches are"
-        output.line(f"{tried} tried again now" if count else "nothing is waiting there")
+        tried = "1 branch" if count == 1 else f"{count:,} branches"
+        output.line(f"retrying {tried} now" if count else "no pending branches")
     if not count:
         raise ExitWith(Exit.NO)
 
@@ -154,11 +157,13 @@ def retry(
 def rollback(
     invocation: Invocation,
     gid: GidArgument,
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Kept with the transaction.")] = "an operator rolled it back",
+    reason: Annotated[
+        str, typer.Option("--reason", metavar="TEXT", help="The reason to record with the transaction.")
+    ] = "rolled back by an operator",
 ) -> None:
-    """Roll a transaction back that nobody has decided yet.
+    """Roll back an undecided transaction.
 
-    Exit code 1 if the coordinator does not know it, 5 if it is committed.
+    The exit code is 1 if the coordinator has no record of the transaction, and 5 if it has already been committed.
 
     Example:
 
@@ -179,7 +184,7 @@ def rollback(
 
     is_known, outcome, why = _with_log(invocation, roll_back)
     if outcome is Outcome.COMMITTED:
-        raise Refused(f"transaction {gid} is committed: that cannot be taken back")
+        raise Refused(f"transaction {gid} has been committed and cannot be rolled back")
     invocation.report(
         {"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": why},
         f"rolled back{f': {printable(why)}' if why else ''}" if is_known else "no such transaction, or it ended long ago",
@@ -193,13 +198,16 @@ def rollback(
 def resolve(
     invocation: Invocation,
     gid: GidArgument,
-    branch: Annotated[str, typer.Argument(metavar="BRANCH", show_default=False, help="As `show` names it.")],
-    outcome: Annotated[str, typer.Argument(metavar="committed|rolled-back", show_default=False, help="What became of it.")],
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", show_default=False, help="How you know. Kept in the log.")],
+    branch: Annotated[str, typer.Argument(metavar="BRANCH", show_default=False, help="The branch id that `show` prints.")],
+    outcome: Annotated[str, typer.Argument(metavar="committed|rolled-back", show_default=False, help="The actual outcome of the branch.")],
+    reason: Annotated[
+        str,
+        typer.Option("--reason", metavar="TEXT", show_default=False, help="How you determined the outcome. This is recorded in the log."),
+    ],
 ) -> None:
-    """Say what became of a branch that nobody can finish, or that did otherwise than decided. Nobody works on it afterwards.
+    """Record the outcome of a branch that cannot be finished or that has a heuristic outcome.
 
-    It changes nothing in the database or service itself: look there first, and make it right.
+    The branch is not retried afterwards. This command does not change the database or service, so inspect and repair it first.
 
     Example:
 
@@ -208,7 +216,7 @@ def resolve(
     from quorate.cli.transactions.listing import printable
 
     if outcome not in ("committed", "rolled-back"):
-        raise UsageError(f"a branch is `committed` or `rolled-back`, not {outcome!r}")
+        raise UsageError(f"the outcome must be `committed` or `rolled-back`, got {outcome!r}")
     _check(gid)
     note = f"{outcome.replace('-', ' ')}: {reason}"
     _with_log(invocation, lambda log: log.resolve(gid, branch, note, timeout=invocation.timeout))
@@ -232,7 +240,7 @@ def _check(gid: str) -> None:
     from quorate.transactions.records import GID_LENGTH, is_gid
 
     if not is_gid(gid):
-        raise UsageError(f"a transaction's id is {GID_LENGTH} hexadecimal digits, not {gid!r}; `quorate transactions` lists them")
+        raise UsageError(f"GID must be {GID_LENGTH} hexadecimal digits, got {gid!r}; `quorate transactions` lists the transaction ids")
 
 
 def add_to(app: typer.Typer) -> None:

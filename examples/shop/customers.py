@@ -1,6 +1,7 @@
-"""Customers who order in every way for a while, some of them more than there is; then the accounts are compared.
+"""Places orders in every transaction mode, some for more than is in stock, and then compares the accounts of the three services.
 
-Exit code: 0 if every order happened everywhere or nowhere, as the customer was told; 1 if not.
+The exit code is 0 if every order took effect in all services or in none, consistent with the response that the customer received. Otherwise
+it is 1.
 """
 
 import argparse
@@ -20,19 +21,19 @@ SHOP, WAREHOUSE, BANK = os.environ["SHOP"], os.environ["WAREHOUSE"], os.environ[
 PRICE = 100
 SOLD, REFUSED = "sold", "refused"
 TOO_MANY = 10**10
-"""More than there is of anything."""
+"""A quantity that exceeds every stock."""
 WAYS = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
 BY_MESSAGE = ("messages", "outbox")
-"""What follows from these orders cannot refuse, so nobody orders too much."""
+"""The modes in which the other services cannot refuse an order, so customers never order too much."""
 
 
 class Customer:
-    """Orders in one way, one after the other, and remembers what was said."""
+    """Places orders one at a time in one mode, and records the responses."""
 
     def __init__(self, way: str) -> None:
         self.way = way
         self.told: dict[str, str] = {}
-        """By the order's id; empty where there was no answer, or none that says what happened."""
+        """The response to each order, by order id. It is empty if there was no response or the outcome is unknown."""
 
     async def order(self, http: httpx.AsyncClient, enough: asyncio.Event) -> None:
         while not enough.is_set():
@@ -44,14 +45,14 @@ class Customer:
                     f"{SHOP}/orders/{self.way}/{order}", params={"pieces": TOO_MANY if too_many else random.randint(1, 5)}
                 )
             except httpx.TransportError:
-                await asyncio.sleep(0.5)  # the shop is down
+                await asyncio.sleep(0.5)  # The shop is down.
                 continue
             if answer.status_code in (200, 409):
                 self.told[order] = SOLD if answer.status_code == 200 else REFUSED
 
 
 class Accounts(NamedTuple):
-    """What the three services say."""
+    """The totals that the three services report."""
 
     orders: dict[str, dict[str, int]]
     pieces: dict[str, int]
@@ -65,7 +66,10 @@ class Accounts(NamedTuple):
 
 
 async def settled_accounts(http: httpx.AsyncClient, patience: float) -> Accounts:
-    """Once they agree, or patience ends: messages have to arrive, and what a dead process has left is finished by others."""
+    """Returns the accounts once they agree or the timeout has expired.
+
+    Messages take time to arrive, and other processes have to finish the branches of a process that has died.
+    """
     give_up = time.monotonic() + patience
     while True:
         try:
@@ -88,7 +92,7 @@ async def main(seconds: float, patience: float) -> int:
         await asyncio.gather(*(customer.order(http, enough) for customer in customers))
         accounts = await settled_accounts(http, patience)
 
-    print("WAY        SOLD  REFUSED  NO ANSWER  PIECES  WAREHOUSE       BANK")
+    print("MODE       SOLD  REFUSED    UNKNOWN  PIECES  WAREHOUSE       BANK")
     wrong = 0
     for way, told in ((customer.way, customer.told) for customer in customers):
         is_right = accounts.agree(way) and all((order in accounts.orders[way]) == (said == SOLD) for order, said in told.items() if said)
@@ -103,7 +107,7 @@ async def main(seconds: float, patience: float) -> int:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=20, help="how long they order (20); Ctrl-C ends it too")
-    parser.add_argument("--patience", type=float, default=60, help="how long the accounts may take to agree afterwards (60)")
+    parser.add_argument("--seconds", type=float, default=20, help="how long to place orders (default: 20); Ctrl-C stops early")
+    parser.add_argument("--patience", type=float, default=60, help="how many seconds to wait for the accounts to agree (default: 60)")
     options = parser.parse_args()
     sys.exit(asyncio.run(main(options.seconds, options.patience)))

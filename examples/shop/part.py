@@ -1,6 +1,6 @@
-"""The warehouse, which has pieces in MariaDB, and the bank, which has money in PostgreSQL: two services of one program.
+"""The warehouse, which keeps stock in MariaDB, and the bank, which keeps money in PostgreSQL. Both services run this program.
 
-Both keep an amount of each kind of goods that may not fall below zero, and take from it in whatever way an order asks for.
+Each service keeps one balance per transaction mode. An order deducts from that balance, which must not fall below zero.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from quorate.transactions import Coordinator, TransactionMiddleware
 
 NAME, DATABASE, START = os.environ["NAME"], os.environ["DATABASE"], 1_000_000_000
 GOODS = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
-"""Each way of selling has its own, so that a mistake shows whose it is."""
+"""Each mode has its own balance, so that a discrepancy shows which mode caused it."""
 
 tx = Coordinator(os.environ["QUORATE_ENDPOINTS"])
 xa = tx.database(f"{NAME}_xa", DATABASE, mode="xa")
@@ -30,10 +30,10 @@ async def take(session: AsyncSession, goods: str, amount: int) -> None:
     update = text("UPDATE part SET free = free - :amount WHERE goods = :goods AND free >= :amount")
     changed = await session.execute(update, {"amount": amount, "goods": goods})
     if changed.rowcount == 0:
-        raise HTTPException(409, f"the {NAME} has not so much left")
+        raise HTTPException(409, f"the {NAME} does not have enough left")
 
 
-# TCC: reserve, then use or release
+# TCC: try, then confirm or cancel
 
 
 @local.action
@@ -52,25 +52,25 @@ async def release(session: AsyncSession, amount: int) -> None:
     await session.execute(text("UPDATE part SET free = free + :n, held = held - :n WHERE goods = 'tcc'"), {"n": amount})
 
 
-# Messages: what follows from an order that is stored
+# Messages: deductions for orders that the shop has already stored
 
 
 async def follow(message_id: str, goods: str, amount: int) -> None:
-    """Messages come at least once, and take effect once."""
+    """Handles a message. Messages are delivered at least once, and the inbox makes each one take effect exactly once."""
     async with AsyncSession(local.engine) as session, session.begin():
         if await local.first(session, "orders", message_id):
             await take(session, goods, amount)
 
 
 async def follow_topic() -> None:
-    """Quorate's own topics."""
+    """Consumes orders from a Quorate topic."""
     async for message in tx.messages("orders", group=NAME):
         await follow(message.id, "messages", message.body[NAME])
         await message.done()
 
 
 async def follow_queue() -> None:
-    """RabbitMQ, to which the shop's outbox publishes."""
+    """Consumes orders from RabbitMQ, to which the shop's outbox publishes."""
     connection = await aio_pika.connect_robust(os.environ["RABBITMQ"])
     async with connection:
         channel = await connection.channel()
@@ -85,7 +85,7 @@ async def follow_queue() -> None:
 
 
 async def repeat(work) -> None:
-    """A broker or a database may be away for a while."""
+    """Runs a consumer forever, and restarts it when the broker or the database is unavailable."""
     while True:
         with suppress(Exception):
             await work()
@@ -112,21 +112,21 @@ app.add_middleware(TransactionMiddleware, coordinator=tx)
 
 @app.post("/take/{way}")
 async def on_take(way: str, amount: int) -> None:
-    """Inside the transaction of who calls."""
+    """Deducts an amount inside the caller's transaction."""
     match way:
-        case "xa" | "3pc":  # open until everybody has prepared
+        case "xa" | "3pc":  # The branch holds its locks until the transaction is decided.
             async with xa.session() as session:
                 await take(session, way, amount)
-        case "at":  # committed at once, and written back if the rest fails
+        case "at":  # The branch commits immediately, and is undone if the transaction rolls back.
             async with at.session() as session:
                 await take(session, way, amount)
         case "tcc":
             await reserve(amount)
         case _:
-            raise HTTPException(404, f"nothing is sold by {way!r}")
+            raise HTTPException(404, f"unknown mode {way!r}")
 
 
-# For the saga this is another company's service. It knows no transactions, only keys that make a repeated request harmless.
+# For the saga, this acts as a third-party service. It does not support transactions, only idempotency keys.
 
 
 @app.put("/bookings/{key}")
@@ -139,14 +139,14 @@ async def book(key: str, amount: int) -> None:
 @app.delete("/bookings/{key}")
 async def cancel(key: str, amount: int) -> None:
     async with AsyncSession(local.engine) as session, session.begin():
-        was_booked = not await local.first(session, "book", key)  # if not, its key is used now, and a late booking does nothing
+        was_booked = not await local.first(session, "book", key)  # This uses up the key, so a late booking has no effect.
         if await local.first(session, "cancel", key) and was_booked:
             await take(session, "saga", -amount)
 
 
 @app.get("/taken")
 async def taken() -> dict[str, int]:
-    """How much of each is gone; -1 where something is still held."""
+    """Returns the amount deducted in each mode, or -1 if an amount is still reserved."""
     async with local.engine.connect() as connection:
         rows = await connection.execute(text("SELECT goods, free, held FROM part"))
         return {goods: START - free if held == 0 else -1 for goods, free, held in rows}

@@ -1,6 +1,6 @@
-"""The shop: takes orders, keeps them in PostgreSQL, and sees to it that the warehouse and the bank do their part of each, or nobody does.
+"""The shop: stores orders in PostgreSQL, and ensures that each order takes effect in the shop, the warehouse and the bank, or nowhere.
 
-There is a function for each way to do that.
+There is one `sell_` function for each transaction mode.
 """
 
 import os
@@ -26,7 +26,7 @@ local = tx.database("shop", DATABASE, mode="local")
 invoices = tx.keys()
 outbox = local.outbox(RabbitMQ(os.environ["RABBITMQ"], exchange="orders"))
 inside = httpx.AsyncClient(event_hooks=tx.httpx, timeout=10)
-"""Requests that belong to the transaction in which they are made."""
+"""The HTTP client that propagates the current transaction to the services that it calls."""
 outside = httpx.AsyncClient(timeout=5)
 
 
@@ -35,25 +35,25 @@ async def insert(session: AsyncSession, way: str, order: str, pieces: int) -> No
 
 
 async def parts(way: str, pieces: int) -> None:
-    """What the other two do for an order, inside the transaction."""
+    """Calls the warehouse and the bank inside the current transaction."""
     for service, amount in (WAREHOUSE, pieces), (BANK, pieces * PRICE):
         answer = await inside.post(f"{service}/take/{way}", params={"amount": amount})
         answer.raise_for_status()
 
 
-# Two phases, and with the cluster's own keys in the same transaction
+# Two-phase commit (XA), with the cluster's key-value store in the same transaction
 
 
 async def sell_xa(order: str, pieces: int) -> None:
     async with tx.begin(timeout=5):
         last = await invoices.get("shop/invoice")
-        await invoices.put("shop/invoice", str(int(last.text) + 1 if last else 1))  # no number is ever missing
+        await invoices.put("shop/invoice", str(int(last.text) + 1 if last else 1))  # Invoice numbers have no gaps.
         await parts("xa", pieces)
         async with xa.session() as session:
             await insert(session, "xa", order, pieces)
 
 
-# Three phases: the shop's own part is asked first, and works at the end
+# Three-phase commit: the shop's action is checked first and runs at the end of the block
 
 
 @xa.action
@@ -72,7 +72,7 @@ async def sell_3pc(order: str, pieces: int) -> None:
         await parts("3pc", pieces)
 
 
-# Plain SQL that is undone
+# AT mode: plain SQL that commits immediately and is rolled back from the undo log
 
 
 async def sell_at(order: str, pieces: int) -> None:
@@ -82,7 +82,7 @@ async def sell_at(order: str, pieces: int) -> None:
         await parts("at", pieces)
 
 
-# Reservations: try, confirm, cancel
+# TCC: try, confirm, cancel
 
 
 @local.action
@@ -101,7 +101,7 @@ async def sell_tcc(order: str, pieces: int) -> None:
         await parts("tcc", pieces)
 
 
-# Steps that are taken back: the warehouse and the bank need not know of Quorate
+# Saga: steps with compensations, for services that know nothing about Quorate
 
 
 @tx.action
@@ -127,7 +127,7 @@ async def sell_saga(order: str, pieces: int) -> None:
         await book(BANK, pieces * PRICE)
 
 
-# Messages: the order is stored, and what follows from it comes a moment later
+# Transactional messages: the order is stored first, and the other services process it asynchronously
 
 
 async def sell_messages(order: str, pieces: int) -> None:
@@ -167,9 +167,9 @@ app = FastAPI(lifespan=running)
 
 @app.put("/orders/{way}/{order}")
 async def on_order(way: str, order: str, pieces: int) -> str:
-    """409: it is refused. After any other error, or no answer, the list below tells what became of it."""
+    """Places an order. Status 409 means that it was refused. After any other error, or no response, `GET /orders` shows the outcome."""
     if way not in WAYS:
-        raise HTTPException(404, f"nothing is sold by {way!r}, but by {', '.join(WAYS)}")
+        raise HTTPException(404, f"the mode must be one of {', '.join(WAYS)}, got {way!r}")
     await WAYS[way](order, pieces)
     return "sold"
 
@@ -186,7 +186,7 @@ async def explain(request: Request, error: QuorateError) -> JSONResponse:
 
 @app.get("/orders")
 async def on_list() -> dict[str, dict[str, int]]:
-    """The pieces of each order, by way."""
+    """Returns the quantity of each order, grouped by mode."""
     found: dict[str, dict[str, int]] = {way: {} for way in WAYS}
     async with local.engine.connect() as connection:
         for order, way, pieces in await connection.execute(text("SELECT id, way, pieces FROM orders")):

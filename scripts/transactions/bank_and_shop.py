@@ -1,7 +1,7 @@
-"""What the programs here share: a private PostgreSQL server with two databases, a cluster of three nodes, and a naive coordinator.
+"""The shared setup of these scripts: a private PostgreSQL server with two databases, a three-node cluster, and a naive coordinator.
 
-One table in each database, `account`, has a row with 1,000. When a transaction is prepared in the database `shop`, that takes a moment
-longer: so there is time to break something while `bank` has voted and `shop` has not.
+Each database has an `account` table with one row and a balance of 1,000. Preparing a transaction in the `shop` database is slowed down,
+which leaves time to inject a fault after `bank` has voted and before `shop` has.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from quorate.testkit.databases.servers import PostgreSQL, Server, running
 
 BALANCE = 1_000
 VOTE_S = 0.5
-"""How long `shop` takes for its vote."""
+"""How long `shop` takes to vote."""
 TABLE = f"""
     CREATE TABLE account(id INT PRIMARY KEY, balance INT NOT NULL CHECK (balance >= 0), held INT NOT NULL DEFAULT 0 CHECK (held >= 0));
     INSERT INTO account VALUES (1, {BALANCE})
@@ -26,12 +26,12 @@ SLOW_VOTE = f"""
     CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep({VOTE_S}); RETURN NULL; END';
     CREATE CONSTRAINT TRIGGER slow_vote AFTER UPDATE ON account DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION pause()
 """
-"""A deferred trigger is run by PREPARE TRANSACTION."""
+"""A deferred trigger that slows down PREPARE TRANSACTION."""
 UPDATE = "UPDATE account SET balance = balance + {} WHERE id = 1"
 
 
 async def naive_payment(bank: str, shop: str, cents: int, *, service_s: float = 0) -> None:
-    """Two-phase commit without anything that remembers: ask both, then tell both. `service_s`: what else it waits for before."""
+    """Runs two-phase commit without a log: prepares both branches and then commits both. It waits `service_s` seconds before preparing."""
     branches = {uuid.uuid4().hex: await asyncpg.connect(address) for address in (bank, shop)}
     for connection, change in zip(branches.values(), (-cents, cents)):
         await connection.execute(f"BEGIN; {UPDATE.format(change)}")
@@ -42,7 +42,7 @@ async def naive_payment(bank: str, shop: str, cents: int, *, service_s: float = 
 
 
 class BankAndShop:
-    """`bank` and `shop` are addresses for asyncpg; `url` gives SQLAlchemy's."""
+    """The databases and the cluster. `bank` and `shop` are URLs for asyncpg, and `url` returns a URL for SQLAlchemy."""
 
     def __init__(self, server: Server, cluster: LocalCluster) -> None:
         self.cluster = cluster
@@ -56,7 +56,7 @@ class BankAndShop:
         return self.url(database).replace("+asyncpg", "")
 
     async def execute(self, *statements: str, database: str = "postgres") -> None:
-        """Each for itself, past every transaction."""
+        """Runs each statement in autocommit mode, outside any global transaction."""
         connection = await asyncpg.connect(self._address(database))
         for statement in statements:
             await connection.execute(statement)
@@ -74,7 +74,7 @@ class BankAndShop:
         await self.execute(TABLE, SLOW_VOTE, database="shop")
 
     async def reset(self) -> None:
-        """End what is still prepared, as an operator would, and set both balances anew."""
+        """Rolls back any prepared transactions, as an operator would, and resets both balances."""
         for name in ("bank", "shop"):
             connection = await asyncpg.connect(self._address(name))
             for row in await connection.fetch("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
@@ -86,12 +86,12 @@ class BankAndShop:
         return await self.ask(f"SELECT count(*) FROM pg_prepared_xacts WHERE database = '{database}'")
 
     async def has_voted(self, database: str) -> None:
-        """Returns once a transaction is prepared there."""
+        """Waits until a transaction is prepared in the database."""
         while not await self.prepared_count(database):  # noqa: ASYNC110  (the event is in a database)
             await asyncio.sleep(0.01)
 
     async def cut_off(self, database: str) -> None:
-        """It takes no connections, and loses those that it has."""
+        """Makes the database refuse new connections, and terminates its existing ones."""
         end = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{database}'"
         await self.execute(f"ALTER DATABASE {database} ALLOW_CONNECTIONS false", end)
 
@@ -102,7 +102,7 @@ class BankAndShop:
         return await self.ask("SELECT balance FROM account", "bank"), await self.ask("SELECT balance FROM account", "shop")
 
     async def wait_for_row(self, patience_s: float) -> str:
-        """Another customer of the bank changes the same row: how long that takes."""
+        """Updates the bank's row as another customer, and returns how long that took."""
         connection = await asyncpg.connect(self.bank)
         began_s = time.perf_counter()
         try:
@@ -115,7 +115,7 @@ class BankAndShop:
 
 
 def run(about: str | None, program: Callable[[BankAndShop, float], Awaitable[None]], *, seconds: float) -> None:
-    """`seconds`: for how long the program waits or breaks something, unless the command line says otherwise."""
+    """Runs a script. `seconds` is the default duration of its wait or fault, which the command line can override."""
     options = demo.argument_parser(about, seconds=float(seconds)).parse_args()
 
     async def main() -> None:

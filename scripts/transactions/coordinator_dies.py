@@ -1,14 +1,15 @@
-"""The third problem of two-phase commit: its coordinator dies between the votes and the decision.
+"""The third problem of two-phase commit: the coordinator dies between the votes and the decision.
 
-A process pays. Once the database `bank` has voted, that process is killed with kill -9, and for Quorate also the node that leads the
-coordinator. Meanwhile another customer wants the same row. What it looks like:
+A process makes a payment. Once the `bank` database has voted, the process is killed with kill -9. For Quorate, the coordinator's leader
+node is killed too. Meanwhile, another customer tries to update the same row. Sample output:
 
     COORDINATOR  ANOTHER CUSTOMER WAITS  BANK   SHOP
     naive        longer than 10 s        1,000  1,000
     quorate      5.38 s                  1,000  1,000
 
-Nobody else knows what the naive coordinator has decided: its branches stay prepared, and their rows locked, until a person ends them. The
-other nodes have Quorate's log. They find that the process is gone and roll back, and any process that declares the databases does it there.
+Only the naive coordinator knew its decision, so its branches stay prepared and their rows stay locked until an operator ends them.
+Quorate's log survives on the other nodes. They detect that the process has died and decide to roll back, and any process that declares the
+databases applies that decision.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ def declare(tx: Coordinator, *urls: str) -> list[Database]:
 
 
 async def pay(endpoints: str, *urls: str) -> None:
-    """In the process that is killed. Without endpoints: naively."""
+    """Makes the payment, in the process that will be killed. Without endpoints, it uses the naive coordinator."""
     if not endpoints:
         await naive_payment(*urls, 100)
         return
@@ -55,7 +56,7 @@ async def coordinator_dies(setup: BankAndShop, seconds: float) -> None:
     rows = [("COORDINATOR", "ANOTHER CUSTOMER WAITS", "BANK", "SHOP")]
     for name, arguments in ("naive", ("", setup.bank, setup.shop)), ("quorate", (setup.cluster.endpoints, *urls)):
         await setup.reset()
-        async with tx:  # another process of the same service
+        async with tx:  # This stands in for another process of the same service.
             process = await asyncio.create_subprocess_exec(sys.executable, "-c", PAY, *arguments, cwd=Path(__file__).parent)
             await setup.has_voted("bank")
             process.kill()

@@ -1,15 +1,15 @@
-"""The first problem of two-phase commit: what a transaction has changed stays locked until all of it has ended.
+"""The first problem of two-phase commit: changed rows stay locked until the whole transaction has ended.
 
-A payment changes a row, then asks a service that takes its time. Meanwhile another customer wants the same row. What it looks like:
+A payment updates a row and then calls a slow service. Meanwhile, another customer tries to update the same row. Sample output:
 
-    PAYMENT        ANOTHER CUSTOMER WAITS  THE PAYMENT
-    naive          3.41 s                  committed
-    timeout=1      0.90 s                  rolled back
-    phases=3       0.00 s                  committed
-    a reservation  0.00 s                  committed
+    PAYMENT    ANOTHER CUSTOMER WAITS  OUTCOME
+    naive      3.41 s                  committed
+    timeout=1  0.90 s                  rolled back
+    phases=3   0.00 s                  committed
+    TCC        0.00 s                  committed
 
-The deadline bounds the wait. With three phases the row is only looked at first, and changed at the end. A reservation (TCC) commits at
-once, and leaves no lock behind.
+A timeout bounds the wait. With three phases, the row is only checked at first and is updated at the end. A TCC action commits immediately
+and holds no lock afterwards.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from quorate.transactions import Coordinator, RolledBack, Transaction
 
 DEADLINE_S = 1
 BEGINNING_S = 0.1
-"""Until the payment has changed the row."""
+"""The time that the payment needs to update the row."""
 
 
 async def add(session: AsyncSession, cents: int) -> None:
@@ -47,13 +47,13 @@ async def long_locks(setup: BankAndShop, seconds: float) -> None:
             await action(-100)
             await asyncio.sleep(seconds)
 
-    rows = [("PAYMENT", "ANOTHER CUSTOMER WAITS", "THE PAYMENT")]
+    rows = [("PAYMENT", "ANOTHER CUSTOMER WAITS", "OUTCOME")]
     async with tx:
         for name, payment in {
             "naive": lambda: naive_payment(setup.bank, setup.shop, 100, service_s=seconds),
             f"timeout={DEADLINE_S}": lambda: pay(tx.begin(timeout=DEADLINE_S), change),
             "phases=3": lambda: pay(tx.begin(phases=3), change),
-            "a reservation": lambda: pay(tx.begin(), reserve),
+            "TCC": lambda: pay(tx.begin(), reserve),
         }.items():
             paying = asyncio.create_task(payment())
             await asyncio.sleep(BEGINNING_S)

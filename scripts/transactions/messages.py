@@ -1,16 +1,16 @@
-"""What messages cost, beside plain writes to the same cluster of three nodes.
+"""Measures the throughput of messages, compared with plain writes to the same three-node cluster.
 
-    LOAD          A SECOND  OF THE WRITES
-    writes          14,000
-    sent            12,000           0.85
+    LOAD       PER SECOND  RATIO TO WRITES
+    writes         14,000
+    sent           12,000             0.85
     ...
 
-    writes      one key each
-    sent        messages outside of transactions
-    decided     the topics alone: a message is stored, invisible, and then its transaction is decided
-    alone       whole transactions that have only a message
-    half        whole transactions of a message and a database in memory, whose commit decides
-    consumed    the same messages by one consumer, each `done`
+    writes      single-key writes
+    sent        messages outside transactions
+    decided     the broker alone: a half message is stored, and then its transaction is decided
+    alone       complete transactions that contain only a message
+    half        complete transactions with a message and an in-memory database whose commit decides
+    consumed    the sent messages, received and acknowledged by one consumer
 
 Usage: python scripts/transactions/messages.py [IN_FLIGHT] [SECONDS] [ROUNDS]
 """
@@ -102,12 +102,12 @@ async def measure(endpoints: str, in_flight: int, lasts_s: float, rounds: int) -
                 for name, load in loads.items():
                     driver = await closed_loop.measure(iter(load, None), in_flight, lasts_s, warm_s=WARM_S)
                     found[name].append(driver.rate())
-                available = min(CONSUMED, round(sum(found["sent"]) * lasts_s))  # a consumer that wanted more would wait forever
+                available = min(CONSUMED, round(sum(found["sent"]) * lasts_s))  # Waiting for more would block forever.
                 found["consumed"].append(await consume(tx, f"round{round_}", available))
-        print(f"{'LOAD':10} {'A SECOND':>10} {'OF THE WRITES':>15}")
+        print(f"{'LOAD':10} {'PER SECOND':>10} {'RATIO TO WRITES':>16}")
         for name, rates in found.items():
             part = median(each / writes for each, writes in zip(rates, found["writes"]))
-            print(f"{name:10} {median(rates):10,.0f} {part:15.2f}")
+            print(f"{name:10} {median(rates):10,.0f} {part:16.2f}")
 
 
 async def consume(tx: Coordinator, group: str, wanted: int) -> float:

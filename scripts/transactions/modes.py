@@ -1,16 +1,16 @@
-"""What the modes of transactions promise, measured.
+"""Measures the guarantees of each transaction mode.
 
-The same payment in each: 100 leave the bank, then another service takes 0.2 s, then 100 arrive at the shop. What it looks like:
+Every mode runs the same payment: it debits 100 at the bank, calls a service that takes 0.2 s, and credits 100 at the shop. Sample output:
 
     MODE             OTHERS WAIT  WRONG TOTAL  REFUSED  CUT OFF
     no coordination  37 ms        209 ms       1,900    16 ms
     two phases       256 ms       0 ms         2,000    1,038 ms
     ...
 
-    OTHERS WAIT   the longest time that another customer waits who changes the same row, or key, at the bank
-    WRONG TOTAL   for how long whoever reads both balances finds another total than 2,000
-    REFUSED       the total in the end, if the shop refuses; with messages the rest waits for somebody who looks at it
-    CUT OFF       as OTHERS WAIT, but most nodes of the cluster stand still for a second meanwhile
+    OTHERS WAIT   the longest wait of another customer who updates the same row or key at the bank
+    WRONG TOTAL   how long a reader of both balances sees a total other than 2,000
+    REFUSED       the final total if the shop refuses the credit; with messages, an operator has to deal with the difference
+    CUT OFF       the same as OTHERS WAIT, but with a majority of the nodes paused for one second
 """
 
 import asyncio
@@ -40,40 +40,40 @@ from quorate.transactions import Coordinator, Database, Refused, RolledBack
 
 ACCOUNT, CENTS = 1, 100
 TOO_FEW = -2 * BALANCE
-"""The shop refuses to have less than nothing."""
+"""A credit that the shop refuses, because its balance would become negative."""
 SERVICE_S = 0.2
 Service = Callable[[], Awaitable[None]]
 
 
 class Payments(ABC):
-    """Where the two balances are."""
+    """Stores the two balances and makes payments in one mode."""
 
     pause_s = 0.002
-    """Between two visits of the other customer."""
+    """The delay between two updates by the other customer."""
 
     @abstractmethod
     async def reset(self) -> None: ...
 
     @abstractmethod
     async def visit(self) -> None:
-        """Of the other customer."""
+        """Updates the bank's balance as the other customer."""
 
     @abstractmethod
     async def total(self) -> int: ...
 
     @abstractmethod
     async def pay(self, service: Service, arriving: int) -> None:
-        """Takes CENTS from the bank, awaits the slow service, and gives `arriving` to the shop."""
+        """Debits CENTS at the bank, awaits the slow service, and credits `arriving` at the shop."""
 
 
 class InDatabases(Payments):
-    """Rows in two databases, which one kind of the comparison's transfers changes."""
+    """Keeps the balances in two databases, and updates them with one of the comparison's `Transfers` classes."""
 
     def __init__(self, transfers: Transfers) -> None:
         self._transfers = transfers
 
     async def _execute(self, database: Database, statement: str) -> int:
-        """Runs the statement outside of any distributed transaction, so that it does not wait for the global locks of AT mode."""
+        """Runs the statement outside any global transaction, so that it does not wait for the global locks of AT mode."""
         async with database.engine.begin() as connection:
             return int(await connection.scalar(text(statement)))
 
@@ -85,7 +85,7 @@ class InDatabases(Payments):
         await self._execute(self._transfers.bank, "UPDATE account SET balance = balance RETURNING id")
 
     async def total(self) -> int:
-        """Counts reserved money too, because it still belongs to the bank's customer."""
+        """Returns the total, including reserved money, which still belongs to the bank's customer."""
         databases = self._transfers.bank, self._transfers.shop
         return sum(await asyncio.gather(*(self._execute(database, "SELECT balance + held FROM account") for database in databases)))
 
@@ -97,7 +97,7 @@ class InDatabases(Payments):
 
 
 class ByMessage(InDatabases):
-    """One local transaction sends a message, whose consumer awaits the service and then changes the shop's row."""
+    """Sends a message in one local transaction. Its consumer awaits the service and then updates the shop's row."""
 
     async def pay(self, service: Service, arriving: int) -> None:
         transfers, topic = self._transfers, f"payments of {arriving} at {time.monotonic()}"
@@ -112,9 +112,9 @@ class ByMessage(InDatabases):
 
 
 class InGroups(Payments):
-    """A key in each of two groups of the cluster."""
+    """Keeps the balances as keys in two groups of the cluster."""
 
-    pause_s = 0.5  # each visit makes a payment that has read the key begin again
+    pause_s = 0.5  # Each update forces a payment that has read the key to retry.
 
     def __init__(self, tx: Coordinator, setup: BankAndShop, running: AsyncExitStack) -> None:
         self._tx = tx
@@ -129,7 +129,7 @@ class InGroups(Payments):
             await group.put("balance", str(BALANCE))
 
     async def visit(self) -> None:
-        """Reads the balance and writes it again, unless somebody has changed it meanwhile."""
+        """Reads the balance and writes it back with compare-and-swap."""
         item, is_written = await self._groups[0].get("balance"), False
         while item is not None and not is_written:
             is_written, _, item = await self._groups[0].compare_and_swap("balance", expected=item.mod_revision, value=item.value)
@@ -141,7 +141,7 @@ class InGroups(Payments):
     async def pay(self, service: Service, arriving: int) -> None:
         is_paid = False
         while not is_paid:
-            with suppress(RolledBack):  # others have changed what it had read
+            with suppress(RolledBack):  # Another client has changed a key that the transaction read.
                 async with self._tx.begin():
                     await self._add(0, -CENTS)
                     await service()
@@ -152,12 +152,12 @@ class InGroups(Payments):
         item = await self._keys[index].get("balance")
         balance = int(item.text if item is not None else 0) + cents
         if balance < 0:
-            raise Refused("less than nothing")
+            raise Refused("the balance would become negative")
         await self._keys[index].put("balance", str(balance))
 
 
 async def observe(payments: Payments, service: Service, arriving: int = CENTS) -> tuple[float, float]:
-    """Makes one payment. Returns the longest wait of another customer, and for how long readers found a wrong total, both in ms."""
+    """Makes one payment. Returns the other customer's longest wait and the time for which readers saw a wrong total, both in ms."""
     visits, readings = Driver(), Driver()
     wrong: list[bool] = []
 
@@ -185,7 +185,7 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
         await asyncio.sleep(SERVICE_S)
 
     def service_while_cut_off() -> Service:
-        """Once, however often the payment is begun."""
+        """Returns a service that pauses a majority of the nodes on its first call only, even if the payment is retried."""
         to_stop = list(setup.cluster.names[:2])
 
         async def cut_off() -> None:
@@ -204,7 +204,7 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
             "two phases": InDatabases(TwoPhases(tx, *urls)),
             "three phases": InDatabases(ThreePhases(tx, *urls)),
             "keys": InGroups(tx, setup, running),
-            "undone SQL (AT)": InDatabases(Undone(tx, *urls)),
+            "AT mode": InDatabases(Undone(tx, *urls)),
             "reservations (TCC)": InDatabases(Reserved(tx, *urls)),
             "steps (saga)": InDatabases(Steps(tx, *urls)),
             "messages": ByMessage(WithMessages(tx, *urls)),
@@ -212,7 +212,7 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
         await running.enter_async_context(tx)
         rows = [("MODE", "OTHERS WAIT", "WRONG TOTAL", "REFUSED", "CUT OFF")]
         for name, payments in all_payments.items():
-            await observe(payments, service)  # opens connections
+            await observe(payments, service)  # This warms up the connections.
             waited_ms, wrong_ms = await observe(payments, service)
             await observe(payments, service, TOO_FEW)
             total = await payments.total()

@@ -1,13 +1,13 @@
-"""How fast messages leave a local message table, on a private PostgreSQL server with fsync. What it looks like:
+"""Measures the throughput and latency of the outbox on a private PostgreSQL server with fsync enabled. Sample output:
 
-    a backlog of 30,000 messages    6,604 a second
-    sent and published at once      707 a second
+    a backlog of 30,000 messages    6,604 per second
+    concurrent send and publish     707 per second
     delay, same process             p50 4.0 ms, p99 6.4 ms
     delay, another process          p50 5.4 ms, p99 7.5 ms
 
-The consumer is an async function that counts. Senders and relay share one process and one event loop, so that the second figure includes
-the work of the 16 senders, each with one message in a transaction. The delay is from the end of the commit to the call of the consumer,
-while nothing else happens.
+The consumer is an async function that counts messages. The senders and the relay share one process and one event loop, so the second figure
+includes the work of the 16 senders, which each send one message per transaction. The delay is measured from the end of the commit to the
+call of the consumer, on an otherwise idle system.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from quorate.transactions.sql.connections import Connections
 
 BACKLOG = 30_000
 PER_TRANSACTION = 500
-"""Of the backlog, which is written before the clock starts."""
+"""The number of messages per transaction in the backlog, which is written before the measurement starts."""
 SENDERS = 16
 SENT = 10_000
 DELAYS = 300
@@ -56,7 +56,7 @@ class Consumer:
 
 @asynccontextmanager
 async def program(url: str, consumer: Consumer | None = None) -> AsyncIterator[Outbox]:
-    """One that relays, if it has a consumer."""
+    """Yields a running outbox, which has a relay only if a consumer is given."""
     shop = Connections("shop", url)
     outbox = Outbox(shop, consumer and consumer.publish, RelaySettings(attempts=20, lease_s=60, pause_s_max=60))
     await outbox.start()
@@ -79,7 +79,7 @@ async def backlog(url: str) -> None:
     began = time.perf_counter()
     async with program(url, consumer):
         await consumer.until(BACKLOG)
-        tell(f"a backlog of {BACKLOG:,} messages", f"{BACKLOG / (time.perf_counter() - began):,.0f} a second")
+        tell(f"a backlog of {BACKLOG:,} messages", f"{BACKLOG / (time.perf_counter() - began):,.0f} per second")
 
 
 async def at_once(url: str) -> None:
@@ -88,7 +88,7 @@ async def at_once(url: str) -> None:
         began = time.perf_counter()
         await closed_loop.measure((send(outbox) for _ in range(SENT)), SENDERS)
         await consumer.until(SENT)
-        tell("sent and published at once", f"{SENT / (time.perf_counter() - began):,.0f} a second")
+        tell("concurrent send and publish", f"{SENT / (time.perf_counter() - began):,.0f} per second")
 
 
 async def delay(outbox: Outbox, consumer: Consumer, where: str) -> None:

@@ -1,15 +1,15 @@
-"""The second problem of two-phase commit: a participant that has voted yes and is away when it is to commit.
+"""The second problem of two-phase commit: a participant votes yes and is then unavailable in phase two.
 
-The database `bank` votes, and then takes no connections for a while. The other one, `shop`, commits. What it looks like, some time after
-`bank` is back:
+The `bank` database votes and then refuses connections for a while. The `shop` database commits. Sample output, some time after `bank` has
+recovered:
 
     COORDINATOR  BANK   SHOP   PREPARED IN BANK
     before       1,000  1,000  0
     naive        1,000  1,100  1
     quorate      900    1,100  0
 
-The naive coordinator met an error in its second phase, and nobody goes on from there: 100 too much, and a locked row. Quorate's decision is
-in the log: whichever process can reach the database carries it out.
+The naive coordinator gets an error in phase two and never retries, which leaves a surplus of 100 and a locked row. Quorate's decision is in
+the log, so any process that can reach the database applies it.
 """
 
 import asyncio

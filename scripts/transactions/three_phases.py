@@ -1,8 +1,9 @@
-"""Three-phase commit against two-phase commit, in virtual time: no servers are needed.
+"""Compares three-phase commit with two-phase commit in virtual time, without any servers.
 
-Three participants have voted yes when their coordinator dies. With two phases they hold their locks until somebody mends it. With three
-they agree among themselves. But if the network parts them as well, they can decide differently; and if only a majority may decide, the
-others wait again. That is why Quorate's transactions, with two phases or three, ask a replicated log.
+Three participants have voted yes when their coordinator dies. With two phases, they hold their locks until the coordinator is restored.
+With three phases, they reach a decision among themselves. If the network is also partitioned, however, they can decide differently. If only
+a majority may decide, the minority is blocked again. This is why Quorate's transactions use a replicated log, with either two or three
+phases.
 
     python scripts/transactions/three_phases.py
 """
@@ -24,7 +25,7 @@ def crash_and_part(world: World) -> None:
 
 
 def show(title: str, phases: int, point: str, act: Callable[[World], None], *, needs_majority: bool = False) -> None:
-    """One transaction; `act` happens when the coordinator passes `point`."""
+    """Runs one transaction and prints its events. `act` is called when the coordinator reaches `point`."""
     world = World(NAMES, phases=phases, needs_majority=needs_majority)
     world.coordinator.on_point = lambda passed: act(world) if passed == point else None
     world.coordinator.begin()
@@ -40,6 +41,6 @@ def show(title: str, phases: int, point: str, act: Callable[[World], None], *, n
 
 if __name__ == "__main__":
     show("Two phases, the coordinator dies after the votes", 2, "asked c", crash)
-    show("Three phases, the same", 3, "asked c", crash)
-    show("Three phases, and the network parts a from the others", 3, "pre-committed a", crash_and_part)
+    show("Three phases, the coordinator dies after the votes", 3, "asked c", crash)
+    show("Three phases, and a network partition separates a from the others", 3, "pre-committed a", crash_and_part)
     show("The same, but only a majority may decide", 3, "pre-committed a", crash_and_part, needs_majority=True)

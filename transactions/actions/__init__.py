@@ -1,1 +1,1 @@
-"""TCC and saga actions: functions that are confirmed, cancelled or compensated by other functions."""
+"""TCC actions and saga steps: functions that are confirmed, cancelled or compensated by other functions."""

@@ -1,9 +1,12 @@
-"""Actions: functions that are branches. What they do is confirmed or taken back by other functions, called by name with the same
-arguments, by any process that has declared them.
+"""Actions: functions that run as branches of a global transaction.
 
-In a database with `mode="local"` each runs in one local transaction, once, whatever comes twice or late (TCC). In one with `mode="xa"` it
-works in the transaction's own branch there. Without a database its effect is outside (saga): `Refused` is a definite no; after any other
-error nobody knows, so it is asked again, and taken back if the transaction is rolled back.
+The log stores the name and the arguments of each call, so any process that has declared the action can confirm or compensate it.
+
+- In a database with `mode="local"`, an action is a TCC action. Each phase runs in one local transaction and takes effect once, even if
+  calls are duplicated or arrive late.
+- In a database with `mode="xa"`, an action runs in the transaction's branch in that database.
+- Without a database, an action is a saga step with an external effect. `Refused` means that the step had no effect. After any other error
+  the outcome is unknown, so the step is retried, and it is compensated if the transaction is rolled back.
 """
 
 import asyncio
@@ -32,26 +35,36 @@ H = TypeVar("H", bound=Handler)
 OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
 ATTEMPTS = 5
-"""At a function whose outcome is unknown, before its transaction is rolled back."""
+"""The maximum number of attempts at a saga step whose outcome is unknown. After that, the transaction is rolled back."""
 BACKOFF_S = Backoff(0.2, 2.0)
 FINISH_S = 30.0
-"""A confirm or cancel that takes longer is interrupted, and called again later: whoever decided waits for it, and so may other branches."""
+"""The timeout of a confirm or cancel handler, which is then retried later. The deciding process, and possibly other branches, wait for the
+handler.
+"""
 
 _branch: ContextVar[BranchId | None] = ContextVar("quorate_branch", default=None)
 
 
 def branch_key() -> str:
-    """Inside an action: a text that is the same whenever this very call is repeated, and never for another call. Services that take an
-    idempotency key want it."""
+    """Returns the idempotency key of the current call of a saga step.
+
+    Pass the key to external services that accept an idempotency key.
+
+    Returns:
+        A string that is the same for every retry of the call and in its confirm and cancel handlers, and different for every other call.
+
+    Raises:
+        BadRequest: If it is called outside a saga step or its handlers.
+    """
     branch = _branch.get()
     if branch is None:
-        raise BadRequest("there is a key only inside an action")
+        raise BadRequest("branch_key() must be called inside a saga step or one of its handlers")
     return str(branch)
 
 
 @contextmanager
 def _key_of(branch: BranchId) -> Iterator[None]:
-    """What `branch_key` gives meanwhile."""
+    """Sets the value that `branch_key` returns for the duration of the block."""
     token = _branch.set(branch)
     try:
         yield
@@ -60,20 +73,20 @@ def _key_of(branch: BranchId) -> Iterator[None]:
 
 
 def unpacked(arguments: bytes) -> tuple[list[object], dict[str, object]]:
-    """What the log has kept of a call."""
+    """Decodes the positional and keyword arguments that the log stores for a call."""
     args, kwargs = unpackb(arguments, strict_map_key=False)
     return args, kwargs
 
 
 class Action(ABC, Generic[P, T]):
-    """A declared function. Calling it inside `begin` makes a branch."""
+    """A declared function. Calling it inside a transaction creates a branch."""
 
     _takes_session = True
-    """Whether the action and its handlers receive an AsyncSession as their first argument."""
+    """True if the action and its handlers receive an AsyncSession as their first argument."""
 
     def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], Participation]) -> None:
         self.name = name
-        """Under which the log knows it: "book", or "shop.reserve" for one of the database shop."""
+        """The name in the log, for example "book", or "shop.reserve" for an action of the database "shop"."""
         self._function: Function[T] = Function(function, role=f"action {name}", takes_session=self._takes_session)
         self._current = current
 
@@ -87,13 +100,13 @@ class Action(ABC, Generic[P, T]):
         return Function(handler, role=f"the {kind} handler of {self.name}", takes_session=self._takes_session)
 
     def described(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> str:
-        """A call as people write it."""
+        """Formats a call in Python syntax, for use in error messages."""
         parts = [*(f"{value!r:.40}" for value in args), *(f"{name}={value!r:.40}" for name, value in kwargs.items())]
         return f"{self.name}({', '.join(parts)})"
 
 
 class UndoableAction(Action[P, T], Finisher):
-    """Takes effect at once. The log keeps its arguments for what comes after it."""
+    """An action that takes effect immediately. The log stores its arguments for the confirm and cancel handlers."""
 
     def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], Participation]) -> None:
         super().__init__(name, function, current)
@@ -105,12 +118,12 @@ class UndoableAction(Action[P, T], Finisher):
         return self._cancel is not None
 
     def confirm(self, handler: H) -> H:
-        """Declare what uses a reservation, once all of the transaction is committed."""
+        """Declares the confirm handler, which runs after the transaction has been committed. Use it as a decorator."""
         self._confirm = self._handler("confirm", handler)
         return handler
 
     def cancel(self, handler: H) -> H:
-        """Declare what takes the action back."""
+        """Declares the cancel handler, which compensates the action after a rollback. Use it as a decorator."""
         self._cancel = self._handler("cancel", handler)
         return handler
 
@@ -121,7 +134,7 @@ class UndoableAction(Action[P, T], Finisher):
         except TimeoutError as error:
             if not isinstance(error.__cause__, asyncio.CancelledError):
                 raise
-            raise Unavailable(f"the {'confirm' if commit else 'cancel'} of {self.name} timed out (its limit is {FINISH_S:g} s)") from error
+            raise Unavailable(f"the {'confirm' if commit else 'cancel'} handler of {self.name} timed out after {FINISH_S:g} s") from error
 
     @abstractmethod
     async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
@@ -130,8 +143,11 @@ class UndoableAction(Action[P, T], Finisher):
     async def _register(
         self, transaction: Participation, args: tuple[object, ...], kwargs: Mapping[str, object], *, resource: str = ""
     ) -> BranchId:
-        """A call that cannot even be registered fails the transaction, as one that was made: its program may catch the error and go on."""
-        transaction.check_open()  # outside: after a step that cannot be taken back, to commit is better than to roll back
+        """Registers the call as a branch. A failure here fails the transaction, because the application may catch the error and
+        continue.
+        """
+        # This is outside the `try` because, after a step without a compensation, a commit is better than a rollback.
+        transaction.check_open()
         try:
             return await transaction.register_action(self.name, self._packed(args, kwargs), resource=resource)
         except BaseException as error:
@@ -145,13 +161,14 @@ class UndoableAction(Action[P, T], Finisher):
             unpacked(packed)
         except (TypeError, ValueError, OverflowError) as error:
             raise BadRequest(
-                f"{self.name}: the log keeps its arguments, so they can be numbers, text, bytes, booleans, None, lists and dicts: {error}"
+                f"the arguments of {self.name} are stored in the log, so they must be numbers, strings, bytes, booleans, None, "
+                f"lists or dicts: {error}"
             ) from None
         return packed
 
 
 class Step(UndoableAction[P, T]):
-    """Of a saga: no database."""
+    """A saga step: an action whose effect is outside any declared database."""
 
     _takes_session = False
 
@@ -159,8 +176,8 @@ class Step(UndoableAction[P, T]):
         transaction = self._current()
         if self._cancel is None and transaction.phases == 3:
             refusal = BadRequest(
-                f"{self.name} cannot be taken back, and with three phases databases may still refuse after it: "
-                f"declare `@{self.name}.cancel`, or begin with phases=2"
+                f"{self.name} has no compensation, and with phases=3 a database may still vote no after it has run; declare "
+                f"`@{self.name}.cancel`, or use phases=2"
             )
             transaction.fail(refusal)
             raise refusal
@@ -176,7 +193,7 @@ class Step(UndoableAction[P, T]):
         return result
 
     async def _call(self, transaction: Participation, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
-        """Again, as long as nobody knows whether it was done."""
+        """Calls the function, and retries it while its outcome is unknown."""
         attempt = 1
         while True:
             try:
@@ -186,7 +203,7 @@ class Step(UndoableAction[P, T]):
                 if isinstance(error, Refused) and attempt == 1:
                     transaction.did_not_happen(branch.branch)
                     raise
-                # A no to a later attempt does not tell what an earlier one did: the seat may be taken by that.
+                # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
                 if isinstance(error, Refused) or attempt == ATTEMPTS:
                     transaction.fail(error)
                     raise
@@ -204,7 +221,7 @@ class Step(UndoableAction[P, T]):
 
 
 class Reservation(UndoableAction[P, T]):
-    """Try, confirm and cancel in a database, each in a local transaction of its own (TCC)."""
+    """A TCC action. Its try, confirm and cancel phases each run in a separate local transaction."""
 
     def __init__(
         self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], Participation], resource: LocalResource
@@ -215,7 +232,9 @@ class Reservation(UndoableAction[P, T]):
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         transaction = self._current()
         if self._cancel is None:
-            missing = BadRequest(f"{self.name} commits at once: declare with `@{self._function.name}.cancel` what takes it back")
+            missing = BadRequest(
+                f"{self.name} commits immediately, so it needs a cancel handler; declare one with `@{self._function.name}.cancel`"
+            )
             transaction.fail(missing)
             raise missing
         branch = await self._register(transaction, args, kwargs, resource=self.name.partition(".")[0])
@@ -228,7 +247,7 @@ class Reservation(UndoableAction[P, T]):
         except BaseException as error:
             transaction.fail(error)
             raise
-        assert done is not None, f"{branch} is new, so it cannot have been done before"
+        assert done is not None, f"{branch} is new, so its try phase cannot have run before"
         return done[0]
 
     async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
@@ -244,8 +263,10 @@ class Reservation(UndoableAction[P, T]):
 
 
 class PreparedAction(Action[P, T]):
-    """Works in the transaction's branch of a database that prepares (2PC). With three phases it is only checked at first, without a lock,
-    and run at the end of the block, so it gives nothing back."""
+    """An action that runs in the transaction's XA branch of a database.
+
+    With three phases, the action is first checked without taking locks. It runs at the end of the block, so the call returns None.
+    """
 
     def __init__(
         self,
@@ -261,7 +282,7 @@ class PreparedAction(Action[P, T]):
         self._check: Function[object] | None = None
 
     def check(self, handler: H) -> H:
-        """Declare what answers, before anything is locked, whether the action can be done: true or false."""
+        """Declares the check handler, which returns whether the action can succeed. The handler runs before anything is locked."""
         self._check = self._handler("check", handler)
         return handler
 
@@ -282,4 +303,4 @@ class PreparedAction(Action[P, T]):
             return
         async with self._reading_session() as session:
             if not await self._check(session, *args, **kwargs):
-                raise RolledBack(f"{self.described(args, kwargs)} cannot be done: {self._check.name} says no")
+                raise RolledBack(f"the check of {self.described(args, kwargs)} failed: {self._check.name} returned false")

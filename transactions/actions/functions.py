@@ -1,7 +1,7 @@
 """Calls the functions that an application declares: actions, their confirm, cancel and check handlers, and publishers.
 
-The invariant: when a call ends, by a result, an error or a cancellation, the function is no longer running. Nothing that follows the call,
-such as a compensation or a retry, can therefore overtake it.
+Invariant: once a call has returned, raised or been cancelled, the function is no longer running. A later compensation or retry therefore
+cannot overtake it.
 """
 
 import asyncio
@@ -20,28 +20,30 @@ from quorate.errors import BadRequest
 T = TypeVar("T")
 
 THREAD_COUNT_MAX = 32
-"""Concurrent calls of one synchronous function. Each function has its own threads, so a slow one delays neither other functions nor the
-event loop's default executor, which resolves host names."""
+"""The maximum number of concurrent calls of one synchronous function. Each function has its own threads, so a slow function delays neither
+other functions nor the event loop's default executor, which resolves host names.
+"""
 NO_LOOP_MESSAGES = ("no running event loop", "There is no current event loop")
-"""How asyncio's RuntimeError begins when a task or a future is created in a worker thread."""
+"""The prefixes of the RuntimeError messages that asyncio raises when a task or a future is created in a worker thread."""
 LOOP_NAMES = frozenset({"create_task", "ensure_future", "gather", "get_event_loop", "get_running_loop", "shield", "wrap_future"})
-"""Functions of asyncio that work only in the thread of the event loop."""
+"""The asyncio functions that work only in the event loop's thread."""
 BLOCKING_NAMES = frozenset({"run", "run_coroutine_threadsafe", "run_until_complete"})
-"""Functions of asyncio that show that their caller is meant for another thread."""
+"""The asyncio functions whose use shows that the caller is meant to run in another thread."""
 PLAIN_VALUE_OPERATIONS = ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "BINARY_OP", "UNARY_", "BUILD_", "FORMAT_")
 """Prefixes of the bytecode operations whose result is not awaitable."""
 
 
 class Function(Generic[T]):
-    """An application's callable, wrapped so that it can always be awaited.
+    """Wraps an application's callable so that it can always be awaited.
 
     An `async def` runs on the event loop, as does a function that creates tasks or futures, such as `lambda: asyncio.gather(...)`. Any
-    other callable runs in a worker thread, with a copy of the caller's context variables. If it returns an awaitable, as
-    `lambda: send(message)` does, that is awaited, and later calls skip the thread.
+    other callable runs in a worker thread, with a copy of the caller's context variables. If it returns an awaitable, as `lambda:
+    send(message)` does, the result is awaited, and later calls skip the thread.
 
-    `role` names the callable in errors, for example "the cancel handler of book". With `takes_session` the callable receives an
-    AsyncSession, which a thread cannot use. Raises BadRequest for a value that is not callable, for a generator function, and for a
-    synchronous function that would receive a session."""
+    `role` names the callable in errors, for example "the cancel handler of book". With `takes_session`, the callable receives an
+    AsyncSession, which cannot be used from a thread. The constructor raises BadRequest for a value that is not callable, for a generator
+    function, and for a synchronous function that would receive a session.
+    """
 
     def __init__(self, function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> None:
         if not callable(function):
@@ -51,7 +53,7 @@ class Function(Generic[T]):
         self._role = role
         self._takes_session = takes_session
         self._refusal = ""
-        """Why the function is not called any more, once a call has shown that it cannot work."""
+        """The error message for all further calls, set once a call has shown that the function cannot work."""
         target = _target(function)
         if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
             raise BadRequest(self._generator_message())
@@ -63,7 +65,7 @@ class Function(Generic[T]):
 
     @property
     def runs_in_thread(self) -> bool:
-        """Whether the next call begins in a worker thread."""
+        """True if the next call starts in a worker thread."""
         return not self._runs_on_loop
 
     async def __call__(self, /, *args: object, **kwargs: object) -> T:
@@ -71,8 +73,11 @@ class Function(Generic[T]):
         return await self.call(args, kwargs)
 
     async def call(self, args: "tuple[object, ...] | list[object]", kwargs: dict[str, object], *, timeout_s: float | None = None) -> T:
-        """Like calling the object, but raises TimeoutError if the asynchronous part takes longer than `timeout_s`. Time in a thread is not
-        limited: the call has to wait for the thread anyway, and discarding its result would only cause a second call."""
+        """Calls the function, and raises TimeoutError if the asynchronous part takes longer than `timeout_s`.
+
+        Time spent in a thread is not limited. The call has to wait for the thread anyway, and discarding the result would only cause a
+        second call.
+        """
         if self._refusal:
             raise BadRequest(self._refusal)
         call = partial(self._function, *args, **kwargs)
@@ -113,7 +118,7 @@ class Function(Generic[T]):
         try:
             return future.result()
         except RuntimeError as error:
-            if str(error).startswith(NO_LOOP_MESSAGES):  # The attempt has failed like any other, but the caller's retry can succeed.
+            if str(error).startswith(NO_LOOP_MESSAGES):  # This attempt fails, but a retry will run on the event loop.
                 self._runs_on_loop = True
             raise
 
@@ -143,13 +148,16 @@ def _target(function: Callable[..., object]) -> Callable[..., Any]:
 
 
 def _uses_event_loop(function: Callable[..., object]) -> bool:
-    """True if the function's own code names something that needs the running event loop."""
+    """Returns True if the function's own code refers to a name that needs the running event loop."""
     names = set(getattr(getattr(function, "__code__", None), "co_names", ()))
     return bool("run_in_executor" in names or ("asyncio" in names and names & LOOP_NAMES)) and not names & BLOCKING_NAMES
 
 
 def _returns_only_plain_values(function: Callable[..., object]) -> bool:
-    """True if the bytecode shows that the function never returns an awaitable. `def cancel(session): return release(session)` may."""
+    """Returns True if the bytecode proves that the function never returns an awaitable.
+
+    It returns False for `def cancel(session): return release(session)`, because the result of that call may be awaitable.
+    """
     code = getattr(function, "__code__", None)
     return code is not None and all(
         previous.opname.startswith(PLAIN_VALUE_OPERATIONS) and not instruction.is_jump_target
@@ -159,6 +167,6 @@ def _returns_only_plain_values(function: Callable[..., object]) -> bool:
 
 
 def _call_and_wait(call: Callable[[], object]) -> object:
-    """A function that returns a `concurrent.futures.Future`, as some broker clients do, has finished only when that future has."""
+    """Calls the function. If the result is a `concurrent.futures.Future`, as with some broker clients, it also waits for that future."""
     result = call()
     return result.result() if isinstance(result, Future) else result

@@ -1,4 +1,4 @@
-"""`Coordinator`, the application's client of the replicated coordinator. It starts what runs in the background, and delegates."""
+"""`Coordinator`, the application's client of the replicated coordinator. It starts the background tasks and delegates the rest."""
 
 import asyncio
 import os
@@ -42,15 +42,36 @@ T = TypeVar("T")
 S = TypeVar("S", bound="AsyncSession")
 
 TIMEOUT_S = 30.0
-"""Of a transaction that names none."""
+"""The default timeout of a transaction."""
 DATA = "./.quorate"
 
 
 class Coordinator:
-    """Declare databases and actions, then `async with` it. `endpoints` are those of a cluster, or a Client of one. Without either, the
-    coordinator runs in this process, and keeps its log in `data`.
+    """The application's entry point for distributed transactions.
 
-    Every process that declares a database or an action also finishes what other processes have left there."""
+    Declare databases and actions first, and then enter the coordinator with `async with`. A process that declares a database or an action
+    also finishes the branches that other processes have left unfinished there.
+
+    Args:
+        endpoints: The client addresses of a cluster, or a `Client` that is connected to one. If this is None, an embedded coordinator runs
+            in this process.
+        data: The directory for the log of an embedded coordinator. Only one process can use it at a time.
+        make_id: A function that returns the given number of random bytes as hexadecimal digits. Tests can replace it to get reproducible
+            ids.
+
+    Example:
+        ```python
+        coordinator = Coordinator("127.0.0.1:7001")
+        bank = coordinator.database("bank", "postgresql+asyncpg://...", mode="xa")
+        shop = coordinator.database("shop", "mariadb+asyncmy://...", mode="xa")
+
+        async with coordinator, coordinator.begin(timeout=10):
+            async with bank.session() as session:
+                await session.execute(debit)
+            async with shop.session() as session:
+                await session.execute(credit)
+        ```
+    """
 
     def __init__(
         self,
@@ -90,29 +111,62 @@ class Coordinator:
         mode: Literal["xa", "at", "local"],
         sessionmaker: "Callable[..., AsyncSession] | None" = None,
     ) -> "Database[AsyncSession]":
-        """Declares a database under a name that is the same in every process. Raises BadRequest if the declaration cannot work.
+        """Declares a database that takes part in transactions.
 
-        `url` is a URL, an AsyncEngine, or an async_sessionmaker that is bound to one. `sessionmaker` is an async_sessionmaker or a subclass
-        of AsyncSession, from which the sessions of this database get their class and options.
+        The mode determines how the database takes part:
 
-        With `mode="xa"`, sessions and actions are prepared and wait for the decision (2PC). With `mode="at"`, sessions commit at once and
-        are undone from row images. With `mode="local"`, actions commit at once and are confirmed or cancelled later (TCC), or a single
-        session commits together with messages."""
+        - `"xa"`: Sessions and actions are prepared and then wait for the decision (two-phase commit).
+        - `"at"`: Sessions commit immediately. A rollback restores the changed rows from the undo log.
+        - `"local"`: Actions commit immediately and are confirmed or cancelled later (TCC). Alternatively, a single session commits together
+          with messages.
+
+        Args:
+            name: The name of the database, which must be the same in every process. It has 1 to 32 letters, digits or underscores, and
+                starts with a letter.
+            url: A database URL, an `AsyncEngine`, or an `async_sessionmaker` that is bound to an engine.
+            mode: `"xa"`, `"at"` or `"local"`.
+            sessionmaker: An `async_sessionmaker` or a subclass of `AsyncSession` that determines the class and options of the sessions.
+
+        Returns:
+            The declared database.
+
+        Raises:
+            BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already been entered.
+        """
         from quorate.transactions.api.declared_database import Database
 
         self._check_declaring(f"database {name!r}")
         return Database(check_name(name, "database"), url, mode, self._participants, self._current, self._check_declaring, sessionmaker)
 
     def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
-        """Declare a database, of whatever mode, in which this process only finishes what others have left."""
+        """Declares a database in which this process only finishes the branches that other processes have left unfinished.
+
+        Args:
+            name: The name under which the other processes declare the database, in any mode.
+            url: A database URL or an `AsyncEngine`.
+
+        Raises:
+            BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already been entered.
+        """
         from quorate.transactions.at.resource_manager import ATDatabase
 
         self._check_declaring(f"database {name!r}")
         self._participants.add_resource(ATDatabase(check_name(name, "database"), url, only_finishes=True))
 
     def keys(self, group: str = DEFAULT_GROUP) -> "Keys":
-        """The keys of a group of the cluster that coordinates, for use inside `begin`. What a transaction reads and writes in any number of
-        groups happens at one moment: it is strictly serializable."""
+        """Declares a key-value group of the coordinator's cluster as a participant in transactions.
+
+        A transaction's reads and writes are strictly serializable, across any number of groups.
+
+        Args:
+            group: The name of the group.
+
+        Returns:
+            An object that reads and writes the group's keys inside a transaction.
+
+        Raises:
+            BadRequest: If the group is already declared, or the coordinator has already been entered.
+        """
         from quorate.transactions.client.keys import GroupKeys, Keys
 
         self._check_declaring(f"the keys of {group!r}")
@@ -121,7 +175,7 @@ class Coordinator:
         return Keys(resource, self._current)
 
     def _group(self, name: str) -> Client:
-        assert self._cluster is not None, "resources are opened once there is a client"
+        assert self._cluster is not None, "resources are opened only after the client has been created"
         return self._cluster.group(name)
 
     @overload
@@ -131,10 +185,32 @@ class Coordinator:
     def action(self, function: Callable[P, T]) -> Step[P, T]: ...
 
     def action(self, function: Callable[P, Awaitable[T]] | Callable[P, T]) -> Step[P, T]:
-        """Declares a saga step: a function whose effect is outside any database. Use it as a decorator, and declare the compensation with
-        the result's `cancel`. A synchronous function runs in a worker thread; the step is awaited in either case.
+        """Declares a saga step: a function whose effect is outside any declared database.
 
-        Raises BadRequest for a generator function, or if the name is already declared."""
+        Use this method as a decorator, and declare the compensation with the step's `cancel` decorator. The step raises `Refused` to report
+        that it had no effect. After any other exception it is retried, so the step and its compensation must be idempotent; see
+        `branch_key`.
+
+        Args:
+            function: The function. A synchronous function runs in a worker thread.
+
+        Returns:
+            The step. Await it inside a transaction, even if `function` is synchronous.
+
+        Raises:
+            BadRequest: If `function` is a generator function, its name is already declared, or the coordinator has already been entered.
+
+        Example:
+            ```python
+            @coordinator.action
+            async def book(seat: str) -> None:
+                await airline.book(seat, idempotency_key=branch_key())
+
+            @book.cancel
+            async def cancel_booking(seat: str) -> None:
+                await airline.cancel(idempotency_key=branch_key())
+            ```
+        """
         self._check_declaring(f"action {name_of(function)!r}")
         step: Step[P, T] = Step(check_name(name_of(function), "action", 40), function, self._current)
         self._participants.add_action(step)
@@ -142,24 +218,24 @@ class Coordinator:
 
     def _check_declaring(self, what: str) -> None:
         if self._log is not None:
-            raise BadRequest(f"{what}: declare it before `async with` on the Coordinator, which then offers to finish its branches")
+            raise BadRequest(f"{what} must be declared before the Coordinator is entered with `async with`")
 
     # Starting and stopping
 
     async def __aenter__(self) -> "Coordinator":
         if self._log is not None:
-            raise BadRequest("this Coordinator is entered already; use it as it is")
+            raise BadRequest("this Coordinator has already been entered; use it without another `async with`")
         async with AsyncExitStack() as running:
             client = self._cluster = await _open_client(running, self._endpoints, self._data)
             self._log = await self._start(running, client)
             running.callback(self._leave)
-            running.push_async_callback(self._participants.stop_services)  # they may use this Coordinator until they end
+            running.push_async_callback(self._participants.stop_services)  # Services may use this Coordinator until they have stopped.
             await self._participants.start_services()
             self._running = running.pop_all()
         return self
 
     async def _start(self, running: AsyncExitStack, client: Client) -> CoordinatorLog:
-        """Opens the log and the declared resources, and returns once this process offers to finish branches that others have left."""
+        """Opens the log and the declared resources, and returns once this process has registered with the leader as a worker."""
         log = CoordinatorLog(client, self._make_id)
         await log.open()
         topics = self._messages.topics = Topics(client, log.worker, self._make_id)
@@ -176,12 +252,12 @@ class Coordinator:
             async with asyncio.timeout(CALL_S):
                 await worker.is_offering.wait()
         except TimeoutError:
-            raise Unavailable(f"no node leads the coordinator, the group {GROUP}; `quorate status` shows which are down") from None
+            raise Unavailable(f"the coordinator's group {GROUP} has no leader; run `quorate status` to see which nodes are down") from None
         return log
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if kind is GeneratorExit:
-            return  # the event loop has gone without ending this task: nothing can be awaited
+            return  # The event loop was closed without cancelling this task, so nothing can be awaited.
         await self._running.aclose()
 
     def _leave(self) -> None:
@@ -190,26 +266,57 @@ class Coordinator:
     # Transactions
 
     def begin(self, *, timeout: float = TIMEOUT_S, phases: Literal[2, 3] = 2) -> Transaction:
-        """`async with tx.begin() as deal:` commits at the end of the block, and rolls back if that raises or takes longer than `timeout`
-        seconds. With `phases=3` every participant is asked first, without locks.
+        """Creates a global transaction, for use as `async with coordinator.begin() as tx:`.
 
-        Inside another such block it joins that transaction, which ends with the outer block: a failure of the inner one rolls all of it
-        back."""
+        The transaction commits at the end of the block. It rolls back if the block raises an exception or times out. A nested block joins
+        the outer transaction, which ends with the outer block. A failure in the nested block rolls back the whole transaction.
+
+        Args:
+            timeout: The maximum duration of the block, in seconds.
+            phases: 2 for two-phase commit, or 3 to run the check handlers of all actions first, without taking locks.
+
+        Returns:
+            The transaction, which is an asynchronous context manager. See `Transaction` for the errors that the block can raise.
+
+        Raises:
+            BadRequest: If an argument is invalid, or the coordinator has not been entered.
+        """
         if phases not in (2, 3):
-            raise BadRequest(f"a transaction has 2 or 3 phases, not {phases!r}")
+            raise BadRequest(f"phases must be 2 or 3, got {phases!r}")
         if not hasattr(timeout, "__float__") or timeout != timeout:  # Only NaN differs from itself.
             raise BadRequest(f"timeout must be a number of seconds, got {timeout!r:.40}")
         return Transaction(self._opened(), self._participants, timeout=timeout, phases=phases)
 
     def join(self, header: str) -> JoinedTransaction:
-        """Take part in a transaction that another process began: `async with tx.join(header) as joined`, and `await joined.vote()` before
-        the answer. The middlewares do it for every request that has the header `Quorate-Transaction`."""
+        """Joins a transaction that another process began.
+
+        Use it as `async with coordinator.join(header) as tx:`, and call `await tx.vote()` before sending the response. The middlewares do
+        this for every request that has a `Quorate-Transaction` header.
+
+        Args:
+            header: The value of the request's `Quorate-Transaction` header.
+
+        Returns:
+            The joined transaction, which is an asynchronous context manager.
+
+        Raises:
+            BadRequest: If the header is invalid, or the coordinator has not been entered.
+        """
         return JoinedTransaction(self._opened(), self._participants, Invitation.parse(header), self._make_id(3))
 
     async def outcome(self, gid: str, *, timeout: float = CALL_S) -> Outcome:
-        """Returns the outcome of a transaction, for example after InDoubt or RollingBack.
+        """Returns the outcome of a transaction, for example after `InDoubt` or `RollingBack`.
 
-        While changes are still being undone it waits up to `timeout` seconds, and then returns ROLLING_BACK."""
+        Args:
+            gid: The id of the transaction.
+            timeout: How long to wait for a rollback to complete, in seconds.
+
+        Returns:
+            The outcome. It is `Outcome.ROLLING_BACK` if changes are still being undone after `timeout` seconds.
+
+        Raises:
+            BadRequest: If `gid` is invalid, or the transaction is so old that its outcome is no longer retained.
+        """
         log = self._opened()
         outcome, is_known = await log.outcome(gid, timeout=timeout)
         if not is_known:
@@ -220,7 +327,7 @@ class Coordinator:
 
     def _opened(self) -> CoordinatorLog:
         if self._log is None:
-            raise BadRequest("enter the Coordinator first: `async with tx:`")
+            raise BadRequest("the Coordinator must be entered first; use `async with coordinator:`")
         return self._log
 
     def _current(self) -> Participation:
@@ -229,10 +336,18 @@ class Coordinator:
     # Messages
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
-        """Publish a message; inside `begin`, when that commits. `body` is of texts, numbers, bytes, lists and dictionaries.
+        """Publishes a message. Inside a transaction, the message is published only if the transaction commits.
 
-        Messages with the same `key` are consumed one after the other. One whose `id` the topic has seen within the last hour is not
-        published again."""
+        Args:
+            topic: The name of the topic.
+            body: The message body, made of strings, numbers, bytes, lists and dictionaries. It can take up to 256 KiB when encoded.
+            key: The ordering key. Messages with the same key are consumed one at a time, in order.
+            id: The deduplication id. The message is dropped if the topic has received the same id within the last hour. By default a unique
+                id is generated.
+
+        Raises:
+            BadRequest: If the body is too large or cannot be encoded, or the topics are full.
+        """
         participation = current.get()
         if participation is not None and participation.log is self._opened() and not participation.is_closed:
             await participation.send(topic, body, key=key, id=id)
@@ -242,10 +357,30 @@ class Coordinator:
         await topics.write(Send([topics.row(topic, body, key, id)]))
 
     def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> AsyncGenerator[TopicMessage, None]:
-        """`async for message in tx.messages("orders", group="billing")`, for ever. Each message goes to one consumer of each group.
+        """Consumes the messages of a topic. The iteration continues until the caller leaves the loop.
 
-        It comes again if it is not `done` within `lease` seconds, or if this process dies. Up to `window` messages are in this process
-        before they are done."""
+        Each message is delivered to one consumer in each group. A message is redelivered if it is not acknowledged in time, or if this
+        process dies.
+
+        Args:
+            topic: The name of the topic.
+            group: The name of the consumer group, which is created on first use.
+            window: The maximum number of unacknowledged messages that this consumer holds.
+            lease: The time allowed for acknowledging a message, in seconds.
+
+        Returns:
+            An asynchronous iterator over the messages. It raises `Unavailable` if the coordinator is closed.
+
+        Raises:
+            BadRequest: If the coordinator has not been entered.
+
+        Example:
+            ```python
+            async for message in coordinator.messages("orders", group="billing"):
+                await bill(message.body)
+                await message.ack()
+            ```
+        """
         self._opened()
         return self._messages.opened().messages(topic, group, window=window, lease=lease)
 
@@ -253,17 +388,23 @@ class Coordinator:
 
     @property
     def aiohttp(self) -> Middleware:
-        """For services on aiohttp: `web.Application(middlewares=[tx.aiohttp])`. For ASGI applications there is `Join`."""
+        """The aiohttp server middleware that joins the caller's transaction: `web.Application(middlewares=[coordinator.aiohttp])`.
+
+        ASGI applications use `TransactionMiddleware` instead.
+        """
         return aiohttp_server(self)
 
     aiohttp_client = staticmethod(aiohttp_client)
-    """For calls to other services with aiohttp, 3.12 or later: `ClientSession(middlewares=[tx.aiohttp_client])`."""
+    """The aiohttp client middleware that propagates the current transaction: `ClientSession(middlewares=[coordinator.aiohttp_client])`.
+
+    It requires aiohttp 3.12 or later.
+    """
     httpx = HTTPX
-    """For calls with httpx: `httpx.AsyncClient(event_hooks=tx.httpx)`."""
+    """The httpx event hooks that propagate the current transaction: `httpx.AsyncClient(event_hooks=coordinator.httpx)`."""
 
 
 async def _open_client(running: AsyncExitStack, endpoints: str | Iterable[str] | Client | None, data: str | os.PathLike[str]) -> Client:
-    """Returns a client of the cluster, or without `endpoints` of a node that it starts in this process."""
+    """Returns a client of the cluster. If `endpoints` is None, it starts an embedded node and returns a client of that node."""
     if isinstance(endpoints, Client):
         return endpoints
     if endpoints is not None:
@@ -274,7 +415,7 @@ async def _open_client(running: AsyncExitStack, endpoints: str | Iterable[str] |
     try:
         return await running.enter_async_context(embedded(data))
     except DirectoryInUse as error:
-        # The node's advice, another directory, is wrong here: a database accepts only one coordinator.
+        # The node's error suggests using another directory. That advice is wrong here, because a database accepts only one coordinator.
         raise DirectoryInUse(
             f"{error.details['path']!s} is in use by process {error.details['pid']!s}, and an embedded coordinator serves only "
             "one process. Several worker processes need a cluster: start one with `quorate up`, and pass its endpoints to Coordinator",

@@ -1,4 +1,4 @@
-"""A database as a program uses it in transactions: sessions, actions, and the engine behind them."""
+"""`Database`, the application's view of a declared database: its sessions, actions, outbox and engine."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from quorate.transactions.at.resource_manager import ATDatabase
 
-    # The default keeps the annotation `Database` valid. The standard library has defaults from Python 3.13.
+    # The default keeps the bare annotation `Database` valid. The standard TypeVar supports defaults only from Python 3.13.
     S = typing_extensions.TypeVar("S", bound=AsyncSession, default=AsyncSession, covariant=True)
 else:
     S = TypeVar("S", bound=AsyncSession, covariant=True)
@@ -37,7 +37,21 @@ T = TypeVar("T")
 
 
 class Database(Generic[S]):
-    """A database that takes part in transactions, created by `Coordinator.database`. `S` is the class of its sessions."""
+    """A database that takes part in transactions. Create it with `Coordinator.database`.
+
+    The type parameter `S` is the class of its sessions.
+
+    Attributes:
+        name: The name under which the database was declared.
+        mode: `"xa"`, `"at"` or `"local"`.
+
+    Example:
+        ```python
+        async with coordinator.begin():
+            async with bank.session() as session:
+                await session.execute(text("UPDATE account SET balance = balance - 100 WHERE id = 1"))
+        ```
+    """
 
     def __init__(
         self,
@@ -49,7 +63,6 @@ class Database(Generic[S]):
         check_declaring: Callable[[str], None],
         sessionmaker: Callable[..., S] | None = None,
     ) -> None:
-        """`check_declaring` raises BadRequest once it is too late to declare what it is told."""
         self.name = name
         self.mode = mode
         if isinstance(url, MAKERS):
@@ -79,12 +92,23 @@ class Database(Generic[S]):
 
     @property
     def engine(self) -> AsyncEngine:
-        """For work outside of transactions."""
+        """The SQLAlchemy engine, for work outside global transactions."""
         return self._resource.engine
 
     def session(self) -> AbstractAsyncContextManager[S]:
-        """An ordinary AsyncSession inside the transaction. Do not commit it: that happens with all others, at the end of `begin`, or with
-        `mode="at"` at the end of this block. With `mode="local"` there can be nothing else in the transaction but messages."""
+        """Opens an `AsyncSession` that is part of the current transaction.
+
+        Do not commit the session. It commits together with the other branches at the end of the transaction. In AT mode, it commits locally
+        at the end of the session's block. With `mode="local"`, the transaction can contain only this database's session and messages.
+
+        Returns:
+            An asynchronous context manager that yields the session.
+
+        Raises:
+            NoTransaction: If the block is entered outside a transaction.
+            BadRequest: If a session with `mode="local"` is combined with another participant.
+            Unavailable: If the database cannot be reached.
+        """
         return RequestSession(self._session())
 
     @asynccontextmanager
@@ -98,14 +122,33 @@ class Database(Generic[S]):
 
     @asynccontextmanager
     async def reading_session(self) -> AsyncIterator[S]:
-        """Outside of any transaction of ours; rolled back at its end."""
+        """Opens a session for reading that is not part of any global transaction.
+
+        Yields:
+            The session, which is rolled back at the end of the block.
+        """
         sessions = self._resource.connections.sessions
         async with sessions.reading(self.engine) if sessions is not None else AsyncSession(self.engine) as session:
             yield cast(S, session)
             await session.rollback()
 
     def action(self, function: Callable[..., Awaitable[T]]) -> "PreparedAction[Any, T] | Reservation[Any, T]":
-        """Declare a function that works in this database, as a decorator. It gets a session first, then the arguments of the call."""
+        """Declares an action that runs in this database. Use this method as a decorator.
+
+        With `mode="local"`, the function is the try phase of a TCC action. Declare the other phases with the action's `confirm` and
+        `cancel` decorators. In the other modes, the function runs in a session of the transaction, and the action's `check` decorator
+        declares the check for three-phase commit.
+
+        Args:
+            function: An `async def` function that receives a session, followed by the arguments of the call.
+
+        Returns:
+            The action. Await it inside a transaction, without the session argument.
+
+        Raises:
+            BadRequest: If the function is synchronous, a TCC action with its name is already declared, or the coordinator has already been
+                entered.
+        """
         name = f"{self.name}.{check_name(name_of(function), 'action', 40)}"
         self._check_declaring(f"action {name!r}")
         if self.mode != "local":
@@ -122,22 +165,51 @@ class Database(Generic[S]):
         lease: float = 60.0,
         pause: float = 60.0,
     ) -> Outbox:
-        """Declares this database's outbox: messages that are sent in its transactions, of any mode, and published after the commit.
+        """Declares the transactional outbox of this database.
 
-        `publisher` is a `Publisher` or a function `(topic, message)`; a synchronous one runs in worker threads. Without one, another
-        program has to relay. A bad message becomes a dead letter after `attempts`, with a backoff of up to `pause` seconds. `lease` is
-        twice the longest time, in seconds, that publishing one message may take. Raises BadRequest for an invalid argument, for a second
-        outbox, and after the coordinator has been entered."""
+        Messages are written in the database's own transactions, in any mode, and are published after the commit.
+
+        Args:
+            publisher: A `Publisher`, or a function that takes `(topic, message)`. A synchronous function runs in worker threads. If this is
+                None, another process must relay the messages.
+            attempts: The number of failed attempts after which a rejected message becomes a dead letter.
+            lease: How long a relay holds the messages that it has claimed, in seconds. Publishing one message may take at most half of this
+                time.
+            backoff: The maximum delay between two attempts, in seconds.
+
+        Returns:
+            The outbox.
+
+        Raises:
+            BadRequest: If an argument is invalid, the database already has an outbox, or the coordinator has already been entered.
+        """
         if attempts < 1 or lease <= 0 or pause <= 0:
-            raise BadRequest(f"an outbox has 1 or more attempts, a lease and a pause above 0, not {attempts}, {lease} and {pause}")
+            raise BadRequest(
+                f"attempts must be at least 1, and lease and backoff must be positive, got attempts={attempts}, lease={lease}, "
+                f"backoff={pause}"
+            )
         self._check_declaring(f"the outbox of {self.name!r}")
         if self._outbox is not None:
-            raise BadRequest(f"{self.name} has an outbox already: use that one; its publisher can tell topics apart")
+            raise BadRequest(f"database {self.name} already has an outbox; use that one, and let its publisher route messages by topic")
         self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, pause))
         self._participants.services.append(self._outbox)
         return self._outbox
 
     async def first(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
-        """Whether this consumer sees this message for the first time. Do what it asks for in the same transaction: then that happens once,
-        however often the message comes within a week."""
+        """Records a message in the inbox, and returns whether the consumer is receiving it for the first time.
+
+        Handle the message in the same database transaction. It then takes effect exactly once, however often it is redelivered within a
+        week.
+
+        Args:
+            session: The session or connection whose transaction handles the message. It must belong to this database's engine.
+            consumer: The name of the consumer, 1 to 64 characters.
+            message_id: The id of the message, 1 to 255 characters.
+
+        Returns:
+            True for the first delivery, and False for a duplicate.
+
+        Raises:
+            BadRequest: If an argument is invalid, or the database user lacks the privileges for the inbox table.
+        """
         return await self._inbox.first(session, consumer, message_id)

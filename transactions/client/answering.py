@@ -1,7 +1,7 @@
-"""This process as one that can tell what became of transactions in its databases, also of those of dead processes.
+"""Responds to status checks: reports whether a local transaction has committed, even if the process that ran it has died.
 
-A message that waits for the commit of a local transaction is published or dropped by what the database says. It needs no code of the
-application: the row that proves the commit is looked for, and if it is not there, a row in its place makes the commit impossible.
+A message that waits for a local commit is published or dropped according to the state of the database. No application code is needed. The
+responder looks for the row that proves the commit. If the row is missing, it inserts a tombstone that makes the commit impossible.
 """
 
 import asyncio
@@ -18,11 +18,11 @@ from quorate.transactions.topics.operations import Decide
 from quorate.transactions.topics.records import gid_of
 
 AWAY_S = 10.0
-"""Before a database that could not be opened is tried again."""
+"""The delay before another attempt to open an unreachable database."""
 
 
 class Answering:
-    """`run` until it is cancelled."""
+    """Responds to the broker's status checks for this process's databases. `run` continues until it is cancelled."""
 
     def __init__(self, topics: Topics, participants: Participants, coordinator: str) -> None:
         self._topics = topics
@@ -30,7 +30,7 @@ class Answering:
         self._coordinator = coordinator
         self._declared = [each for each in participants.resources.values() if isinstance(each, DecidingResource) and each.settles]
         self._databases: dict[str, DecidingResource] = {}
-        """Those that could be opened, by identity."""
+        """The databases that have been opened, by identity."""
         self._answering: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -41,7 +41,7 @@ class Answering:
             await asyncio.wait(opening, return_when=asyncio.FIRST_COMPLETED)
             while True:
                 offered = dict(self._databases)
-                with suppress(QuorateError, TimeoutError):  # another leader, or none
+                with suppress(QuorateError, TimeoutError):  # The leader has changed, or there is none.
                     async with self._topics.questions(offered) as questions:
                         await self._take(questions, len(offered))
                 await asyncio.sleep(PAUSE_S)
@@ -49,7 +49,9 @@ class Answering:
             await cancel_all(*opening, *self._answering.values())
 
     async def _open(self, database: DecidingResource) -> None:
-        """Retries in a task of its own, so that an unreachable database does not hold up the answers about the others."""
+        """Opens a database, with retries. It runs in its own task, so that an unreachable database does not delay the checks of
+        the others.
+        """
         while True:
             with suppress(QuorateError):
                 await self._participants.open(database, self._coordinator)
@@ -58,7 +60,7 @@ class Answering:
             await asyncio.sleep(AWAY_S)
 
     async def _take(self, questions: Subscription, offered_count: int) -> None:
-        """Answers until the leader no longer knows this process, or another database has been opened and must be offered."""
+        """Responds to checks until the leader no longer knows this process, or another database has been opened and must be announced."""
         taking = asyncio.create_task(self._answer_all(questions))
         try:
             while not taking.done():
@@ -81,4 +83,6 @@ class Answering:
             has_committed = await database.settle(BranchId(self._coordinator, gid_of(id), database.name))
             await self._topics.write(Decide(id, has_committed))
         except Exception as error:
-            application_logger().warning("messages wait for a transaction that cannot be looked up yet", gid=gid_of(id), reason=str(error))
+            application_logger().warning(
+                "cannot check the outcome of a transaction yet; its messages remain held", gid=gid_of(id), reason=str(error)
+            )

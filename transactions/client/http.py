@@ -1,4 +1,4 @@
-"""Middlewares and hooks with which services over HTTP take part in each other's transactions: ASGI, aiohttp and httpx."""
+"""The ASGI, aiohttp and httpx middlewares and hooks that propagate transactions between HTTP services."""
 
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, Protocol
@@ -25,16 +25,28 @@ ASGI_HEADER = HEADER.lower().encode()
 
 
 class CanJoin(Protocol):
-    """What the middlewares need of a `Coordinator`."""
+    """The part of `Coordinator` that the middlewares need."""
 
     def join(self, header: str) -> JoinedTransaction: ...
 
 
 class TransactionMiddleware:
-    """ASGI middleware that sends a response only once the request's work is decided: `app.add_middleware(Join, coordinator=tx)`.
+    """ASGI middleware that joins the caller's transaction, and delays each response until the request's work is prepared or committed.
 
-    A request with the header `Quorate-Transaction` joins that transaction, and its response carries the vote. In any request, the `begin`
-    and `session` blocks that dependencies hold end before the response starts; if one cannot commit, its error replaces the response."""
+    A request with a `Quorate-Transaction` header joins that transaction, and its response carries the service's vote. In every request, the
+    `begin` and `session` blocks that dependencies hold open are ended before the response starts. If such a block cannot commit, its error
+    replaces the response.
+
+    Args:
+        app: The ASGI application to wrap.
+        coordinator: The application's `Coordinator`.
+
+    Example:
+        ```python
+        app = FastAPI(lifespan=lifespan)
+        app.add_middleware(TransactionMiddleware, coordinator=coordinator)
+        ```
+    """
 
     def __init__(self, app: Application, coordinator: CanJoin) -> None:
         self._app = app
@@ -91,7 +103,7 @@ async def _refuse(send: Send, error: QuorateError) -> None:
 
 
 def aiohttp_server(coordinator: CanJoin) -> Middleware:
-    """The middleware of `web.Application(middlewares=[tx.aiohttp])`."""
+    """Returns the middleware that `Coordinator.aiohttp` exposes."""
     from aiohttp import web
 
     @web.middleware
@@ -121,7 +133,7 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
 
 
 async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType") -> "ClientResponse":
-    """Middleware of an aiohttp ClientSession: requests inside a transaction invite the service to it."""
+    """Propagates the current transaction to the called service, as a middleware of an aiohttp `ClientSession`."""
     transaction = current.get()
     if transaction is None:
         return await handler(request)
@@ -130,7 +142,7 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
     try:
         take_answer(transaction, response.headers.get(HEADER), f"{request.url.origin()}", response.status)
     except QuorateError:
-        response.close()  # the caller gets no response that it could close
+        response.close()  # The caller never receives the response, so it cannot close it.
         raise
     return response
 

@@ -1,7 +1,7 @@
-"""Taking part in another process's transaction. transactions/header.py describes the header by which services announce it.
+"""Joins a transaction that another process began. transactions/header.py describes the header that propagates it.
 
-The rule: an answer leaves only once everything that was done for it is prepared. Then its branches wait for the decision, whatever becomes
-of this process.
+Invariant: a response is sent only after all the work for its request has been prepared. The branches then wait for the decision, even if
+this process dies.
 """
 
 import asyncio
@@ -21,7 +21,21 @@ from quorate.transactions.tasks import has_loop
 
 
 class JoinedTransaction(Participation):
-    """`async with` it around the work for one request; then `vote` before the answer leaves."""
+    """This process's share of a transaction that another process began. Create it with `Coordinator.join`.
+
+    Enter it around the work for one request, and call `vote` before sending the response. Leaving the block without a vote rolls the work
+    back.
+
+    Attributes:
+        gid: The id of the global transaction.
+
+    Example:
+        ```python
+        async with coordinator.join(request.headers["Quorate-Transaction"]) as tx:
+            response = await handle(request)
+            response.headers["Quorate-Transaction"] = await tx.vote()
+        ```
+    """
 
     def __init__(self, log: CoordinatorLog, participants: Participants, invitation: Invitation, suffix: str) -> None:
         super().__init__(log, participants, invitation.gid, f".{suffix}")
@@ -37,34 +51,55 @@ class JoinedTransaction(Participation):
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if current.get() is self:  # a generator may be closed in another context
+        if current.get() is self:  # A generator may be closed in another context.
             current.set(self._around)
         if self._status is Status.VOTED:
             return
-        self.fail(error or RolledBack("its request ended without an answer"))
+        self.fail(error or RolledBack("the request ended without a vote"))
         if kind is not GeneratorExit:
             await settled(self.abandon())
-        elif has_loop():  # Without an event loop nothing can be done any more.
+        elif has_loop():  # Without an event loop, no cleanup is possible.
             self.log.spawn(self.abandon())
 
     async def write_branches(self, branches: list[Branch]) -> None:
+        """Registers branches in the coordinator's log.
+
+        :meta private:
+        """
         await self.log.register(self.gid, branches, timeout=self.left)
 
     async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
+        """Registers an AT branch and requests its global row locks.
+
+        :meta private:
+        """
         return await self.log.lock(self.gid, branch, keys, lasts=None, phases=self.phases, timeout=self.left)
 
     async def abandon(self) -> None:
+        """Rolls back the branches that are not being prepared, and logs any changes that could not be undone.
+
+        :meta private:
+        """
         await super().abandon()
         for leftover in self.leftovers():
-            application_logger().error("a rollback is incomplete", gid=self.gid, difference=leftover)
+            application_logger().error("rollback is incomplete", gid=self.gid, difference=leftover)
 
     async def vote(self) -> str:
-        """Prepares this service's branches, and returns the value for the `Quorate-Transaction` header of the response.
+        """Prepares this service's branches and returns its vote.
 
-        Raises BadRequest inside an action or an AT session, which has to end before the vote."""
+        If the work has failed or cannot be prepared, it is rolled back and the vote is no. A second call returns the same vote.
+
+        Returns:
+            The value for the `Quorate-Transaction` header of the response.
+
+        Raises:
+            BadRequest: If it is called inside an action or an AT session, which must end before the vote.
+        """
         if self._status is not Status.VOTED:
             if asyncio.current_task() in self.working_tasks:
-                raise BadRequest("vote() was called inside an action or an AT session, and would wait for it; call it after that block")
+                raise BadRequest(
+                    "vote() must not be called inside an action or an AT session, because it would wait for that block; call it afterwards"
+                )
             self.ended_by = asyncio.current_task()
             if self.failure is None:
                 try:
@@ -86,21 +121,25 @@ class JoinedTransaction(Participation):
 
 
 def invite(transaction: Participation) -> str:
-    """The header of a request."""
+    """Returns the `Quorate-Transaction` header for an outgoing request."""
     return str(Invitation(transaction.gid, transaction.left))
 
 
 def take_answer(transaction: Participation, header: str | None, service: str, status: int) -> None:
-    """What a service answered. NotJoined if it did not take part: what it did, it did for good."""
+    """Records the vote in a service's response. Raises NotJoined if the service did not join, in which case its changes are permanent."""
     try:
         gid, values = parse_header(header or "")
     except BadRequest:
         gid, values = "", {}
     if gid != transaction.gid:
-        why = "it failed, or lacks the middleware" if status >= 500 else "it lacks the middleware"
-        missing = NotJoined(f"{service} answered {status}, and did not take part in transaction {transaction.gid}: {why}")
+        why = (
+            "the service failed, or it does not use the transaction middleware"
+            if status >= 500
+            else "the service does not use the transaction middleware"
+        )
+        missing = NotJoined(f"{service} responded with status {status} and did not join transaction {transaction.gid}: {why}")
         transaction.fail(missing)
         raise missing
     if "failed" in values:
-        transaction.fail(RolledBack(f"{service} failed in its part"))
+        transaction.fail(RolledBack(f"{service} failed and voted no"))
     transaction.votes.extend(voted_branches(values))

@@ -1,8 +1,8 @@
-"""Keys of the cluster's own groups in transactions: what a block reads and writes there, and the group as a resource manager.
+"""Lets the cluster's own key-value groups take part in transactions as resource managers.
 
-Reads are linearizable and take no lock; writes are kept here. At the end of the block one command validates and locks everything that was
-read, together with what is to be written (cluster/kv/locks.py). So a transaction that commits has read and written at one moment. One
-that has read something outdated is refused: what a block sees is certain only once it is committed.
+Reads are linearizable and take no locks. Writes are buffered in this process. At the end of the block, one command validates and locks the
+read set and the write set (cluster/kv/locks.py). A committed transaction has therefore read and written at a single point in time. A
+transaction with a stale read is refused, so the values that a block reads are guaranteed only once it has committed.
 """
 
 import asyncio
@@ -23,10 +23,11 @@ from quorate.transactions.records import began_ms
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work, name_of_group
 
 CALL_S = 5.0
-"""For a decision to be carried out, by one attempt."""
+"""The timeout of one attempt to commit or roll back a branch."""
 YOUNGER_S = 0.05
-"""A transaction that meets a lock of an older one tries again for so long: the older one may meet its locks in another group, and must not
-wait for them for ever. An older one tries again until its deadline."""
+"""How long a transaction retries when it conflicts with a lock of an older transaction. The older transaction may be waiting for this one
+in another group, and must not wait forever. An older transaction retries until its deadline.
+"""
 PAUSE_S_MAX = 0.02
 
 FINISHED = {
@@ -37,18 +38,18 @@ FINISHED = {
 
 
 class GroupKeys(ResourceManager):
-    """One group of the cluster."""
+    """The resource manager for one key-value group of the cluster."""
 
-    asks_for_decisions = True  # see coordinator/groups.py
+    asks_for_decisions = True  # See coordinator/groups.py.
     has_details = True
 
     def __init__(self, group: str, client: Callable[[], Client]) -> None:
-        """`client` gives that of the group, once there is one."""
+        """`client` returns the group's client, which exists only after the coordinator has been entered."""
         self.name = name_of_group(group)
         self.group = group
         self._client = client
         self._refused: set[str] = set()
-        """Branches whose preparation was refused for certain: there is nothing to roll back."""
+        """The branches whose prepare was definitely refused, so that there is nothing to roll back."""
 
     def __repr__(self) -> str:
         return f"<GroupKeys {self.group}>"
@@ -57,13 +58,13 @@ class GroupKeys(ResourceManager):
         try:
             await self.prepared()
         except QuorateError as error:
-            raise type(error)(f"the keys of group {self.group!r}: {error.message}", **error.details) from None
+            raise type(error)(f"cannot use the keys of group {self.group!r}: {error.message}", **error.details) from None
 
     async def begin(self, branch: BranchId, *, timeout: float) -> "KeysWork":
         return KeysWork(self, branch, timeout)
 
     async def prepare(self, branch: BranchId, work: "KeysWork") -> None:
-        """Raises KeyLocked, KeyChanged or another refusal if the branch cannot be prepared."""
+        """Prepares the branch. Raises KeyLocked, KeyChanged or another error if that is not possible."""
         began = began_ms(branch.gid)
         reads = [(key, 0 if item is None else item.mod_revision) for key, item in work.reads.items()]
         ranges = [(seen.start, seen.end, seen.revision, len(seen.items)) for seen in work.ranges]
@@ -106,11 +107,11 @@ class GroupKeys(ResourceManager):
         return [branch for id in found if (branch := BranchId.parse(id)) is not None]
 
     async def close(self) -> None:
-        """The client belongs to the coordinator."""
+        """Does nothing, because the coordinator owns the client."""
 
 
 class SeenRange:
-    """Keys of [start, end), all of them, as of one revision."""
+    """All keys in [start, end) as of one revision."""
 
     def __init__(self, start: bytes, end: bytes, revision: int, items: tuple[KeyValue, ...]) -> None:
         self.start = start
@@ -126,7 +127,7 @@ class SeenRange:
 
 
 class KeysWork(Work):
-    """What one transaction has read in a group, and will write there."""
+    """The read set and the buffered writes of one transaction in one group."""
 
     def __init__(self, resource: GroupKeys, branch: BranchId, timeout: float) -> None:
         self.details = {"group": resource.group}
@@ -134,7 +135,7 @@ class KeysWork(Work):
         self.reads: dict[bytes, KeyValue | None] = {}
         self.ranges: list[SeenRange] = []
         self.writes: dict[bytes, tuple[bytes | None, int]] = {}
-        """Key: value or None to delete it, and its lease."""
+        """The new value and the lease of each written key. A value of None deletes the key."""
         self._resource = resource
         self._branch = branch
 
@@ -147,10 +148,10 @@ class KeysWork(Work):
         await self._resource.prepare(self._branch, self)
 
     async def abandon(self) -> None:
-        """Nothing has left this process."""
+        """Does nothing, because the writes have not left this process."""
 
     async def read(self, key: bytes) -> KeyValue | None:
-        """As this transaction sees it. Its own writes have no revisions yet."""
+        """Returns the key as this transaction sees it. The transaction's own writes have no revisions yet."""
         if key in self.writes:
             value, lease = self.writes[key]
             return None if value is None else KeyValue(key, value, 0, 0, 0, lease)
@@ -162,10 +163,10 @@ class KeysWork(Work):
         return self.reads[key]
 
     async def read_range(self, start: bytes, end: bytes, *, limit: int, descending: bool) -> RangeResult:
-        """`total` counts the keys that were looked at: all, unless the limit was reached."""
+        """Returns the range as this transaction sees it. If the limit was reached, `total` counts only the keys that were read."""
         seen = next((seen for seen in self.ranges if seen.covers(start, end)), None)
         if seen is None:
-            # One more than wanted, to know whether there is another; and what this transaction deletes does not count.
+            # One extra key shows whether there are more. Further extra keys make up for those that this transaction deletes.
             needed = limit + 1 + sum(_is_within(key, start, end) for key in self.writes) if limit else 0
             seen = await self._fetch(start, end, needed, descending=descending)
             self._check_unchanged(seen)
@@ -182,7 +183,7 @@ class KeysWork(Work):
         return RangeResult(seen.revision, len(ordered), len(wanted) < len(ordered), tuple(wanted))
 
     async def _fetch(self, start: bytes, end: bytes, needed: int, *, descending: bool) -> SeenRange:
-        """The whole range, or as far as there are `needed` keys."""
+        """Reads the range until it has `needed` keys, or the whole range if `needed` is 0."""
         found: list[KeyValue] = []
         low, high, revision = start, end, 0
         while True:
@@ -191,7 +192,9 @@ class KeysWork(Work):
             found += page.items
             revision = revision or page.revision
             if len(found) > PREPARED_KEYS_MAX:
-                raise TooLarge(f"a transaction reads ranges of at most {PREPARED_KEYS_MAX} keys; read less, or with a limit")
+                raise TooLarge(
+                    f"a range read in a transaction can return at most {PREPARED_KEYS_MAX} keys; read a smaller range, or pass a limit"
+                )
             if not page.more:
                 return SeenRange(start, end, revision, tuple(found))
             if descending:
@@ -202,14 +205,14 @@ class KeysWork(Work):
                 return SeenRange(high if descending else start, end if descending else low, revision, tuple(found))
 
     def _check_unchanged(self, seen: SeenRange) -> None:
-        """Whoever reads twice sees the same, or this error."""
+        """Raises KeyChanged if the range contradicts an earlier read, so that reads are repeatable."""
         before = {key: item for key, item in self.reads.items() if seen.has(key)}
         for other in self.ranges:
             before.update((key, item) for key, item in other.items.items() if seen.has(key))
             before.update((key, None) for key in seen.items if other.has(key) and key not in other.items)
         for key, item in before.items():
             if seen.items.get(key) != item:
-                raise KeyChanged(f"others have changed {key!r:.80} since this transaction read it; begin it again")
+                raise KeyChanged(f"key {key!r:.80} has changed since this transaction read it; retry the transaction")
 
     @property
     def _client(self) -> Client:
@@ -217,9 +220,20 @@ class KeysWork(Work):
 
 
 class Keys:
-    """The keys of one group, inside `async with tx.begin()`. Made by `Coordinator.keys`.
+    """Reads and writes the keys of one group inside a transaction. Create it with `Coordinator.keys`.
 
-    The methods are those of the client, but writes are made at the end of the block, so they tell no revision."""
+    The methods mirror those of `Client`. Writes are buffered until the transaction commits, so they return no revision. If another client
+    changes a key that the transaction has read, the transaction is rolled back. Every method raises `NoTransaction` outside a transaction.
+
+    Example:
+        ```python
+        keys = coordinator.keys()
+
+        async with coordinator, coordinator.begin():
+            last = await keys.get("invoice")
+            await keys.put("invoice", str(int(last.text) + 1 if last else 1))
+        ```
+    """
 
     def __init__(self, resource: GroupKeys, current: Callable[[], Participation]) -> None:
         self._resource = resource
@@ -235,28 +249,63 @@ class Keys:
             yield work
 
     async def get(self, key: Text) -> KeyValue | None:
-        """A key, None if it is absent. What this transaction has put itself has revision 0."""
+        """Reads a key.
+
+        Args:
+            key: The key, which must not be empty.
+
+        Returns:
+            The key and its value, or None if the key does not exist. A key that this transaction has written has revision 0.
+        """
         async with self._work() as work:
             return await work.read(_checked(key))
 
     async def range(
         self, start: Text = "", end: Text = "", *, prefix: Text | None = None, limit: int = 0, descending: bool = False
     ) -> RangeResult:
-        """Keys of [start, end), or with a prefix, in order. TooLarge above 10,000. Nobody else may add or change keys there until this
-        transaction has ended; with a limit, only as far as the range was read, and `total` counts up to there."""
+        """Reads the keys in [start, end), or the keys with a prefix, in order.
+
+        The transaction commits only if no other client has added or changed a key in the range. With a limit, this applies only to the part
+        of the range that was read.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. An empty value means no upper bound.
+            prefix: A key prefix, as an alternative to `start` and `end`.
+            limit: The maximum number of keys to return, or 0 for no limit.
+            descending: Whether to return the keys in descending order.
+
+        Returns:
+            The keys and their values. With a limit, `total` counts only the part of the range that was read.
+
+        Raises:
+            TooLarge: If more than 10,000 keys would be read.
+            KeyChanged: If a key has changed since this transaction last read it.
+        """
         async with self._work() as work:
             low, high = commands.bounds(start, end, prefix)
             return await work.read_range(low, high, limit=limit, descending=descending)
 
     async def put(self, key: Text, value: Text, *, lease: Lease | int = 0, keep_lease: bool = False) -> None:
-        """Set a key. `lease` ties it to one, `keep_lease` leaves it on its own."""
+        """Sets a key when the transaction commits.
+
+        Args:
+            key: The key, which must not be empty.
+            value: The new value.
+            lease: The lease to attach the key to, or its id. 0 means no lease.
+            keep_lease: Whether to keep the key's current lease instead of using `lease`.
+        """
         if keep_lease:
             before = await self.get(key)
             lease = before.lease if before is not None else 0
         await self._write(key, value, lease.id if isinstance(lease, Lease) else lease)
 
     async def delete(self, key: Text) -> None:
-        """Remove a key; an absent one is no error."""
+        """Deletes a key when the transaction commits. It is not an error if the key does not exist.
+
+        Args:
+            key: The key, which must not be empty.
+        """
         await self._write(key, None, 0)
 
     async def _write(self, key: Text, value: Text | None, lease: int) -> None:
@@ -270,7 +319,19 @@ class Keys:
             raise
 
     async def delete_range(self, start: Text = "", end: Text = "", *, prefix: Text | None = None) -> int:
-        """Remove the keys of [start, end), or with a prefix; how many there were."""
+        """Deletes the keys in [start, end), or the keys with a prefix, when the transaction commits.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. An empty value means no upper bound.
+            prefix: A key prefix, as an alternative to `start` and `end`.
+
+        Returns:
+            The number of keys that will be deleted.
+
+        Raises:
+            TooLarge: If the range has more than 10,000 keys.
+        """
         async with self._work() as work:
             low, high = commands.bounds(start, end, prefix)
             found = await work.read_range(low, high, limit=0, descending=False)
@@ -278,8 +339,16 @@ class Keys:
             return len(found.items)
 
     async def compare_and_swap(self, key: Text, *, expected: Text | int | None, value: Text | None) -> bool:
-        """Set the key to `value` (None: delete it) if it is as expected: its value, its mod revision (an int), or absent (None). Whether it
-        was."""
+        """Sets or deletes a key if it is in the expected state.
+
+        Args:
+            key: The key, which must not be empty.
+            expected: The expected value, the expected mod revision as an int, or None if the key is expected not to exist.
+            value: The new value, or None to delete the key.
+
+        Returns:
+            True if the key was in the expected state.
+        """
         async with self._work() as work:
             name = _checked(key)
             item = await work.read(name)
@@ -296,7 +365,7 @@ class Keys:
 def _checked(key: Text) -> bytes:
     name = to_bytes(key)
     if not name:
-        raise BadRequest("a key has at least one byte")
+        raise BadRequest("key must not be empty")
     return name
 
 

@@ -1,7 +1,9 @@
-"""What this process can carry out: the databases and actions that it has declared. Used by the caller of a transaction right after its
-decision, and by whoever finishes what another process has left.
+"""The databases and actions that this process has declared, and phase two of their branches.
 
-The rule: everything here may be called again, here or in another process, and then does no harm.
+The process that began a transaction uses this module right after the decision. Workers use it to finish the branches that other processes
+have left unfinished.
+
+Invariant: every operation here is idempotent, whether it is retried in this process or in another.
 """
 
 import asyncio
@@ -25,23 +27,23 @@ STATES = {
 
 
 class Finisher(ABC):
-    """Carries out the decision about branches of an action."""
+    """Confirms or compensates the branches of one action."""
 
     name: str
-    """Under which the log knows it."""
+    """The name of the action in the log."""
 
     @property
     @abstractmethod
     def has_cancel(self) -> bool:
-        """Whether a compensation is declared."""
+        """True if a compensation is declared."""
 
     @abstractmethod
     async def finish(self, branch: BranchId, arguments: bytes, *, commit: bool) -> BranchState:
-        """Confirm, or take back. An error means: again, later."""
+        """Confirms or compensates the branch. After an error, the call is retried later."""
 
 
 class Service(ABC):
-    """Works in the background while the coordinator is entered, with databases that are open meanwhile."""
+    """A background service that runs while the coordinator is entered. The databases stay open while it runs."""
 
     @abstractmethod
     async def start(self) -> None: ...
@@ -51,7 +53,7 @@ class Service(ABC):
 
 
 class Participants:
-    """By name."""
+    """The resources, actions and background services that this process has declared."""
 
     def __init__(self) -> None:
         self.resources: dict[str, ResourceManager] = {}
@@ -61,20 +63,20 @@ class Participants:
         self.actions: dict[str, Finisher] = {}
         self.services: list[Service] = []
         self.finishing: set[BranchId] = set()
-        """Branches whose decision is being carried out here."""
+        """The branches that this process is currently committing or rolling back."""
         self.running_steps: dict[BranchId, Callable[[], None]] = {}
         """The saga steps that are running in this process, each with the function that interrupts it."""
 
     def add_resource(self, resource: ResourceManager) -> None:
         if self.resources.setdefault(resource.name, resource) is not resource:
-            raise BadRequest(f"a database {resource.name!r} is declared already; use that one, or give this one another name")
+            raise BadRequest(f"database {resource.name!r} is already declared; use the existing declaration, or choose another name")
 
     def add_action(self, action: Finisher) -> None:
         if self.actions.setdefault(action.name, action) is not action:
-            raise BadRequest(f"an action {action.name!r} is declared already: the log knows actions by name, so give this function another")
+            raise BadRequest(f"action {action.name!r} is already declared; the log identifies actions by name, so rename this function")
 
     async def open(self, resource: ResourceManager, coordinator: str) -> None:
-        """Before it is first used."""
+        """Opens the resource unless it is already open."""
         if resource.name not in self._open:
             async with self._opening[resource.name]:
                 if resource.name not in self._open:
@@ -82,12 +84,12 @@ class Participants:
                     self._open.add(resource.name)
 
     async def open_all(self, coordinator: str) -> None:
-        """What cannot be reached now is opened when it is first used. BadRequest says what is wrong with another."""
+        """Opens all resources. An unreachable resource is opened on first use instead, and a misconfigured one raises BadRequest."""
         for resource in self.resources.values():
             try:
                 await self.open(resource, coordinator)
             except Unavailable as error:
-                application_logger().warning("a database cannot be reached yet", database=resource.name, reason=str(error))
+                application_logger().warning("database is not reachable yet", database=resource.name, reason=str(error))
 
     async def start_services(self) -> None:
         for service in self.services:
@@ -100,17 +102,19 @@ class Participants:
 
     async def close(self) -> None:
         self._open.clear()
-        async with AsyncExitStack() as closing:  # all of them, also where one fails
+        async with AsyncExitStack() as closing:  # The exit stack closes all resources even if one of them fails.
             for resource in self.resources.values():
                 closing.push_async_callback(resource.close)
 
     def capabilities(self) -> Iterator[str]:
-        """See driver.capability."""
+        """Yields the kinds of branches that this process can finish. See `records.capability`."""
         yield from (f"database:{name}" for name in self.resources)
         yield from (f"action:{name}" for name in self.actions)
 
     async def finish(self, coordinator: str, gid: str, branch: Branch, *, commit: bool) -> tuple[BranchState, str]:
-        """Carry out the decision: what became of the branch, and why if that is heuristic. Any error means: not yet, and again later."""
+        """Commits or rolls back a branch, and returns its state and the reason for a heuristic outcome. After an error, it is retried
+        later.
+        """
         id = BranchId(coordinator, gid, branch.id)
         self.finishing.add(id)
         try:
@@ -122,15 +126,15 @@ class Participants:
         if branch.mode == Mode.ACTION:
             action = self.actions.get(branch.action)
             if action is None:
-                raise BadRequest(f"this process has no action {branch.action!r}")
+                raise BadRequest(f"action {branch.action!r} is not declared in this process")
             return await action.finish(id, branch.arguments, commit=commit), ""
         resource = self.resources.get(branch.resource)
         if resource is None:
-            raise BadRequest(f"this process has no database {branch.resource!r}")
+            raise BadRequest(f"database {branch.resource!r} is not declared in this process")
         await self.open(resource, id.coordinator)
         if branch.mode == Mode.AT:
             if not isinstance(resource, UndoingResource):
-                raise BadRequest(f'database {resource.name} has branches to undo: declare it with mode="at"')
+                raise BadRequest(f'database {resource.name} has AT branches to undo; declare it with mode="at"')
             if commit:
                 await resource.forget(id)
                 return BranchState.COMMITTED, ""

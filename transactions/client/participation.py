@@ -1,7 +1,9 @@
-"""What one process does inside a transaction, whether it began or joined it: its life cycle, and its branches up to their votes.
+"""The state of a global transaction in one process that began or joined it: its life cycle, and its branches until they vote.
 
-The invariants: work that outlives this process is in the log before it exists, and a branch that has failed fails the whole transaction,
-even if the application has caught its exception.
+Invariants:
+
+- Work that can outlive this process is registered in the log before it is done.
+- A failed branch fails the whole transaction, even if the application has caught the exception.
 """
 
 import asyncio
@@ -28,15 +30,15 @@ class Status(IntEnum):
 
     NEW = auto()
     NESTED = auto()
-    """The block stands inside another one, whose transaction does all the work."""
+    """The block is nested in another block, whose transaction does all the work."""
     ACTIVE = auto()
-    """Work is accepted, also after a failure: that is kept in `failure`, and takes effect when the block ends."""
+    """Work is accepted, even after a failure. The failure is stored in `failure` and takes effect when the block ends."""
     LAST_STEP_DONE = auto()
     """A saga step without a compensation has run, so nothing may follow it."""
     CLOSED = auto()
     """The block has ended, and the branches are being prepared or abandoned. A service that joined and never votes stays here."""
     VOTED = auto()
-    """The answer of a service that joined is ready. The coordinator has its branches finished."""
+    """The vote of a service that joined is ready. The coordinator will have its branches committed or rolled back."""
     DECIDING = auto()
     """Every branch has voted yes, and the commit has been requested."""
     IN_DOUBT = auto()
@@ -56,39 +58,39 @@ TRANSITIONS = {
     Status.COMMITTING: (Status.ENDED,),
     Status.ROLLING_BACK: (Status.ENDED,),
 }
-"""The statuses that may follow each status. One that is not a key is final. `Participation._become` makes every change."""
+"""The statuses that may follow each status. A status without an entry is final. `TransactionContext._become` makes every transition."""
 OPEN = (Status.ACTIVE, Status.LAST_STEP_DONE)
 
 
 class PartStatus(IntEnum):
-    """The life cycle of an open branch, which begins as WORKING and takes one of the other two ways."""
+    """The life cycle of an open branch, which starts as WORKING and moves to one of the other two statuses."""
 
     WORKING = auto()
     DECIDING = auto()
-    """The branch's own commit is the decision, so it can be abandoned until then."""
+    """The branch's own commit is the decision, so the branch can be abandoned until it commits."""
     PREPARING = auto()
     """PREPARE may have been sent. From then on only the decision can end the branch."""
 
 
 PAUSE_S = 0.005
-"""Before asking again, also where the coordinator answers at once."""
+"""The minimum delay before a row lock is requested again, even if the coordinator responds immediately."""
 HOLDERS = {
     State.ACTIVE: "which is undecided",
-    State.ROLLED_BACK: "which is being undone",
+    State.ROLLED_BACK: "which is being rolled back",
     State.COMMITTED: "which has just committed",
 }
 
 current: ContextVar["Participation | None"] = ContextVar("quorate_transaction", default=None)
-"""The one whose block this code runs in."""
+"""The transaction whose block the current code runs in."""
 
 
 def current_participation(log: CoordinatorLog | None = None) -> "Participation":
-    """NoTransaction outside of any, or inside one of another coordinator."""
+    """Returns the current transaction. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
     participation = current.get()
     if participation is None:
-        raise NoTransaction("this belongs into a transaction: `async with tx.begin():` around it")
+        raise NoTransaction("this must be called inside a transaction; wrap it in `async with coordinator.begin():`")
     if log is not None and participation.log is not log:
-        raise NoTransaction("the transaction here is one of another Coordinator")
+        raise NoTransaction("the current transaction belongs to another Coordinator")
     return participation
 
 
@@ -102,16 +104,19 @@ class Part:
         self.status = PartStatus.WORKING
         self.used_by: asyncio.Task[object] | None = None
         self._freed: asyncio.Event | None = None
-        """While others wait for it."""
+        """The event that is set when the branch is released. It exists only while other tasks are waiting."""
 
     async def until_free(self, task: "asyncio.Task[object] | None") -> None:
-        """Until no other task than this one uses it."""
+        """Waits until no other task is using the branch."""
         while self.used_by is not None and self.used_by is not task:
             self._freed = self._freed or asyncio.Event()
             await self._freed.wait()
 
     async def take(self, task: "asyncio.Task[object] | None") -> bool:
-        """A session serves one task at a time. False if this one has it already, as in a nested block; else `free` has to follow."""
+        """Acquires the branch for a task, because a session can serve only one task at a time.
+
+        Returns False if the task already holds it, as in a nested block. Otherwise the caller must call `release`.
+        """
         await self.until_free(task)
         was_free, self.used_by = self.used_by is None, task
         return was_free
@@ -122,7 +127,11 @@ class Part:
         self.used_by = self._freed = None
 
     async def prepare(self, ended_by: "asyncio.Task[object] | None") -> None:
-        """`ended_by` ends the block. If it has the session still, then in a generator that it has left, or for after its answer."""
+        """Prepares the branch once no other task is using it.
+
+        `ended_by` is the task that ends the block. If that task still holds the session, for example in an abandoned generator or across an
+        HTTP response, there is no need to wait for it.
+        """
         is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.take(asyncio.current_task())
         try:
             if self.status is PartStatus.WORKING:
@@ -134,61 +143,62 @@ class Part:
 
 
 class Participation(ABC):
-    """`gid` names the transaction for good."""
+    """The state of a global transaction in this process. `gid` is the transaction's permanent id."""
 
     phases = 2
     can_be_decided_here = False
-    """By the commit of a local transaction: the log knows nothing of it, and no other process takes part."""
+    """True if a local commit can decide the transaction, which requires that it is not in the log and that no other process has joined."""
     lock_s: float | None = None
-    """How long a row is waited for that another transaction has changed, if not as long as the database says."""
+    """How long to wait for a global row lock, in seconds. None means that the database's own setting applies."""
 
     def __init__(self, log: CoordinatorLog, participants: Participants, gid: str, suffix: str = "") -> None:
-        """`suffix`: makes the names of branches differ from those of other processes."""
+        """`suffix` distinguishes this process's branch ids from those of other processes."""
         self.log = log
         self.participants = participants
         self.gid = gid
         self._status = Status.NEW
         self.outcome = Outcome.UNDECIDED
         self.differences: tuple[str, ...] = ()
-        """After the block, one line for each branch that did not follow the decision or is not undone yet."""
+        """After the block has ended, one line for each branch that did not follow the decision or has not been undone yet."""
         self.until = 0.0
-        """The deadline, in the event loop's time."""
+        """The deadline, on the event loop's clock."""
         self._wanted: dict[str, ResourceManager] = {}
-        """In which there is a branch, or will be."""
+        """The resources in which a branch has begun or is about to begin, by name."""
         self.local: ResourceManager | None = None
-        """That one of them whose own commit is to decide."""
+        """The resource with `mode="local"` whose own commit decides the transaction, if there is one."""
         self.parts: dict[str, Part] = {}
-        """Branches that prepare, by the name of the resource."""
+        """The branches with an open local transaction, by resource name."""
         self.branches: dict[str, Branch] = {}
-        """Registered here, in order."""
+        """The branches that this process has registered, in order."""
         self.refused: list[str] = []
-        """Registered, and did nothing."""
+        """The ids of the branches that were registered but had no effect."""
         self.votes: list[str] = []
-        """Branches of services called from here that voted yes."""
+        """The ids of the branches that voted yes in services that this process has called."""
         self.failure: BaseException | None = None
         self._suffix = suffix
         self._opening = asyncio.Lock()
-        """One database after the other, in the order in which the program wants them. Where it is the same in all transactions, no two of
-        them wait for a connection that the other has."""
+        """Makes branches begin one at a time, in the order in which the application requests them. If all transactions use the same order,
+        they cannot deadlock on pooled connections.
+        """
         self._registering = asyncio.Lock()
         self._registering_early: asyncio.Task[None] | None = None
         self.ended_by: asyncio.Task[object] | None = None
         self._at_work: dict[asyncio.Timeout, asyncio.Event] = {}
-        """What interrupts each function that runs now, and tells that it has ended."""
+        """For each running interruptible block, the timeout that interrupts it and the event that is set when it has ended."""
         self.working_tasks: list[asyncio.Task[object] | None] = []
-        """The tasks that are inside `at_work`."""
+        """The tasks that are inside an `interruptible` block."""
         self._last_step = ""
-        """Names the step of LAST_STEP_DONE in errors."""
+        """The description of the step that caused LAST_STEP_DONE, for error messages."""
         self._counts: dict[str, int] = {}
         self._deferred: list[tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = []
-        """With three phases: what is checked first, and what is run after all checks."""
+        """With three phases, the check of each deferred action and the function to run after all checks have passed."""
 
     def _become(self, status: Status) -> None:
         assert status in TRANSITIONS.get(self._status, ()), f"transaction {self.gid} cannot go from {self._status.name} to {status.name}"
         self._status = status
 
     def _close(self) -> None:
-        """Stops accepting work. An abandonment may follow a prepare, or overtake it in another task."""
+        """Stops accepting work. This is idempotent, because `abandon` may follow `prepare` or overtake it in another task."""
         if self._status in OPEN:
             self._become(Status.CLOSED)
 
@@ -199,36 +209,39 @@ class Participation(ABC):
 
     @property
     def left(self) -> float:
-        """Seconds until the deadline."""
+        """The number of seconds until the deadline."""
         return max(0.001, self.until - asyncio.get_running_loop().time())
 
     def inner_response(self) -> PendingResponse | None:
-        """Returns where to register a session that the calling task holds across a response, if the end of this block has to end it."""
+        """Returns the response with which to register a session that the calling task holds across an HTTP response.
+
+        Returns None unless the end of this block has to end that session.
+        """
         return None
 
     def check_open(self) -> None:
         if self._status is Status.ACTIVE:
             return
         if self.is_closed:
-            raise Closed(f"transaction {self.gid} takes no more work: its block has ended")
+            raise Closed(f"transaction {self.gid} accepts no more work because its block has ended")
         if self._status is Status.LAST_STEP_DONE:
             raise BadRequest(
-                f"{self._last_step} cannot be taken back, so it has to be the last step: do this before it, or give it a `cancel`"
+                f"{self._last_step} has no compensation, so it must be the last step; do this work before it, or declare a `cancel` handler"
             )
-        raise BadRequest("nothing would commit work on this object; use the one that `async with tx.begin() as transaction` returns")
+        raise BadRequest("work on this object would never be committed; use the `tx` of `async with coordinator.begin() as tx`")
 
     def fail(self, error: BaseException) -> None:
-        """Whatever becomes of the exception, the transaction is rolled back."""
+        """Marks the transaction as failed, so that it rolls back even if the application catches the exception."""
         self.failure = self.failure or error
 
     @asynccontextmanager
     async def work_on(self, resource: ResourceManager) -> AsyncIterator[Work]:
-        """This transaction's one branch in a resource, begun when it is first wanted."""
+        """Yields this transaction's branch in a resource, and begins the branch on first use."""
         part = await self._part(resource)
         is_taken = await part.take(asyncio.current_task())
         try:
             yield part.work
-        except GeneratorExit:  # a generator that was left early has not failed
+        except GeneratorExit:  # Closing a generator early is not a failure.
             raise
         except BaseException as error:
             self.fail(error)
@@ -238,14 +251,14 @@ class Participation(ABC):
                 part.free()
 
     async def idle_work(self, resource: ResourceManager) -> Work:
-        """The same branch at a moment when no other task works on it: until the caller next awaits something."""
+        """Returns the branch in a resource once no other task is using it. The caller may use it until its next `await`."""
         part = await self._part(resource)
         if part.used_by is not None:
             await part.until_free(asyncio.current_task())
         return part.work
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
-        """A message that consumers see if the transaction commits, and never otherwise. See `Coordinator.send`."""
+        """Publishes a message if and only if the transaction commits. See `Coordinator.send` for the arguments."""
         work = await self.idle_work(self.participants.resources[TOPICS])
         assert isinstance(work, MessagesWork), work
         try:
@@ -255,7 +268,7 @@ class Participation(ABC):
             raise
 
     def check_together(self, resource: ResourceManager) -> None:
-        """BadRequest if this transaction cannot have a branch there beside what it has."""
+        """Raises BadRequest if a branch in this resource cannot be combined with the transaction's other branches."""
         local = resource if resource.decides else self.local
         if local is None or resource.name == TOPICS:
             return
@@ -277,7 +290,7 @@ class Participation(ABC):
                 await self.participants.open(resource, self.log.id)
                 branch = BranchId(self.log.id, self.gid, resource.name + self._suffix)
                 work = await resource.begin(branch, timeout=self.left)
-                if self.is_closed:  # meanwhile, in another task, which does not know of this branch
+                if self.is_closed:  # Another task ended the block in the meantime, and it does not know about this branch.
                     await work.abandon()
                     self.check_open()
                 part = self.parts[resource.name] = Part(resource, work, branch.branch)
@@ -285,7 +298,7 @@ class Participation(ABC):
             return part
 
     async def register_action(self, action: str, arguments: bytes, *, resource: str = "") -> BranchId:
-        """In the log before it is run: whatever happens now, it is confirmed or taken back."""
+        """Registers a call of an action in the log before it runs, so that it is always confirmed or compensated."""
         self.check_open()
         count = self._counts[action] = self._counts.get(action, 0) + 1
         branch = Branch(f"{action}.{count}{self._suffix}", Mode.ACTION, resource, action, arguments, worker=self.log.worker)
@@ -296,8 +309,10 @@ class Participation(ABC):
 
     @asynccontextmanager
     async def at_work(self) -> AsyncIterator[None]:
-        """Around a function whose effect no database rolls back. It has to end before it is taken back, so the end of a block that fails
-        interrupts it where it runs in another task."""
+        """Wraps work that no database can roll back.
+
+        The work must end before it is compensated. If it runs in another task when the transaction's block fails, it is interrupted.
+        """
         ended, task = asyncio.Event(), asyncio.current_task()
         try:
             async with asyncio.timeout(None) as interruption:
@@ -310,9 +325,9 @@ class Participation(ABC):
                     self.working_tasks.remove(task)
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError):
-                self.fail(error)  # nobody knows how far it came
+                self.fail(error)  # It is unknown how much of the work was done.
             elif interruption.expired():
-                closed = Closed(f"transaction {self.gid} was rolled back while this ran")
+                closed = Closed(f"transaction {self.gid} was rolled back while this operation was running")
                 self.fail(closed)
                 raise closed from error
             raise
@@ -320,19 +335,21 @@ class Participation(ABC):
             ended.set()
 
     def interrupt(self) -> None:
-        """Cancels everything that runs inside `at_work`, because the transaction is being rolled back."""
+        """Cancels all `interruptible` blocks, because the transaction is being rolled back."""
         for interruption in self._at_work:
             if not interruption.expired():
                 interruption.reschedule(asyncio.get_running_loop().time())
 
     def next_branch(self, resource: str) -> BranchId:
-        """Names another local transaction in a database whose transactions commit at once."""
+        """Returns the id for the next local transaction in an AT database."""
         count = self._counts[resource] = self._counts.get(resource, 0) + 1
         return BranchId(self.log.id, self.gid, f"{resource}.{count}{self._suffix}")
 
     async def lock(self, branch: BranchId, resource: str, keys: Sequence[bytes], *, wait_s: float) -> int:
-        """Register the branch with the rows that it has changed; its place among the transaction's branches. Refused if another transaction
-        keeps one of them."""
+        """Registers an AT branch with global locks on the rows that it has changed, and returns its index among the branches.
+
+        Raises Refused if another transaction does not release one of the rows in time.
+        """
         registered = Branch(branch.branch, Mode.AT, resource, worker=self.log.worker)
         until = asyncio.get_running_loop().time() + (wait_s if self.lock_s is None else self.lock_s)
         while True:
@@ -344,33 +361,34 @@ class Participation(ABC):
             await self._wait_for(answer, until)
 
     async def check_free(self, keys: Sequence[bytes], *, wait_s: float) -> None:
-        """Wait until what other transactions have written in these rows is committed. Refused if that takes too long."""
+        """Waits until no other transaction holds a global lock on these rows. Raises Refused if the wait times out."""
         until = asyncio.get_running_loop().time() + (wait_s if self.lock_s is None else self.lock_s)
         while (taken := await self.log.taken(self.gid, keys, timeout=self.left)) is not None:
             await self._wait_for(taken, until)
 
     async def _wait_for(self, taken: Taken, until: float) -> None:
-        """For the decision of another transaction. One that undoes its work needs the row that this one has: waiting would stop both."""
+        """Waits for the lock holder's decision. A holder that is rolling back needs this transaction's row, so waiting would deadlock."""
         left = min(until, self.until) - asyncio.get_running_loop().time()
         if taken.state != State.ACTIVE or left <= 0:
             since_s = max(0, self.log.now_ms() - taken.since_ms) / 1000
-            holder = f"transaction {taken.gid}, {HOLDERS[taken.state]}, for {since_s:.1f} s"
+            holder = f"transaction {taken.gid}, {HOLDERS[taken.state]} ({since_s:.1f} s so far)"
             raise Refused(f"{row_named(taken.key)} is locked by {holder}; nothing was changed")
         await self.log.settled(taken.gid, timeout=left)
         await asyncio.sleep(PAUSE_S)
 
     def did_not_happen(self, branch: str) -> None:
-        """A definite no: there is nothing to take back."""
+        """Records that a branch definitely had no effect, so there is nothing to compensate."""
         del self.branches[branch]
         self.refused.append(branch)
 
     def is_last(self, action: str) -> None:
         self._last_step = action
-        if self._status is Status.ACTIVE:  # A step in another task may outlast the block, or a second such step.
+        # A step in another task may finish after the block has ended, or after another step without a compensation.
+        if self._status is Status.ACTIVE:
             self._become(Status.LAST_STEP_DONE)
 
     def defer(self, check: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[object]]) -> None:
-        """At the end of the block: first all checks, then all that is to be run."""
+        """Defers an action to the end of the block, where all checks run before any action does."""
         self._deferred.append((check, run))
 
     async def _register(self, branches: list[Branch]) -> None:
@@ -379,7 +397,7 @@ class Participation(ABC):
             self.branches.update((branch.id, branch) for branch in branches)
 
     def _register_early(self, added: ResourceManager) -> None:
-        """With its second database a transaction will surely need the log: that takes its entry while the work goes on."""
+        """Starts registering the branches in the background once there are two databases, because the log is then certain to be needed."""
         if self._registering_early is None and not added.asks_for_decisions and len(self._databases()) > 1:
             self._registering_early = asyncio.create_task(self._register_databases())
 
@@ -387,7 +405,7 @@ class Participation(ABC):
         await self._register([self._branch_in(resource) for resource in self._databases()])
 
     def _databases(self) -> list[ResourceManager]:
-        """Those that the log has to know, and of which it can be told."""
+        """Returns the resources whose branches must be registered in the log and whose details are already known."""
         return [each for each in self._wanted.values() if not each.asks_for_decisions and (each.name in self.parts or not each.has_details)]
 
     def _branch_in(self, resource: ResourceManager) -> Branch:
@@ -396,19 +414,19 @@ class Participation(ABC):
         return Branch(resource.name + self._suffix, Mode.XA, resource.name, details=details, worker=self.log.worker)
 
     async def announce(self) -> None:
-        """Have the transaction in the log, so that other services can join it. Who joined it found it there."""
+        """Ensures that the transaction is in the log, so that other services can join it. A joined transaction is already in the log."""
         return
 
     @abstractmethod
     async def write_branches(self, branches: list[Branch]) -> None:
-        """Into the log. Closed if the transaction has been decided."""
+        """Registers branches in the log. Raises Closed if the transaction has been decided."""
 
     @abstractmethod
     async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
-        """Into the log, once; see CoordinatorLog.lock."""
+        """Makes one attempt to register an AT branch with its row locks. See `CoordinatorLog.lock`."""
 
     async def prepare(self) -> None:
-        """Every branch votes. The first no is raised."""
+        """Runs phase one, in which every branch votes. Raises the error of the first branch that votes no."""
         if self._deferred:
             await together([check() for check, _ in self._deferred])
             for _, run in self._deferred:
@@ -417,24 +435,24 @@ class Participation(ABC):
         for ended in list(self._at_work.values()):
             await ended.wait()
         if self.failure is not None:
-            raise RolledBack(f"a part of it failed: {described(self.failure)}") from self.failure
+            raise RolledBack(f"one of its operations failed: {described(self.failure)}") from self.failure
         if self._registering_early is not None:
             await self._registering_early
-            self._registering_early = None  # its context refers to this transaction: both would be left to the garbage collector
+            self._registering_early = None  # The task's context refers to this transaction, which would create a reference cycle.
         for branch in list(self.branches.values()):
             if branch.mode == Mode.XA and branch.resource not in self.parts:
-                self.did_not_happen(branch.id)  # its database could not be reached, and the program went on without it
+                self.did_not_happen(branch.id)  # Its database was unreachable, and the application continued without it.
         if self.parts:
             if missing := [self._branch_in(part.resource) for part in self.parts.values() if part.id not in self.branches]:
                 await self._register(missing)
             await together([part.prepare(self.ended_by) for part in self.parts.values()])
 
     def leftovers(self) -> list[str]:
-        """After a rollback, one line for each branch of this process whose changes were not all undone."""
+        """Returns one line for each local branch whose changes were not completely undone by the rollback."""
         return [f"{part.id}: {part.work.leftover}" for part in self.parts.values() if part.work.leftover]
 
     async def abandon(self) -> None:
-        """Interrupt what is at work, and roll back what is not being prepared: that needs no decision."""
+        """Interrupts running work, and rolls back the branches that are not being prepared. Neither needs a decision."""
         self._close()
         if self._registering_early is not None:
             await cancel_all(self._registering_early)
@@ -449,13 +467,13 @@ class Participation(ABC):
 
 
 def cannot_follow(database: str) -> BadRequest:
-    """A database that cannot prepare, and something else in one transaction."""
+    """Returns the error for combining a `mode="local"` session with another participant."""
     return BadRequest(
-        f'{database} has mode="local": nothing would undo what its session has committed, so beside it a transaction has only messages. '
-        f'Use `@{database}.action` with a `cancel`, or mode="at" or "xa"'
+        f'{database} has mode="local", so its session cannot be undone after it commits and can be combined only with messages. '
+        f'Use `@{database}.action` with a `cancel` handler, or mode="at" or "xa"'
     )
 
 
 def described(error: BaseException) -> str:
-    """Some have no text."""
+    """Returns the message of an exception, or its class name if the message is empty."""
     return str(error) or type(error).__name__

@@ -1,7 +1,7 @@
-"""A `session()` block that the response to an HTTP request can end, while a dependency still holds its session.
+"""A `session()` block that an HTTP response can end while a dependency still holds the session.
 
-The invariant: once the response starts, no further statement of the application reaches the session's transaction. Under an
-`@app.middleware("http")` the body of a streaming response runs concurrently with the commit, and would otherwise slip statements into it.
+Invariant: once the response starts, no further application statement reaches the session's transaction. Under `@app.middleware("http")`,
+the body of a streaming response runs concurrently with the commit and could otherwise add statements to the transaction.
 """
 
 from contextlib import AbstractAsyncContextManager
@@ -19,8 +19,8 @@ from quorate.transactions.errors import Closed
 S = TypeVar("S", bound=AsyncSession)
 
 TOO_LATE = (
-    "this session's transaction ended when the response started; in a streaming response or a background task, "
-    "open a new session inside `async with tx.begin():`, or use the database's `engine`"
+    "this session's transaction ended when the response started; in a streaming response or a background task, open a new "
+    "session inside `async with coordinator.begin():`, or use the database's `engine`"
 )
 
 
@@ -30,15 +30,17 @@ class RequestSession(Generic[S]):
     def __init__(self, block: AbstractAsyncContextManager[S]) -> None:
         self._block = block
         self._responses: list[PendingResponse] = []
-        """The first of these to start ends the block."""
+        """The responses that this block is registered with. The first one to start ends the block."""
         self._is_ended = False
         self._last_call: greenlet | None = None
-        """SQLAlchemy runs each awaited call in a greenlet of its own, which is dead once the call has returned."""
+        """The greenlet of the latest call. SQLAlchemy runs each awaited call in a new greenlet, which is dead once the call has
+        returned.
+        """
 
     async def __aenter__(self) -> S:
         session = await self._block.__aenter__()
         transaction = current.get()
-        assert transaction is not None, "the block has been entered"
+        assert transaction is not None, "a session block can be entered only inside a transaction"
         responses = [each for each in (pending_response(), transaction.inner_response()) if each is not None and not each.has_started]
         if responses and is_held_across_response():
             self._responses = responses

@@ -1,9 +1,10 @@
 """Ends the `begin` and `session` blocks that a web framework keeps open while it sends the response.
 
-FastAPI runs the exit code of a dependency with `yield` after the response has been sent, except in versions 0.106 to 0.117. A commit there
-would come too late to change the status, and a vote would wait forever for the session.
+FastAPI runs the exit code of a dependency with `yield` after the response has been sent, except in versions 0.106 to 0.117. A commit at
+that point would be too late to change the status code, and a vote would wait forever for the session.
 
-The invariant: under `Join`, every block that a dependency or a middleware holds has ended before the first byte of the response is sent.
+Invariant: under `TransactionMiddleware`, every block that a dependency or a middleware holds has ended before the first byte of the
+response is sent.
 """
 
 import inspect
@@ -19,26 +20,26 @@ from quorate.transactions.errors import RolledBack
 from quorate.transactions.log import settled
 
 End = Callable[[BaseException | None], Awaitable[None]]
-"""Ends one block as if it had been left, with the given exception or with none."""
+"""A function that ends one block as if the block had exited with the given exception, or normally for None."""
 
 ASGI_ARGUMENTS = ("scope", "receive", "send")
 LATE_EXIT_STACKS = ("fastapi_inner_astack", "fastapi_astack")
-"""Keys of the ASGI scope under which FastAPI keeps the exit stack that it closes after the response."""
+"""The keys of the ASGI scope under which FastAPI stores the exit stack that it closes after the response."""
 EXIT_DEPTH_MAX = 16
-"""Frames between a block's exit and FastAPI's exit stack: enough for a dependency that uses a few context managers of its own."""
+"""The maximum number of frames between a block's exit and FastAPI's exit stack. It allows for a few nested context managers."""
 
 _pending: ContextVar["PendingResponse | None"] = ContextVar("quorate_response", default=None)
 is_ending: ContextVar[bool] = ContextVar("quorate_is_ending", default=False)
-"""True in the code that flushes, prepares and commits for a response, which may still use the sessions that the application may not."""
+"""True in the code that flushes, prepares and commits before a response. Unlike the application, that code may still use the sessions."""
 
 
 class PendingResponse:
-    """The blocks that must end before the response to one request starts. `with` makes it the current one."""
+    """The blocks that must end before the response to one request starts. Entering it with `with` makes it the current response."""
 
     def __init__(self) -> None:
         self.has_started = False
         self.blocks: list[End] = []
-        """The blocks that are open, outermost first. A block that is left normally removes itself."""
+        """The open blocks, outermost first. A block that exits normally removes itself."""
 
     def __enter__(self) -> "PendingResponse":
         self._around = _pending.get()
@@ -51,15 +52,16 @@ class PendingResponse:
             _pending.set(self._around)
 
     async def start(self, status: int) -> None:
-        """Ends the open blocks, innermost first, and raises the error of one that cannot commit.
+        """Ends the open blocks, innermost first, and raises the error of any block that cannot commit.
 
-        A 5xx status rolls them back: it may come from a timeout middleware while the handler is halfway through its work."""
+        A 5xx status rolls the blocks back, because it may come from a timeout middleware while the handler is halfway through its work.
+        """
         self.has_started = True
         if self.blocks:
             await settled(self.end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
 
     async def end_blocks(self, reason: BaseException | None) -> None:
-        """Ends the open blocks as if `reason` had been raised in them. Raises only another error than that."""
+        """Ends the open blocks as if `reason` had been raised in them. Any resulting error other than `reason` is raised."""
         self.has_started = True
         error = reason
         with ending():
@@ -83,17 +85,18 @@ def ending() -> Iterator[None]:
 
 
 def pending_response() -> PendingResponse | None:
-    """Returns the response of the request that `Join` is serving, unless it has started."""
+    """Returns the response to the request that `TransactionMiddleware` is serving, or None if that response has started."""
     response = _pending.get()
     return None if response is None or response.has_started else response
 
 
 def is_held_across_response() -> bool:
-    """True if the block being entered may stay open until after the response, and False for a block that ends by itself.
+    """Returns True if the block being entered may stay open until after the response, and False if it ends by itself.
 
-    Only the call stack tells the two apart. A dependency's block is entered by the request's own task, through an asynchronous generator
-    or an exit stack; a middleware's block is entered directly by an ASGI callable. A block in a handler, in a task that the handler has
-    started or in the body of a streaming response must not be cut short, because half of its work would be committed."""
+    Only the call stack distinguishes the two cases. A dependency's block is entered by the request's own task, through an asynchronous
+    generator or an exit stack. A middleware's block is entered directly by an ASGI callable. A block in a handler, in a task that the
+    handler has started, or in the body of a streaming response must not be cut short, because half of its work would be committed.
+    """
     is_direct, is_suspendable = True, False
     for frame in _callers():
         module, code = frame.f_globals.get("__name__", ""), frame.f_code
@@ -110,7 +113,7 @@ def is_held_across_response() -> bool:
 
 
 def warn_if_response_was_sent() -> None:
-    """Logs a warning if FastAPI is closing the calling block after the response, which happens only without `Join`."""
+    """Logs a warning if FastAPI is closing the calling block after the response, which happens only without `TransactionMiddleware`."""
     if "fastapi" not in sys.modules:
         return
     for _, frame in zip(range(EXIT_DEPTH_MAX), _callers()):
@@ -124,8 +127,8 @@ def warn_if_response_was_sent() -> None:
 @cache
 def _warn_once() -> None:
     application_logger().warning(
-        "a transaction in a FastAPI dependency commits after the response has been sent, so a client can get 200 for a write that is "
-        "rolled back; add the middleware: app.add_middleware(Join, coordinator=tx)"
+        "a transaction in a FastAPI dependency commits after the response has been sent, so a client can get 200 for a write "
+        "that is rolled back; add the middleware: app.add_middleware(TransactionMiddleware, coordinator=coordinator)"
     )
 
 

@@ -1,7 +1,7 @@
-"""A transaction in the process that began it: the block, the votes, the decision, and carrying it out. See `Status` in participation.py.
+"""A transaction in the process that began it: the block, the votes, the decision and phase two. See `Status` in participation.py.
 
-The invariant: only this process can ask for a commit, so it may roll back at once whatever it gives up before that. A branch that cannot be
-finished here is finished later, by any process that has declared it.
+Invariant: only this process can request a commit, so until it does, it may roll back without waiting for the coordinator. A branch that
+cannot be finished here is finished later by any process that has declared its database or action.
 """
 
 import asyncio
@@ -32,13 +32,35 @@ from quorate.transactions.topics.client.branch import MessagesWork
 E = TypeVar("E", bound=BaseException)
 
 DECIDE_S = 10.0
-"""How long the decision is asked for, deadline or not: it is made then, and the answer is wanted."""
+"""How long the decision is requested, even past the transaction's deadline, because the caller needs to know the outcome."""
 REMOTE_UNDO_S = 5.0
 """How long a rollback waits for the services that joined to undo their changes, before it reports ROLLING_BACK."""
 
 
 class Transaction(Participation):
-    """Made by `Coordinator.begin`."""
+    """A global transaction that this process began. Create it with `Coordinator.begin`.
+
+    The transaction commits at the end of the `async with` block. An exception in the block rolls the transaction back and then propagates.
+
+    Attributes:
+        gid: The id of the transaction, which is assigned when the block is entered.
+        outcome: The `Outcome`, which is `UNDECIDED` until the block has ended.
+        differences: After the block has ended, one line for each branch that did not follow the decision or has not been undone yet.
+
+    Raises:
+        RolledBack: If the transaction timed out, an operation in it failed, or a participant voted no.
+        RollingBack: If the transaction will not commit, but some of its changes have not been undone yet.
+        InDoubt: If it is unknown whether the transaction committed.
+        Mixed: If a participant did not follow the decision.
+
+    Example:
+        ```python
+        async with coordinator.begin(timeout=10) as tx:
+            async with shop.session() as session:
+                session.add(order)
+            await tx.send("orders", {"id": 7})
+        ```
+    """
 
     def __init__(self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int) -> None:
         super().__init__(log, participants, "")
@@ -46,16 +68,18 @@ class Transaction(Participation):
         self._timeout = timeout
         self._timer: asyncio.Timeout
         self._around: Participation | None = None
-        """That in whose block this one stands."""
+        """The transaction of the enclosing block, if there is one."""
         self._response: PendingResponse | None = None
         """The HTTP response before which the block must end, if a dependency or a middleware holds it."""
         self._holder: asyncio.Task[object] | None = None
         """The task that entered the block, until the block ends."""
         self._inner_response: PendingResponse | None = None
         self._is_in_log = False
-        """True once the first entry has been sent to the log, even without an answer. That happens on demand, whatever the status."""
+        """True once the first entry has been sent to the log, even if no response has arrived. The entry is sent on demand, in
+        any status.
+        """
         self._is_announced = False
-        """Whether other services may have joined."""
+        """True if other services may have joined."""
         self._results: dict[str, Branch] = {}
         """The branches that this process has tried to finish, with their resulting state and note."""
 
@@ -64,9 +88,9 @@ class Transaction(Participation):
 
     async def __aenter__(self) -> "Transaction":
         if self._status is not Status.NEW:
-            raise BadRequest(f"transaction {self.gid} can be entered once; call `begin()` for each")
+            raise BadRequest(f"transaction {self.gid} can be entered only once; call `begin()` again for a new transaction")
         around = self._around = current.get()
-        # A task may outlive the block in which it was made: its transactions are its own.
+        # A task may outlive the block in which it was created. The transactions that it begins after that are independent.
         is_nested = around is not None and around.log is self.log and not around.is_closed
         self.gid = around.gid if around is not None and is_nested else self.log.new_gid()
         self._become(Status.NESTED if is_nested else Status.ACTIVE)
@@ -78,16 +102,16 @@ class Transaction(Participation):
             self._response = response
             self._response.blocks.append(self._end_before_response)
         if is_nested:
-            return cast(Transaction, around)  # A Joined also has `gid`, `send`, `outcome` and `differences`.
+            return cast(Transaction, around)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
         current.set(self)
         self.log.gathering.open_count += 1
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if kind is GeneratorExit and not has_loop():
-            return  # the event loop has gone without ending this task: nothing can be awaited
+            return  # The event loop was closed without cancelling this task, so nothing can be awaited.
         try:
-            if self._response is not None and self._end_before_response not in self._response.blocks:  # The response has ended it.
+            if self._response is not None and self._end_before_response not in self._response.blocks:  # The response has ended the block.
                 if error is not None and self._status is not Status.NESTED and self._note not in getattr(error, "__notes__", ()):
                     error.add_note(self._note)
                 return
@@ -97,49 +121,65 @@ class Transaction(Participation):
                 warn_if_response_was_sent()
             await self._leave(kind, error, trace)
         finally:
-            if current.get() is self:  # a generator may be closed in another context
+            if current.get() is self:  # A generator may be closed in another context.
                 current.set(self._around)
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
-        """Publishes a message if the transaction commits, and never otherwise. See `Coordinator.send`."""
+        """Publishes a message if and only if the transaction commits.
+
+        Args:
+            topic: The name of the topic.
+            body: The message body, made of strings, numbers, bytes, lists and dictionaries. It can take up to 256 KiB when encoded.
+            key: The ordering key. Messages with the same key are consumed one at a time, in order.
+            id: The deduplication id. By default it is derived from the id of the transaction.
+
+        Raises:
+            BadRequest: If the body is too large or cannot be encoded. The transaction then rolls back.
+            Closed: If the transaction's block has ended.
+        """
         if self._around is not None and self._status is Status.NESTED:
             await self._around.send(topic, body, key=key, id=id)
         else:
             await super().send(topic, body, key=key, id=id)
 
     def inner_response(self) -> PendingResponse | None:
-        """An `@app.middleware("http")` that begins the transaction leaves its block while the endpoint's task is still responding."""
+        """Returns the response with which sessions of other tasks register, so that the end of this block ends them.
+
+        An `@app.middleware("http")` that begins the transaction exits its block while the endpoint's task is still responding.
+
+        :meta private:
+        """
         if self._holder is asyncio.current_task() or self.is_closed:
             return None
         self._inner_response = self._inner_response or PendingResponse()
         return self._inner_response
 
     async def _end_before_response(self, error: BaseException | None) -> None:
-        """Leaves the block on behalf of the task that holds it."""
+        """Exits the block on behalf of the task that holds it."""
         if self._status is not Status.NESTED:
-            current.set(self)  # The actions that three phases defer look for it. The caller's context is a copy.
+            current.set(self)  # Deferred three-phase actions look up the current transaction. The caller's context is a copy.
         await self._leave(None if error is None else type(error), error, None)
 
     async def _leave(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         is_nested = self._status is Status.NESTED
         try:
-            await self._timer.__aexit__(kind, error, trace)  # never waits
+            await self._timer.__aexit__(kind, error, trace)  # This never blocks.
         except TimeoutError:
-            late = f"its {self._timeout:g} s are over"
+            late = f"timed out after {self._timeout:g} s"
             if is_nested:
-                raise self._fail_around(RolledBack(f"transaction {self.gid}: {late}; it is rolled back")) from error
+                raise self._fail_around(RolledBack(f"transaction {self.gid} {late} and will be rolled back")) from error
             await settled(self._roll_back(late))
             raise self._rolled_back(late) from error
         else:
             if is_nested:
                 if error is not None:
                     self._fail_around(error)
-            elif kind is GeneratorExit:  # of a generator that is closed, or of a task that was destroyed, which cannot wait
+            elif kind is GeneratorExit:  # A generator is being closed or a task was destroyed, and neither can await.
                 self.log.spawn(self._roll_back("its generator was closed"))
             else:
                 await self._end(error)
         finally:
-            self._holder = None  # The task's context refers to this transaction, so both would be left to the garbage collector.
+            self._holder = None  # The task's context refers to this transaction, which would create a reference cycle.
             if not is_nested:
                 self.log.gathering.open_count -= 1
 
@@ -160,7 +200,7 @@ class Transaction(Participation):
 
     @property
     def _differences_text(self) -> str:
-        """Names the branches that have not carried out the decision; empty if there are none."""
+        """A message suffix that lists the branches that have not followed the decision, or an empty string if there are none."""
         return f"; {'; '.join(self.differences)}; see `quorate transactions show {self.gid}`" if self.differences else ""
 
     def _fail_around(self, error: E) -> E:
@@ -169,25 +209,33 @@ class Transaction(Participation):
         return error
 
     def _rolled_back(self, why: str) -> QuorateError:
-        """What to raise after a rollback."""
+        """Returns the error to raise after a rollback."""
         if self.outcome is Outcome.MIXED:
             return Mixed(f"transaction {self.gid}: {why}; the rollback is incomplete{self._differences_text}", gid=self.gid)
         if self.outcome is Outcome.ROLLING_BACK:
-            return RollingBack(f"transaction {self.gid}: rolling back: {why}{self._differences_text}", gid=self.gid)
-        return RolledBack(f"transaction {self.gid}: rolled back: {why}{self._differences_text}")
+            return RollingBack(f"transaction {self.gid} is rolling back: {why}{self._differences_text}", gid=self.gid)
+        return RolledBack(f"transaction {self.gid} was rolled back: {why}{self._differences_text}")
 
     async def announce(self) -> None:
+        """Writes the transaction to the log, so that other services can join it.
+
+        :meta private:
+        """
         self._is_announced = True
-        async with self._registering:  # its first entry may be under way
+        async with self._registering:  # The first log entry may be in flight.
             if not self._is_in_log:
                 await self.write_branches([])
 
     @property
     def can_be_decided_here(self) -> bool:  # type: ignore[override]
+        """True if a local commit can decide the transaction, without the coordinator's log.
+
+        :meta private:
+        """
         return not self._is_in_log and self.phases == 2
 
     def _deciding_part(self) -> Part | None:
-        """The one whose own commit is the decision; the messages are told who decides."""
+        """Returns the branch whose own commit is the decision, if there is one, and records that decider with the messages."""
         messages = self.parts.get(TOPICS)
         deciding = self.parts.get(self.local.name) if self.local is not None else None
         if messages is not None:
@@ -202,18 +250,26 @@ class Transaction(Participation):
         return deciding
 
     async def write_branches(self, branches: list[Branch]) -> None:
+        """Registers branches in the coordinator's log, and begins the transaction there if necessary.
+
+        :meta private:
+        """
         local = self.local
         if local is not None and not (branches and all(branch.resource in (local.name, TOPICS) for branch in branches)):
             raise cannot_follow(local.name)
         if self._is_in_log:
             await self.log.register(self.gid, branches, timeout=self.left)
         elif branches and self.phases == 2 and all(self._asks_for_decision(branch) for branch in branches):
-            return  # one entry of the log both begins and commits it
+            return  # A single log entry will both begin and commit the transaction.
         else:
             self._is_in_log = True
             await self.log.begin(self.gid, branches, phases=self.phases, lasts=self.left)
 
     async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
+        """Registers an AT branch and requests its global row locks.
+
+        :meta private:
+        """
         if self.local is not None:
             raise cannot_follow(self.local.name)
         lasts = None if self._is_in_log else self.left
@@ -225,7 +281,7 @@ class Transaction(Participation):
 
     async def _end_inner_sessions(self, reason: BaseException | None) -> None:
         if self._inner_response is not None:
-            is_ending.set(True)  # The caller is a task of its own, so this lasts until the transaction has ended.
+            is_ending.set(True)  # The caller runs in its own task, so this setting lasts until the transaction has ended.
             try:
                 await self._inner_response.end_blocks(reason)
             except Exception as error:
@@ -235,17 +291,17 @@ class Transaction(Participation):
         await self._end_inner_sessions(self.failure)
         if self.failure is not None:
             await self._roll_back(f"{type(self.failure).__name__}: {self.failure}")
-            raise self._rolled_back(f"a part of it failed: {described(self.failure)}") from self.failure
+            raise self._rolled_back(f"one of its operations failed: {described(self.failure)}") from self.failure
         deciding = self._deciding_part()
         try:
             async with asyncio.timeout(self.left):
                 await self.prepare()
         except Exception as error:
-            why = "its time is over" if isinstance(error, TimeoutError) else described(error)
+            why = "timed out while preparing" if isinstance(error, TimeoutError) else described(error)
             await self._roll_back(why)
             raise self._rolled_back(why) from error
         if not self._is_in_log and not self.branches:
-            self.outcome = Outcome.COMMITTED  # nothing was done in it
+            self.outcome = Outcome.COMMITTED  # The transaction is empty.
             self._become(Status.ENDED)
             return
         self._become(Status.DECIDING)
@@ -261,24 +317,28 @@ class Transaction(Participation):
                 decision, why = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_S)
         except QuorateError as error:
             self._become(Status.IN_DOUBT)
-            raise InDoubt(f"transaction {self.gid}: the coordinator does not say whether it is committed: {error}", gid=self.gid) from error
+            raise InDoubt(
+                f"transaction {self.gid} is in doubt because the coordinator did not report its decision: {error}", gid=self.gid
+            ) from error
         await self._finish(commit=decision is Outcome.COMMITTED)
         if decision is not Outcome.COMMITTED:
             raise self._rolled_back(why)
         if self.outcome is Outcome.MIXED:
-            raise Mixed(f"transaction {self.gid}: a participant did otherwise than decided{self._differences_text}", gid=self.gid)
+            raise Mixed(f"transaction {self.gid}: a participant did not follow the decision{self._differences_text}", gid=self.gid)
 
     async def _decide_by(self, part: Part) -> None:
-        """Its commit is the decision, and the log of transactions has no entry of it."""
+        """Decides the transaction by committing one branch. The coordinator's log has no entry for such a transaction."""
         try:
             await part.work.commit()
         except Uncertain as error:
             self._become(Status.IN_DOUBT)
-            raise InDoubt(f"transaction {self.gid}: nobody can say yet whether it is committed: {error}", gid=self.gid) from error
+            raise InDoubt(
+                f"transaction {self.gid} is in doubt because the outcome of its commit is not known yet: {error}", gid=self.gid
+            ) from error
         except QuorateError as error:
             await self._roll_back(described(error))
             raise self._rolled_back(described(error)) from error
-        del self.branches[part.id]  # it has nothing left to finish
+        del self.branches[part.id]  # This branch needs no phase two.
         await self._finish(commit=True)
 
     async def _roll_back(self, why: str) -> None:
@@ -289,36 +349,37 @@ class Transaction(Participation):
             try:
                 await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_S)
             except QuorateError as error:
-                # Nobody else can ask for a commit, so the log will say the same, at the deadline at the latest.
-                application_logger().warning("the coordinator was not told of a rollback", gid=self.gid, reason=str(error))
+                # No other process can request a commit, so the coordinator will also roll back, at the latest at the deadline.
+                application_logger().warning("could not report a rollback to the coordinator", gid=self.gid, reason=str(error))
         await self._finish(commit=False)
 
     async def _finish(self, *, commit: bool) -> None:
-        """Carry out the decision. What was built on another branch is taken back before that; everything else at the same time."""
+        """Runs phase two. Branches that may depend on each other are compensated in reverse order, and all others finish concurrently."""
         self._become(Status.COMMITTING if commit else Status.ROLLING_BACK)
         self.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
         in_turn: dict[str, list[Branch]] = {}
         others = []
         for branch in reversed(self.branches.values()):
             if commit and branch.mode == Mode.AT:
-                self.log.spawn(self._finish_branch(branch, commit=True))  # Nobody needs to wait for the removal of its undo record.
+                self.log.spawn(self._finish_branch(branch, commit=True))  # The caller need not wait for the undo log to be deleted.
             elif commit or branch.undone_in_turn is None:
                 others.append(self._finish_branch(branch, commit=commit))
             else:
                 in_turn.setdefault(branch.undone_in_turn, []).append(branch)
         await together([*others, *map(self._take_back, in_turn.values())])
         leftovers = self.leftovers()
-        self.parts.clear()  # their tasks know this transaction: sessions would be left to the garbage collector
+        # The branches' tasks refer to this transaction, so the sessions would otherwise be kept alive by a reference cycle.
+        self.parts.clear()
         self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
         if leftovers:
             self.outcome, self.differences = Outcome.MIXED, (*leftovers, *self.differences)
         self._become(Status.ENDED)
         if self.outcome is Outcome.MIXED:
-            # The application may be handling an exception of its own, and never look at the outcome.
-            application_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self.differences))
+            # The application may be handling its own exception and never check the outcome.
+            application_logger().error("transaction ended with a mixed outcome", gid=self.gid, difference="; ".join(self.differences))
 
     async def _verdict(self, decision: Outcome) -> Verdict:
-        """Judges the branches of this process and, after a rollback, those of the services that joined."""
+        """Derives the outcome from the branches of this process and, after a rollback, from those of the services that joined."""
         own = verdict_of(decision, (self.branches | self._results).values(), self.participants)
         if decision is Outcome.COMMITTED or not self._is_announced or own.outcome is Outcome.MIXED:
             return own
@@ -331,15 +392,15 @@ class Transaction(Participation):
     async def _take_back(self, steps: list[Branch]) -> None:
         for step in steps:
             if not await self._finish_branch(step, commit=False):
-                return  # whoever does it later goes on from there
+                return  # A later retry resumes from this step.
 
     async def _finish_branch(self, branch: Branch, *, commit: bool) -> bool:
-        """Whether it is done. If not, the coordinator has it done again."""
+        """Commits or rolls back one branch, and returns whether that succeeded. After a failure, the coordinator has the branch retried."""
         try:
             state, note = await self.participants.finish(self.log.id, self.gid, branch, commit=commit)
         except Exception as error:
             application_logger().warning(
-                "a branch could not be finished yet; it is tried again", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
+                "could not finish a branch; it will be retried", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
             )
             self._results[branch.id] = branch._replace(note=described(error))
             if self._is_in_log:

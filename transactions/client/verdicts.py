@@ -1,7 +1,7 @@
 """Derives the reported outcome of a decided transaction from the state of its branches.
 
-The invariant: `rolled back` is reported only when it can no longer become `mixed`. The decision alone does not prove that, because an AT
-undo can find that its rows have changed, and a saga step may have no compensation.
+Invariant: `rolled back` is reported only when it can no longer become `mixed`. The decision alone does not prove that, because an AT undo
+can find that its rows have changed, and a saga step may have no compensation.
 """
 
 import asyncio
@@ -15,11 +15,11 @@ from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode
 
 POLL_BACKOFF_S = Backoff(0.01, 0.25)
-"""The pause between two queries for branches that other processes are undoing."""
+"""The backoff between queries for the state of branches that other processes are undoing."""
 
 
 class Verdict(NamedTuple):
-    """An outcome, and one line for each branch that has not carried out the decision."""
+    """An outcome, and one line for each branch that has not followed the decision."""
 
     outcome: Outcome
     differences: tuple[str, ...] = ()
@@ -35,7 +35,7 @@ def verdict_of(decision: Outcome, branches: Iterable[Branch], participants: Part
             cause = "it has no cancel handler" if branch.mode == Mode.ACTION else "its database did not follow the decision"
             differences.append(f"{branch.id}: {branch.note or cause}")
         elif branch.state == BranchState.OPEN and not is_commit and branch.undone_in_turn is not None:
-            pending.append(f"{branch.id} is not undone yet" + (f" ({branch.note})" if branch.note else ""))
+            pending.append(f"{branch.id} has not been undone yet" + (f" ({branch.note})" if branch.note else ""))
             action = participants.actions.get(branch.action)
             is_uncertain |= action is None or not action.has_cancel
     outcome = Outcome.MIXED if differences else Outcome.ROLLING_BACK if is_uncertain else decision
@@ -45,9 +45,10 @@ def verdict_of(decision: Outcome, branches: Iterable[Branch], participants: Part
 async def wait_for_verdict(
     log: CoordinatorLog, participants: Participants, gid: str, decision: Outcome, *, finished: Mapping[str, Branch], wait_s: float
 ) -> Verdict:
-    """Returns the verdict on all branches in the log, after waiting up to `wait_s` for it to stop being ROLLING_BACK.
+    """Returns the verdict for all branches in the log, after waiting up to `wait_s` for it to change from ROLLING_BACK.
 
-    `finished` holds the branches that this process has finished, which the log may not know yet."""
+    `finished` holds the branches that this process has finished, which the log may not have recorded yet.
+    """
     loop = asyncio.get_running_loop()
     deadline, pause_s = loop.time() + wait_s, POLL_BACKOFF_S.first
     while True:

@@ -1,4 +1,4 @@
-"""This process as a worker: it carries out decisions that others have left, and lets the coordinator know that it lives."""
+"""The worker of this process: finishes the branches that other processes have left unfinished, and sends heartbeats to the coordinator."""
 
 import asyncio
 from collections import defaultdict
@@ -16,16 +16,17 @@ from quorate.transactions.resources import BranchId
 from quorate.transactions.tasks import cancel_all
 
 ALIVE_S = 1.0
-"""Between two signs of life: several fit into what the leader waits (driver.SILENT_MS)."""
+"""The heartbeat interval. Several heartbeats fit into the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
 PAUSE_S = 0.2
-"""Before the work is offered anew."""
+"""The delay before the worker subscribes again."""
 ORDERS_MAX = 32
-"""Branches of one database or action that are finished concurrently, so that a database that comes back is not flooded. The limit is not
-shared, because a participant that hangs would use it up."""
+"""The maximum number of branches of one database or action that are finished concurrently, so that a recovering database is not flooded.
+Each participant has its own limit, because a participant that hangs would exhaust a shared one.
+"""
 
 
 class Worker:
-    """`run` until it is cancelled."""
+    """Receives phase-two orders from the leader and executes them. `run` continues until it is cancelled."""
 
     def __init__(self, log: CoordinatorLog, participants: Participants) -> None:
         self._log = log
@@ -33,12 +34,12 @@ class Worker:
         self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._places: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(ORDERS_MAX))
         self.is_offering = asyncio.Event()
-        """Set once the leader knows this process."""
+        """An event that is set once the worker has registered with the leader."""
 
     async def run(self) -> None:
         try:
             while True:
-                with suppress(QuorateError):  # another leader, or none: offer the work anew
+                with suppress(QuorateError):  # The leader has changed, or there is none, so the worker subscribes again.
                     await self._offer()
                 self.is_offering.clear()
                 await asyncio.sleep(PAUSE_S)
@@ -64,19 +65,19 @@ class Worker:
                     self._begin(gid, commit, branch)
 
     async def _say_alive(self) -> None:
-        """Ends when the leader does not know this process any more."""
+        """Sends heartbeats, and returns when the leader no longer knows this process."""
         is_known = True
         while is_known:
             await asyncio.sleep(ALIVE_S)
             is_known = await self._log.alive()
 
     def _begin(self, gid: str, commit: bool, packed: bytes) -> None:
-        """An order that is being carried out already, here or by the transaction's own block, is not begun again."""
+        """Starts executing an order, unless this worker or the transaction's own block is already executing it."""
         branch = Branch(*unpackb(packed))
         key = gid, branch.id
         id = BranchId(self._log.id, gid, branch.id)
         if (interrupt := self._participants.running_steps.get(id)) is not None:
-            interrupt()  # The compensation must not overtake its step. The leader repeats the order.
+            interrupt()  # The compensation must not overtake its step. The leader will resend the order.
         elif key not in self._running and id not in self._participants.finishing:
             task = self._running[key] = asyncio.create_task(self._carry_out(gid, branch, commit=commit))
             task.add_done_callback(lambda _: self._running.pop(key, None))
@@ -86,7 +87,7 @@ class Worker:
             try:
                 state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit)
             except Exception as error:
-                application_logger().warning("a branch cannot be finished yet", gid=gid, branch=branch.id, reason=str(error))
+                application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=str(error))
                 await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error}")
             else:
                 if branch.mode == Mode.AT and not commit:

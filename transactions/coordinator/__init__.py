@@ -1,1 +1,1 @@
-"""The transaction coordinator, which runs in the nodes. decisions.py is where every transaction is decided."""
+"""The transaction coordinator, which runs in the nodes. Every transaction is decided in decisions.py."""

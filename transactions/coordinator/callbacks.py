@@ -1,7 +1,7 @@
-"""Branches at services, which the nodes call over HTTP: `POST <service>/<action>` to try, then `/confirm` or `/cancel`.
+"""Branches in HTTP services that the nodes call: `POST <service>/<action>` for the try phase, and then `/confirm` or `/cancel`.
 
-The rule: a service is called at the address in the configuration and nowhere else; a redirection is not followed. Every call may come
-again, and says by its headers for which transaction and branch it is.
+Invariant: a service is called only at its configured address, and redirects are not followed. Any call may be retried. Its headers identify
+the transaction and the branch.
 """
 
 import asyncio
@@ -31,25 +31,25 @@ from quorate.transactions.tasks import cancel_all
 
 BRANCH_HEADER = "Quorate-Branch"
 ACTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
-"""One segment of a path, which cannot lead out of the service's address."""
+"""The pattern of an action name. It is a single path segment, so it cannot escape the service's base URL."""
 LEADER = "leader"
-"""The worker of these branches: whichever node leads."""
+"""The worker id of service branches, which stands for whichever node is the leader."""
 CALL_S = 10.0
-"""One call; a service that needs longer answers 425 and is asked again."""
+"""The timeout of one call. A service that needs longer responds with 425 and is called again."""
 CALLS_MAX = 64
-"""Calls of one service at the same time, so that a slow one does not fill this node."""
+"""The maximum number of concurrent calls to one service, so that a slow service cannot exhaust this node's resources."""
 ATTEMPTS = 5
-"""At a try whose outcome is unknown, before the transaction is rolled back."""
+"""The maximum number of attempts at a try phase whose outcome is unknown. After that, the transaction is rolled back."""
 TRY_BACKOFF_S = Backoff(0.2, 2.0)
 ANSWER_BYTES_MAX = 500
-"""Of what a service says with a no or an error."""
+"""The maximum number of bytes that are read from a response body, for use in error messages."""
 
 
 class Steps(NamedTuple):
-    """Which calls the branch wants. Kept in the log as its details."""
+    """Specifies which callbacks a branch needs. The log stores it as the branch's details."""
 
     is_tried: bool = True
-    """If not, whoever commits has called the service already, and answers for its yes."""
+    """If this is False, the committing client has already called the service and vouches for its vote."""
     is_confirmed: bool = True
     is_cancelled: bool = True
 
@@ -63,11 +63,11 @@ class Steps(NamedTuple):
 
 
 class Kind(Enum):
-    """Of an answer."""
+    """The meaning of a service's response."""
 
     DONE = "done"
     REFUSED = "refused"
-    WORKING = "still works on it"
+    WORKING = "in progress"
     UNKNOWN = "unknown"
 
 
@@ -75,25 +75,25 @@ class Answered(NamedTuple):
     kind: Kind
     why: str = ""
     votes: tuple[str, ...] = ()
-    """Branches that the service registered itself, and prepared."""
+    """The branches that the service has registered and prepared itself."""
 
 
 @dataclass(slots=True)
 class Votes:
-    """What the services answered to a try."""
+    """The results of the try phase at all services."""
 
     ready: list[str] = field(default_factory=list)
     refused: list[str] = field(default_factory=list)
-    """Definite: nothing is reserved there."""
+    """The branches that were definitely refused, so that nothing is reserved for them."""
     why: str = ""
-    """The first answer that was no yes."""
+    """The reason given by the first response that was not a yes vote."""
 
 
 class Callbacks:
-    """Of one node. The end of `async with` closes its connections."""
+    """The HTTP client with which one node calls the services. Leaving the `async with` block closes its connections."""
 
     def __init__(self, addresses: Mapping[str, str], tls: TlsFiles | None = None) -> None:
-        """With `tls`, a service at https:// may have a certificate of the cluster's authority, and may ask for the node's."""
+        """With `tls`, the client trusts the cluster's CA and presents the node's certificate to HTTPS services that request one."""
         self._tls = Reloading(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
         self._addresses = addresses
         self._places = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
@@ -107,12 +107,12 @@ class Callbacks:
         await self._session.close()
 
     async def call(self, gid: str, branch: Branch, step: str) -> Answered:
-        """`step`: "" for a try, "/confirm" or "/cancel"."""
+        """Calls the service once. `step` is "" for the try phase, "/confirm" or "/cancel"."""
         address = self._addresses.get(branch.resource)
         if address is None:
             return Answered(Kind.UNKNOWN, f"service {branch.resource} is not in this node's configuration")
         if not ACTION.fullmatch(branch.action):
-            return Answered(Kind.UNKNOWN, f"{branch.action!r:.80} is no name of an action")
+            return Answered(Kind.UNKNOWN, f"{branch.action!r:.80} is not a valid action name")
         path = f"/{branch.action}{step}"
         headers = {HEADER: gid, BRANCH_HEADER: branch.id, "Content-Type": "application/json"}
         if branch.trace:
@@ -128,15 +128,15 @@ class Callbacks:
         except QuorateError as error:
             return Answered(Kind.UNKNOWN, f"service {branch.resource}: {error}")
         except (ClientError, TimeoutError, OSError) as error:
-            what = "did not answer in time" if isinstance(error, TimeoutError) else f"cannot be reached: {error}"
+            what = "timed out" if isinstance(error, TimeoutError) else f"cannot be reached: {error}"
             return Answered(Kind.UNKNOWN, f"service {branch.resource} {what}")
-        why = f"service {branch.resource} answered {status} to POST {path}{f': {said}' if said else ''}"
+        why = f"service {branch.resource} responded with {status} to POST {path}{f': {said}' if said else ''}"
         if 200 <= status < 300:
-            return Answered(Kind.DONE, votes=votes) if votes is not None else Answered(Kind.UNKNOWN, f"{why}, and failed in its part")
+            return Answered(Kind.DONE, votes=votes) if votes is not None else Answered(Kind.UNKNOWN, f"{why}, but voted no")
         return Answered({409: Kind.REFUSED, 425: Kind.WORKING}.get(status, Kind.UNKNOWN), why)
 
     async def ask(self, transaction: Transaction, *, left: float) -> Votes:
-        """Try every branch that wants it, at the same time, for at most `left` seconds."""
+        """Runs the try phase concurrently for all branches that need it, for at most `left` seconds."""
         votes = Votes()
         tried = []
         for branch in transaction.open_branches:
@@ -156,7 +156,7 @@ class Callbacks:
         return votes
 
     async def _try(self, gid: str, branch: Branch, left: float) -> Answered:
-        answer = Answered(Kind.UNKNOWN, f"service {branch.resource} did not answer before the deadline")
+        answer = Answered(Kind.UNKNOWN, f"service {branch.resource} did not respond before the deadline")
         failure_count, pause = 0, TRY_BACKOFF_S.first
         try:
             async with asyncio.timeout(left):
@@ -172,14 +172,14 @@ class Callbacks:
 
 
 class LeadingWorker(Worker):
-    """The node that leads, as one of its own workers."""
+    """The leader node in its role as a worker, which never expires."""
 
     def is_gone(self, now_ms: int) -> bool:
         return False
 
 
 class Finishing:
-    """Carries out decisions at services, where this node leads."""
+    """Calls the confirm and cancel endpoints of services while this node is the leader."""
 
     def __init__(self, services: Iterable[str], callbacks: Callbacks, driver: Driver, log: Callable[[], Administration]) -> None:
         self._callbacks = callbacks
@@ -192,7 +192,7 @@ class Finishing:
         await cancel_all(*self._running.values())
 
     def _begin(self, order: Order) -> None:
-        """An order that is being carried out already is not begun again."""
+        """Starts executing an order, unless it is already being executed."""
         key = order.transaction.gid, order.branch.id
         if key not in self._running:
             task = self._running[key] = asyncio.create_task(self._carry_out(order))
@@ -222,12 +222,12 @@ class Connections:
         self._callbacks: Callbacks | None = None
 
     def log(self) -> Administration:
-        """Unavailable while this node does not know the cluster's members."""
+        """Returns the client of the coordinator's log. Raises Unavailable while this node does not know the cluster's members."""
         if self._log is None:
             members = self._node.replica(GROUP).core.configuration.members
             addresses = [member.client_address for member in members if member.client_address]
             if not addresses:
-                raise Unavailable(f"{self._node.name} does not know the members of the cluster yet; ask again, or another node")
+                raise Unavailable(f"{self._node.name} does not know the members of the cluster yet; retry, or use another node")
             client = Client(addresses, exactly_once=False, credentials=self._node.credentials)
             self._node.start(_held(client))
             self._log = Administration(client)

@@ -1,13 +1,15 @@
-"""Where transactions are decided: the effect of each command of the coordinator's log. Start with `decide`.
+"""Decides transactions by applying the commands of the coordinator's log. Start reading at `decide`.
 
-The safeguards, each with the method that holds it. A test removes each one and finds what goes wrong:
-- a transaction is decided once, by one entry, and whoever asks later gets that decision (`_is_decided`);
-- it is committed only if every registered branch has voted yes (`_missing_votes`);
-- once decided it takes no further branch (`_is_closed`);
-- what nobody has decided is rolled back, even if the log never heard of it, and a later commit is refused (`_presume_abort`);
-- the outcome is remembered for longer than a repeated request can take (`_remember`);
-- a branch gets the locks of all its rows or of none (`_lock_rows`);
-- the entry that commits a transaction frees its rows, and those of a rollback are freed once they are undone (`_free_rows`).
+These are the safeguards and the methods that enforce them. For each one, a test removes it and checks that something breaks.
+
+- A transaction is decided once, by one log entry, and later requests return that decision (`_is_decided`).
+- A transaction commits only if every registered branch has voted yes (`_missing_votes`).
+- A decided transaction accepts no further branches (`_is_closed`).
+- An undecided transaction is presumed aborted, even if the log has no record of it, and a later commit is refused (`_presume_abort`).
+- An outcome is retained for longer than a request can be retried (`_remember`).
+- A branch acquires the locks on all of its rows or on none of them (`_lock_rows`).
+- The entry that commits a transaction releases its row locks. After a rollback, they are released once the rows are restored
+  (`_free_rows`).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -55,16 +57,20 @@ from quorate.transactions.records import (
 )
 
 TRANSACTIONS_MAX = 100_000
-"""Unfinished ones. Each costs one to two kilobytes here and in every snapshot; more means that nobody finishes them."""
+"""The maximum number of unfinished transactions. Each takes 1 to 2 kB in memory and in every snapshot. Reaching the limit means that
+transactions are not being finished.
+"""
 BRANCHES_MAX = 100
-"""Of one transaction: each has to answer before it can commit."""
+"""The maximum number of branches in one transaction. Every branch must vote before the transaction can commit."""
 BRANCH_BYTES_MAX = 65_536
-"""Of one branch, its arguments above all: data belongs into the databases, the log holds what finds it again."""
+"""The maximum size of a branch, which consists mostly of its arguments. Data belongs in the databases, and the log should hold only
+references to it.
+"""
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 10, 30 * 24 * 3_600_000
-"""A saga may last weeks."""
+"""The range of transaction timeouts. A saga may last for weeks."""
 NOTE_LENGTH_MAX = 1_000
 TRANSACTION_BYTES, BRANCH_BYTES = 500, 450
-"""The memory that an unfinished transaction takes, and a branch beyond its arguments and details."""
+"""The memory overhead of an unfinished transaction, and that of a branch excluding its arguments and details."""
 
 _read_branch = row_reader(Branch, len(get_args(Registration)))
 _read_report = row_reader(Report)
@@ -72,27 +78,27 @@ _read_expiry = row_reader(Expiry)
 
 
 class Decisions:
-    """The transactions that have not ended, and the outcomes of those that have. A handler that raises Refusal has changed nothing."""
+    """The unfinished transactions and the outcomes of those that have ended. A handler that raises Refusal has changed nothing."""
 
     def __init__(self) -> None:
         self.id = ""
-        """Names this coordinator in the databases it decides about; empty until it was first asked for."""
+        """The id that identifies this coordinator in the participating databases. It is empty until a client first requests it."""
         self.unfinished: dict[str, Transaction] = {}
-        """In the order in which they began."""
+        """The unfinished transactions by gid, in the order in which they began."""
         self._unfinished_bytes = 0
         self.outcomes = Outcomes()
         self.locks = RowLocks()
         self.on_decided: Callable[[str], None] | None = None
-        """Set by the leader: called with the gid when a transaction is decided that has open branches in other processes."""
+        """The leader's callback for a decided transaction that has open branches in other processes. It receives the gid."""
         self.on_settled: Callable[[str], None] | None = None
-        """Set by the leader: called with the gid when a transaction is decided that has locks."""
+        """The leader's callback for a decided transaction that holds row locks. It receives the gid."""
         self.counts = {COMMITTED: 0, ROLLED_BACK: 0}
-        """Decisions since this replica started."""
+        """The number of decisions of each kind since this replica started."""
 
     # The decision
 
     def decide(self, now_ms: int, command: Decide) -> Decision | Ended | Unknown:
-        """Decides as the caller asks, unless the transaction is unknown, was decided before, or lacks a vote."""
+        """Makes the requested decision, unless the transaction is unknown, is already decided, or lacks a vote."""
         transaction = self.unfinished.get(command.gid)
         if transaction is None:
             _check_gid(command.gid)
@@ -116,12 +122,12 @@ class Decisions:
         return [branch.id for branch in transaction.branches if branch.id not in ready and branch.state == BranchState.OPEN]
 
     def _presume_abort(self, now_ms: int, gid: str) -> None:
-        """Records that a transaction unknown to the log is rolled back, so that nobody can commit it later."""
+        """Records that an unknown transaction is rolled back, so that it cannot be committed later."""
         if not self.knows(gid):
             self.outcomes.add(gid, ROLLED_BACK, now_ms)
 
     def _record_decision(self, now_ms: int, transaction: Transaction, *, commit: bool, reason: str) -> Decision:
-        """The only place where a transaction leaves the state ACTIVE."""
+        """Records the decision. This is the only place where a transaction leaves the state ACTIVE."""
         state = COMMITTED if commit else ROLLED_BACK
         decided = transaction.decided(state, now_ms, "" if commit else reason[:NOTE_LENGTH_MAX])
         self.counts[state] += 1
@@ -133,10 +139,10 @@ class Decisions:
         return Decision(state, decided.reason)
 
     def commit(self, now_ms: int, command: Commit) -> Decision | Ended:
-        """Commits a transaction that the log does not know yet, because none of its branches needs to be registered."""
+        """Commits a transaction that is not in the log yet because none of its branches had to be registered."""
         _check_gid(command.gid)
         if (known := self.unfinished.get(command.gid)) is not None:
-            return Decision(known.state, known.reason)  # a repetition
+            return Decision(known.state, known.reason)  # The command is a retry.
         if (ended := self._ended(command.gid)) is not None:
             return ended
         self._check_room()
@@ -164,18 +170,21 @@ class Decisions:
 
     def begin(self, now_ms: int, command: Begin) -> Registered | Ended | Unknown:
         if command.gid in self.unfinished:
-            return self.register(Register(command.gid, command.branches))  # a repetition
+            return self.register(Register(command.gid, command.branches))  # The command is a retry.
         if (ended := self._start(now_ms, command, map(_read_branch, command.branches))) is not None:
             return ended
         return Registered(now_ms + command.timeout_ms, now_ms)
 
     def _start(self, now_ms: int, command: Begin | Lock, branches: Iterable[Branch]) -> Ended | None:
-        """Stores a new transaction. If one with this gid has ended, returns the result for that one instead."""
+        """Stores a new transaction. If a transaction with this gid has already ended, it returns that result instead."""
         _check_gid(command.gid)
         if (ended := self._ended(command.gid)) is not None:
             return ended
         if not TIMEOUT_MS_MIN <= command.timeout_ms <= TIMEOUT_MS_MAX:
-            raise Refusal(f"a timeout is {TIMEOUT_MS_MIN / 1000:g} s to {TIMEOUT_MS_MAX // 86_400_000} days")
+            raise Refusal(
+                f"timeout must be between {TIMEOUT_MS_MIN / 1000:g} s and {TIMEOUT_MS_MAX // 86_400_000} days, got "
+                f"{command.timeout_ms / 1000:g} s"
+            )
         self._check_room()
         self._store(Transaction(command.gid, command.worker, now_ms, now_ms + command.timeout_ms, command.phases, _merged((), branches)))
         return None
@@ -185,7 +194,7 @@ class Decisions:
         if transaction is None:
             return self._ended(command.gid) or Unknown()
         branches = _merged(transaction.branches, map(_read_branch, command.branches))
-        if len(branches) > len(transaction.branches):  # Otherwise the command is a repetition.
+        if len(branches) > len(transaction.branches):  # Otherwise the command is a retry.
             if self._is_closed(transaction):
                 return AlreadyDecided(transaction.state, transaction.reason)
             self._store(transaction.with_branches(branches))
@@ -197,7 +206,7 @@ class Decisions:
     def lock(self, now_ms: int, command: Lock) -> Locked | Taken | Ended | Unknown:
         gid, keys = command.gid, _checked_keys(command.keys)
         if len(self.locks) + len(keys) > HELD_MAX:
-            raise Refusal(f"{HELD_MAX} rows are locked, the most there may be; `quorate transactions locks` shows by whom")
+            raise Refusal(f"the limit of {HELD_MAX} locked rows has been reached; `quorate transactions locks` shows the holders")
         known, branch = self.unfinished.get(gid), _read_branch(command.branch)
         branches = _merged(known.branches if known is not None else (), [branch])
         if known is None:
@@ -228,7 +237,7 @@ class Decisions:
             reports, done = list(of_transaction), AS_DECIDED[transaction.state]
             finished = [report.branch for report in reports if report.state == done]
             if len(reports) == len(transaction.branches) and transaction.is_ended_by(finished):
-                self._end(now_ms, transaction)  # as nearly always: no record is made of the steps in between
+                self._end(now_ms, transaction)  # This is the common case, which skips the intermediate records.
                 continue
             for report in reports:
                 state, note = done if report.state == done else BranchState.HEURISTIC, report.note
@@ -243,18 +252,19 @@ class Decisions:
         if transaction is None:
             return self._ended(command.gid) or Unknown()
         if transaction.state == ACTIVE:
-            raise Refusal("it is not decided yet; roll it back instead")
+            raise Refusal("the transaction has not been decided yet; roll it back instead")
         if command.branch not in (ids := [branch.id for branch in transaction.branches]):
-            raise Refusal(f"no branch {command.branch!r:.80}; there are: {', '.join(ids)}")
+            raise Refusal(f"the transaction has no branch {command.branch!r:.80}; its branches are: {', '.join(ids)}")
         self._store_or_end(now_ms, transaction.with_branch(command.branch, BranchState.RESOLVED, command.note[:NOTE_LENGTH_MAX]))
         return Done()
 
-    # What is stored
+    # Storage
 
     def _check_room(self) -> None:
         if len(self.unfinished) >= TRANSACTIONS_MAX:
             raise Refusal(
-                f"{TRANSACTIONS_MAX} transactions are unfinished, the most there may be; `quorate transactions` shows what they wait for"
+                f"the limit of {TRANSACTIONS_MAX} unfinished transactions has been reached; `quorate transactions` shows what "
+                "they are waiting for"
             )
 
     def _store(self, transaction: Transaction) -> None:
@@ -293,13 +303,13 @@ class Decisions:
         return gid in self.unfinished or self._ended(gid) is not None
 
     def _ended(self, gid: str) -> Ended | None:
-        """Returns the result for a transaction that has ended, or None if there never was one."""
+        """Returns the result for a transaction that has ended, or None if no such transaction existed."""
         if (state := self.outcomes.get(gid)) is not None:
             return AlreadyDecided(state, "")
         return Forgotten() if is_gid(gid) and self.outcomes.may_have_forgotten(gid) else None
 
     def taken(self, gid: str, keys: Sequence[bytes]) -> Taken | None:
-        """Returns the first of these rows that another transaction holds."""
+        """Returns the first of these rows that another transaction has locked, or None."""
         if (taken := self.locks.taken(gid, keys)) is None:
             return None
         key, holder = taken
@@ -318,26 +328,29 @@ def memory_bytes(transaction: Transaction | None) -> int:
 
 def _check_gid(gid: str) -> None:
     if not is_gid(gid):
-        raise Refusal(f"a transaction's id is {GID_LENGTH} hexadecimal digits, not {gid!r:.80}")
+        raise Refusal(f"a transaction id must be {GID_LENGTH} hexadecimal digits, got {gid!r:.80}")
 
 
 def _checked_keys(keys: Sequence[Item[bytes]]) -> Sequence[bytes]:
     if len(keys) > KEYS_MAX:
-        raise Refusal(f"{len(keys)} rows changed by one branch; at most {KEYS_MAX}. Change them in several transactions")
+        raise Refusal(f"a branch can change at most {KEYS_MAX} rows, got {len(keys)}; split the changes across several transactions")
     for key in keys:
         if type(key) is not bytes or len(key) > KEY_LENGTH_MAX:
-            raise Refusal(f"the key of a row is up to {KEY_LENGTH_MAX} bytes, not {key!r:.100}")
+            raise Refusal(f"a row key must be at most {KEY_LENGTH_MAX} bytes, got {key!r:.100}")
     return cast("Sequence[bytes]", keys)
 
 
 def _merged(branches: tuple[Branch, ...], added: Iterable[Branch]) -> tuple[Branch, ...]:
-    """Appends the branches that are new. One that is there already was registered by an earlier copy of the command."""
+    """Appends the branches that are new. A branch that already exists was registered by an earlier attempt of the same command."""
     found = {branch.id: branch for branch in branches} if branches else {}
     for branch in added:
         size = len(branch.arguments) + len(branch.details)
         if size > BRANCH_BYTES_MAX:
-            raise Refusal(f"branch {branch.id:.80}: {size} bytes of arguments; at most {BRANCH_BYTES_MAX}. Store them, and pass a key")
+            raise Refusal(
+                f"the arguments of branch {branch.id:.80} must be at most {BRANCH_BYTES_MAX} bytes, got {size}; store the data and "
+                "pass its key"
+            )
         found.setdefault(branch.id, branch)
     if len(found) > BRANCHES_MAX:
-        raise Refusal(f"more than {BRANCHES_MAX} branches in one transaction; split it")
+        raise Refusal(f"a transaction can have at most {BRANCHES_MAX} branches; split it into several transactions")
     return tuple(found.values())

@@ -1,7 +1,7 @@
-"""What the coordinator's leader does beyond answering: roll back what nobody will decide, and have decisions carried out.
+"""The background work of the coordinator's leader: rolls back abandoned transactions, and assigns phase two to workers.
 
-The rule: everything follows from the log and may be done twice. The driver holds only what may be lost with the leader: who is connected,
-how often a branch was tried, and when next. It has no clock and does no I/O.
+Invariant: every action is derived from the log and is idempotent. The driver holds only state that may be lost in a leader change: the
+connected workers, and the attempt count and next retry time of each branch. It has no clock and does no I/O.
 """
 
 from collections.abc import Callable, Iterator
@@ -15,24 +15,25 @@ from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import Branch, Mode, State, Transaction, capability
 
 SILENT_MS = 5_000
-"""A process that has not been heard for so long is taken for dead: what it has begun and not decided is rolled back. Processes say every
-second that they live."""
+"""The time without a heartbeat after which a process is presumed dead and its undecided transactions are rolled back. Processes send a
+heartbeat every second.
+"""
 LOST_MS = 1_500
-"""The same once its connection was closed: it has so long to come back, as it does when only the network or a node failed."""
+"""The time that a process has to reconnect after its connection has closed, for example because the network or a node failed."""
 GRACE_MS = 400
-"""The process that decided carries the decision out itself; only what it has not done by then is given to others."""
+"""The time that the deciding process has to finish its own branches. After that, the remaining branches are assigned to workers."""
 BACKOFF_MS = Backoff(250, 30_000)
-"""The delays between the attempts to finish a branch, which never stop."""
+"""The backoff between attempts to finish a branch. A branch is retried indefinitely."""
 LOOK_MS = 200
-"""How often the leader looks through the unfinished transactions, while there are any."""
+"""The interval between scans of the unfinished transactions, while there are any."""
 LOOKED_AT_MAX = 2_000
-"""Transactions that one look goes through, in a few milliseconds; the next one goes on from there."""
+"""The maximum number of transactions in one scan, which takes a few milliseconds. The next scan continues where this one stopped."""
 EXPIRED_MAX = 500
-"""Transactions that one command rolls back."""
+"""The maximum number of transactions that one command rolls back."""
 
 
 class Order(NamedTuple):
-    """A decision for one branch, on its way to a process that can carry it out."""
+    """An order to a worker to commit or roll back one branch."""
 
     transaction: Transaction
     branch: Branch
@@ -44,15 +45,15 @@ class Order(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Worker:
-    """A connected process that carries out decisions."""
+    """A connected process that can commit and roll back branches."""
 
     id: str
     capabilities: frozenset[str]
-    """See `capability`."""
+    """The kinds of branches that the process can finish. See `capability`."""
     send: Callable[[Order], None]
     heard_ms: int
     lost_ms: int | None = None
-    """When its connection was closed."""
+    """The time at which the connection was closed."""
 
     def is_gone(self, now_ms: int) -> bool:
         return now_ms - self.heard_ms >= SILENT_MS or (self.lost_ms is not None and now_ms - self.lost_ms >= LOST_MS)
@@ -60,39 +61,39 @@ class Worker:
 
 @dataclass(slots=True)
 class Attempts:
-    """At one branch."""
+    """The retry state of one branch."""
 
     count: int = 0
     next_ms: int = 0
     error: str = ""
-    """What the last one met."""
+    """The error of the last attempt."""
 
 
 @dataclass(slots=True)
 class Due:
-    """What is to be done now."""
+    """The orders to send and the transactions to roll back after one scan."""
 
     orders: list[tuple[Worker, Order]] = field(default_factory=list)
     expired: list[Expiry] = field(default_factory=list)
 
 
 class Driver:
-    """Of one node, for as long as it leads."""
+    """Schedules expiry and phase two for as long as this node is the leader."""
 
     def __init__(self, machine: CoordinatorMachine, now_ms: int) -> None:
         self.workers: dict[str, Worker] = {}
         self.machine = machine
         self._began_ms = now_ms
         self._attempts: dict[str, dict[str, Attempts]] = {}
-        """At the open branches of decided transactions, by gid and branch."""
+        """The retry state of the open branches of decided transactions, by gid and branch."""
         self._decided: list[str] = []
         self._left: Iterator[str] = iter(())
-        """What is still to be looked at before it begins anew."""
+        """The gids that remain to be scanned before the next pass starts."""
 
-    # What happens
+    # Events
 
     def on_worker(self, worker: Worker) -> None:
-        """A process has connected, perhaps again: what it can carry out need not wait for the next attempt."""
+        """Registers a process that has connected or reconnected. The branches that it can finish are retried immediately."""
         self.workers[worker.id] = worker
         for gid, of_branches in self._attempts.items():
             transaction = self.machine.unfinished.get(gid)
@@ -101,7 +102,7 @@ class Driver:
                     of_branches[branch.id].next_ms = worker.heard_ms
 
     def on_heard(self, id: str, now_ms: int) -> bool:
-        """The process lives. False if it is not known here, and should connect anew."""
+        """Records a heartbeat. Returns False if the process is unknown and must reconnect."""
         worker = self.workers.get(id)
         if worker is None or worker.lost_ms is not None:
             return False
@@ -109,16 +110,16 @@ class Driver:
         return True
 
     def on_decided(self, gid: str) -> None:
-        """Look at this one first."""
+        """Moves a newly decided transaction to the front of the next scan."""
         self._decided.append(gid)
 
     def on_failed(self, gid: str, branch: str, error: str) -> None:
-        """A process could not carry out an order."""
+        """Records that a worker failed to execute an order."""
         if (attempts := self.attempts(gid, branch)) is not None:
             attempts.error = error
 
     def retry(self, now_ms: int, *, gid: str = "", database: str = "") -> int:
-        """Do not wait for the next attempt at the branches of a transaction, or in a database. How many there are."""
+        """Makes the open branches of a transaction or a database due immediately, and returns their number."""
         count = 0
         for each in [gid] if gid else list(self.machine.unfinished):
             transaction = self.machine.unfinished.get(each)
@@ -135,18 +136,18 @@ class Driver:
         return self._attempts.get(gid, {}).get(branch)
 
     def able(self, branch: Branch) -> list[Worker]:
-        """The connected processes that can finish the branch."""
+        """Returns the connected workers that can finish the branch."""
         needed = capability(branch)
         return [worker for worker in self.workers.values() if needed in worker.capabilities and worker.lost_ms is None]
 
-    # What to do
+    # Scheduling
 
     def wait_ms(self) -> int | None:
-        """Until the next look; None if there is nothing to wait for."""
+        """Returns the time until the next scan, or None if there are no unfinished transactions."""
         return LOOK_MS if self.machine.unfinished else None
 
     def look(self, now_ms: int, unix_ms: int) -> Due:
-        """Go through unfinished transactions: those just decided, and the next of all others."""
+        """Scans the newly decided transactions and the next batch of all others, and returns the work that is due."""
         due = Due()
         for worker in [worker for worker in self.workers.values() if worker.is_gone(now_ms)]:
             del self.workers[worker.id]
@@ -177,11 +178,11 @@ class Driver:
         return found
 
     def _had_time(self, transaction: Transaction, now_ms: int, unix_ms: int) -> bool:
-        """Whether its caller could have connected to this leader."""
+        """Returns True if the process that began the transaction has had enough time to connect to this leader."""
         return now_ms - self._began_ms >= SILENT_MS and unix_ms - transaction.began_ms >= SILENT_MS
 
     def _carry_out(self, transaction: Transaction, now_ms: int, due: Due, *, spared: str) -> None:
-        """An order for each branch whose time has come, but for those that the process `spared` is at."""
+        """Adds an order for each branch that is due, except for the branches that the process `spared` is still finishing."""
         for branch in transaction.due_branches:
             if spared and branch.worker == spared:
                 continue
@@ -195,10 +196,11 @@ class Driver:
                 due.orders.append((worker, Order(transaction, branch)))
 
     def _worker_for(self, branch: Branch, attempts: Attempts) -> Worker | None:
-        """Returns the process that worked on the branch, if it is alive, and for later attempts the others in turn.
+        """Chooses the worker for a branch: first the process that ran it, if that process is alive, and then the others in turn.
 
-        A saga step has no barrier in a database, so it stays with its own process until that reports a failure: only that process knows
-        whether the step, or its compensation, is still running."""
+        A saga step has no barrier in a database, so it stays with its own process until that process reports a failure. Only that process
+        knows whether the step or its compensation is still running.
+        """
         able = self.able(branch)
         able.sort(key=lambda worker: worker.id != branch.worker)
         if able and able[0].id == branch.worker and branch.mode == Mode.ACTION and not branch.resource and not attempts.error:

@@ -1,8 +1,8 @@
-"""Branches in the cluster's own groups that their callers have left: the nodes finish them, without any process of an application.
+"""Finishes abandoned branches in the cluster's own groups. The nodes do this without the help of any application process.
 
-A branch is never decided here. The leader of its group asks the coordinator's log, of which each node has a replica, and carries out what
-that says. The coordinator's leader sees in its own replica of the group what has become of the branch, and notes it. Where the log does not
-know the transaction, it writes there first that it is rolled back: its caller may still be about to commit it.
+This module never decides a branch. The leader of the branch's group reads the decision from the coordinator's log, which every node
+replicates, and applies it. The coordinator's leader then sees the result in its own replica of the group and records it. If the log has no
+record of the transaction, the leader first writes a rollback, because the caller may still be about to commit.
 """
 
 import asyncio
@@ -31,14 +31,17 @@ if TYPE_CHECKING:
     from quorate.cluster.replica.replica import Replica
 
 LOOK_S = 0.2
-"""How often a group's leader looks at its prepared branches, while there are any."""
+"""The interval at which a group's leader checks its prepared branches, while there are any."""
 LEFT_MS = 500
-"""What is prepared for so long was probably left: as a rule its caller finishes it within milliseconds. Asked again as often."""
+"""The age at which a prepared branch is presumed abandoned, and the interval between later queries for its outcome. The caller usually
+finishes a branch within milliseconds.
+"""
 ASKED_MAX = 100
-"""Branches whose outcome is asked for at once."""
+"""The maximum number of branches whose outcome is queried at once."""
 UNKNOWN_S = 2.0
-"""A prepared branch whose transaction the log does not know for so long was left: its caller asks for the decision at once, and again after
-a change of leader."""
+"""The time after which a prepared branch whose transaction is not in the log is presumed abandoned. A live caller requests the decision
+immediately, and again after a leader change.
+"""
 CALL_S = 5.0
 
 STATES = {
@@ -49,7 +52,9 @@ STATES = {
 
 
 async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyValueMachine, coordinator: str) -> None:
-    """For as long as this node leads the group. `coordinator` is the group with the decisions."""
+    """Finishes abandoned prepared branches while this node leads the group. `coordinator` is the name of the group that holds the
+    decisions.
+    """
     prepared = asyncio.Event()
     machine.on_prepared = prepared.set
     since: dict[str, int] = {}
@@ -64,7 +69,7 @@ async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyVal
             left = [id for id, since_ms in since.items() if now_ms - since_ms >= LEFT_MS][:ASKED_MAX]
             since.update(dict.fromkeys(left, now_ms))
             branches = [branch for id in left if (branch := BranchId.parse(id)) is not None]
-            with suppress(BadRequest):  # an engine that loses decisions does not host the coordinator
+            with suppress(BadRequest):  # An engine that can lose decisions does not host the coordinator.
                 log = node.replica(coordinator)
                 await asyncio.gather(*(_finish_as_decided(log, replica, branch) for branch in branches))
     finally:
@@ -72,22 +77,22 @@ async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyVal
 
 
 async def _finish_as_decided(log: "Replica", replica: "Replica", branch: BranchId) -> None:
-    """Nothing, as long as nobody has decided, or if another coordinator does."""
-    with suppress(QuorateError):  # it is asked again
+    """Applies the decision to a branch. Does nothing if the transaction is undecided or belongs to another coordinator."""
+    with suppress(QuorateError):  # The query is retried later.
         query = GetOutcome(branch.gid)
         result = query.result(unpackb(await log.query(packb(query.row), timeout=CALL_S)))
         assert isinstance(log.machine, CoordinatorMachine), log.machine
         if log.machine.id != branch.coordinator:
             return
         if isinstance(result, Forgotten):
-            logs.logger().warning("a prepared branch whose outcome is no longer known", group=replica.group, branch=str(branch))
+            logs.logger().warning("the outcome of a prepared branch is no longer known", group=replica.group, branch=str(branch))
         elif isinstance(result, Decision) and result.state != State.ACTIVE:
             finish = commands.finish(str(branch), began_ms(branch.gid), commit=result.state == State.COMMITTED)
             await replica.propose(commands.encode(finish), timeout=CALL_S)
 
 
 async def roll_back_unknown(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> None:
-    """For as long as this node leads the coordinator."""
+    """Rolls back transactions that have prepared branches but are not in the log, while this node leads the coordinator."""
     seen: set[str] = set()
     while True:
         await asyncio.sleep(UNKNOWN_S)
@@ -105,12 +110,12 @@ async def roll_back_unknown(node: HostingNode, log: "Replica", machine: Coordina
 
 async def expire(node: HostingNode, log: "Replica", expired: list[Expiry]) -> None:
     if expired:
-        with suppress(QuorateError):  # They are due again at the next look, here or at the next leader.
+        with suppress(QuorateError):  # They are due again at the next scan, on this leader or the next one.
             await log.propose(stamped(node.unix_ms(), packb(Expire(expired).row)), timeout=CALL_S)
 
 
 def _published(machine: TopicsMachine, id: str, *, commit: bool) -> BranchState | None:
-    """What became of the messages of a transaction; None if they still wait."""
+    """Returns the outcome of a transaction's messages, or None if they are still held."""
     if id in machine.held:
         return None
     state = machine.outcomes.get(id)
@@ -120,7 +125,7 @@ def _published(machine: TopicsMachine, id: str, *, commit: bool) -> BranchState 
 
 
 class GroupWorker:
-    """The coordinator's leader as the worker for branches in groups that it hosts too."""
+    """The coordinator's leader in its role as the worker for branches in the groups that it also hosts."""
 
     def __init__(self, node: HostingNode, log: "Replica", machine: CoordinatorMachine, driver: Driver) -> None:
         self._node = node
@@ -136,12 +141,12 @@ class GroupWorker:
         self._worker = Worker(f"node {node.name}", capabilities, send, node.clock.now_ms())
 
     def offer(self) -> None:
-        """It is here for as long as it leads."""
+        """Registers this worker with the driver, or renews its heartbeat."""
         self._worker.heard_ms = self._node.clock.now_ms()
         self._driver.workers[self._worker.id] = self._worker
 
     async def _note(self, order: Order) -> None:
-        """Tell the log what has become of a branch, once its group has finished it."""
+        """Records the outcome of a branch in the log, once its group has finished it."""
         gid, branch = order.transaction.gid, order.branch
         try:
             group = TOPICS if branch.resource == TOPICS else str(unpackb(branch.details)["group"])
@@ -154,7 +159,7 @@ class GroupWorker:
                 store, id = replica.machine.store, str(BranchId(self._machine.id, gid, branch.id))
                 state = None if id in store.locks.branches else STATES[outcome(store, id, began_ms(gid), commit=order.commit).outcome]
             if state is None:
-                return  # the group's leader is at it; the driver asks again
+                return  # The group's leader has not finished the branch yet, so the driver will retry.
             command = packb(Finish([Report(gid, branch.id, state, "")]).row)
             await self._log.propose(stamped(self._node.unix_ms(), command), timeout=CALL_S)
         except QuorateError as error:

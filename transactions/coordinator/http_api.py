@@ -1,14 +1,14 @@
-"""Transactions over the node's HTTP port, for programs in any language and for people.
+"""The transactions API on the node's HTTP port, for clients in any language and for browsers.
 
-    GET  /transactions                  what is unfinished: a page in a browser, else JSON
-    POST /transactions                  begin one
-    GET  /transactions/{gid}            what became of it
-    POST /transactions/{gid}/branches   register a branch at a service
-    POST /transactions/{gid}/commit     try every branch, then decide
-    POST /transactions/{gid}/rollback
+    GET  /transactions                  lists unfinished transactions, as HTML or JSON
+    POST /transactions                  begins a transaction
+    GET  /transactions/{gid}            returns its outcome
+    POST /transactions/{gid}/branches   registers a branch at a service
+    POST /transactions/{gid}/commit     runs the try phase of every branch, then decides
+    POST /transactions/{gid}/rollback   rolls it back
 
-Any node answers; what is written goes through the leader. Every request may be repeated, also at another node: a branch that was tried is
-tried again under the same name, and a decision is made once.
+Any node accepts requests, and writes go through the leader. Every request may be retried, even at another node. A repeated try phase uses
+the same branch id, and a transaction is decided only once.
 """
 
 import asyncio
@@ -39,20 +39,20 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 B = TypeVar("B", bound=BaseModel)
 
 REQUEST_S = 5.0
-"""For the log to answer."""
+"""The timeout of a request to the log."""
 SURVEY_S = 2.0
-"""... where this node can tell what it knows itself."""
+"""The timeout of a status report from the leader. It is shorter because this node can fall back to its own replica."""
 SHOWN_ON_PAGE = 200
-"""More rows than anybody reads."""
+"""The maximum number of rows on the HTML page."""
 DECIDE_S = 10.0
-"""How long the decision is asked for, deadline or not: it is made then, and the answer is wanted."""
+"""How long the decision is requested, even past the transaction's deadline, because the caller needs to know the outcome."""
 
 
 class Begin(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     timeout: float = Field(default=30.0, gt=0, le=30 * 86_400, allow_inf_nan=False)
-    """Seconds until it is rolled back, if nobody has decided."""
+    """The number of seconds after which the transaction is rolled back if it is still undecided."""
 
     @field_validator("timeout", mode="before")
     @classmethod
@@ -67,7 +67,7 @@ class Register(BaseModel):
     action: str = Field(pattern=f"^{ACTION.pattern}$")
     arguments: dict[str, Any] = {}
     branch: str = Field(default="", pattern=rf"^[A-Za-z0-9_.]{{0,{BRANCH_LENGTH_MAX}}}$")
-    """A name of the caller's, so that the request can be repeated."""
+    """A branch id chosen by the caller, which makes the request idempotent."""
     is_tried: bool = Field(default=True, alias="try")
     is_confirmed: bool = Field(default=True, alias="confirm")
     is_cancelled: bool = Field(default=True, alias="cancel")
@@ -77,17 +77,17 @@ class Commit(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     voted: list[str] = Field(default=[], max_length=100)
-    """Branches that services registered themselves, as their answers named them."""
+    """The branches that services have registered themselves, as named in their response headers."""
 
 
 class RollBack(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
-    reason: str = Field(default="its caller rolled it back", max_length=1_000)
+    reason: str = Field(default="rolled back by the caller", max_length=1_000)
 
 
 class HttpApi:
-    """Of one node."""
+    """The HTTP handlers of one node."""
 
     def __init__(self, node: HostingNode, settings: TransactionsSettings, connections: Connections) -> None:
         self._node = node
@@ -111,7 +111,7 @@ class HttpApi:
         found, stale = await self._survey(limit=SHOWN_ON_PAGE if is_page else SHOWN_MAX)
         headers = {"Vary": "Accept", "Cache-Control": "no-store"}
         if is_page:
-            from quorate.transactions.coordinator.page import render  # its templates take a node that nobody looks at some time to load
+            from quorate.transactions.coordinator.page import render  # Imported lazily, because the templates are slow to load.
 
             page = render(found, node=self._node.name, stale=stale)
             return web.Response(
@@ -120,13 +120,13 @@ class HttpApi:
         return web.json_response(found.as_json() | {"stale": stale or None}, headers=headers)
 
     async def _survey(self, *, limit: int) -> tuple[Survey, str]:
-        """As the leader tells it; else as this node has it, and why."""
+        """Returns the leader's report. If the leader is unavailable, it returns this node's own report and the reason."""
         try:
             async with asyncio.timeout(SURVEY_S):
                 return await self._connections.log().survey(limit=limit, timeout=SURVEY_S), ""
         except (QuorateError, TimeoutError) as error:
             here = survey(local_machine(self._node), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())
-            return here, str(error) or "the leader did not answer in time"
+            return here, str(error) or "the request to the leader timed out"
 
     async def _show(self, request: web.Request) -> web.Response:
         gid = _gid(request)
@@ -139,16 +139,16 @@ class HttpApi:
         return web.json_response(told, headers={"Cache-Control": "no-store"})
 
     async def _known(self, gid: str) -> Known:
-        """BadRequest if nobody can tell any more."""
+        """Looks up a transaction. Raises BadRequest if its outcome is no longer retained."""
         known = await self._connections.log().known(gid, timeout=REQUEST_S)
         if known.answer == Answer.FORGOTTEN:
-            raise BadRequest(f"transaction {gid}: it is longer ago than outcomes are remembered")
+            raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
         return known
 
-    # Changing
+    # Writing
 
     def _changing(self, handler: Handler) -> Handler:
-        """A change that comes after the decision is a conflict."""
+        """Wraps a handler so that a change after the decision gets the response 409 Conflict."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
             try:
@@ -168,16 +168,18 @@ class HttpApi:
         if asked.service not in self._settings.services:
             known = ", ".join(sorted(self._settings.services)) or "none"
             raise BadRequest(
-                f"service {asked.service!r:.80} is not in services.transactions.services of the configuration; there are: {known}"
+                f"service {asked.service!r:.80} is not listed in the setting services.transactions.services; configured services: {known}"
             )
         if asked.is_tried and not asked.is_cancelled:
-            raise BadRequest("a branch that is tried needs `cancel`: else nothing takes back what it did when another branch refuses")
+            raise BadRequest(
+                "a branch with `try` must also have `cancel`, or its effect could not be compensated when another branch votes no"
+            )
         id = asked.branch or f"{asked.service}.{token_hex(4)}"
         steps = Steps(asked.is_tried, asked.is_confirmed, asked.is_cancelled)
         try:
             arguments = json.dumps(asked.arguments, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
         except ValueError:
-            raise BadRequest("arguments: JSON has no infinite numbers and no NaN") from None
+            raise BadRequest("arguments must not contain infinity or NaN, which JSON does not support") from None
         trace = request.headers.get("traceparent", "")[:100]
         branch = Branch(id, Mode.SERVICE, asked.service, asked.action, arguments, steps.packed(), LEADER, trace)
         await self._connections.log().register(gid, [branch], timeout=REQUEST_S)
@@ -191,7 +193,7 @@ class HttpApi:
         votes = Votes()
         if transaction is not None and transaction.state == State.ACTIVE:
             if transaction.worker:
-                return error_response(409, "Refused", f"transaction {gid} belongs to the process that began it, which will decide")
+                return error_response(409, "Refused", f"transaction {gid} can be committed only by the process that began it")
             votes = await self._ask(transaction)
         outcome, reason = await log.decide(
             gid, commit=not votes.why, ready=[*votes.ready, *asked.voted], refused=votes.refused, reason=votes.why, timeout=DECIDE_S
@@ -214,12 +216,12 @@ class HttpApi:
 def _gid(request: web.Request) -> str:
     gid = request.match_info["gid"]
     if not is_gid(gid):
-        raise BadRequest(f"a transaction's id is 32 hexadecimal digits, not {gid!r:.80}")
+        raise BadRequest(f"a transaction id must be 32 hexadecimal digits, got {gid!r:.80}")
     return gid
 
 
 async def _body(request: web.Request, kind: type[B]) -> B:
-    """An empty one is {}."""
+    """Parses and validates the request body. An empty body is treated as {}."""
     try:
         return kind.model_validate_json(decode_text(await request.read()).strip() or "{}")
     except ValidationError as error:
@@ -228,9 +230,9 @@ async def _body(request: web.Request, kind: type[B]) -> B:
         message = first["msg"].removeprefix("Value error, ")
         raise BadRequest(f"{where}: {message}" if where else message) from None
     except ValueError as error:
-        raise BadRequest(f"the request's body: {error}") from None
+        raise BadRequest(f"invalid request body: {error}") from None
 
 
 def _outcome(gid: str, outcome: Outcome, reason: str, *, wanted: Outcome) -> web.Response:
-    """409 for the other one, so that a script that looks at the status alone is not mistaken."""
+    """Returns the response for a decision. The status is 409 if it is not the requested outcome, for scripts that check only the status."""
     return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=200 if outcome is wanted else 409)

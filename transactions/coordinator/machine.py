@@ -1,6 +1,6 @@
-"""The coordinator as a replicated state machine: it decodes commands for decisions.py, answers queries, and writes and reads snapshots.
+"""The coordinator as a replicated state machine: decodes commands for decisions.py, serves queries, and writes and reads snapshots.
 
-A log entry is the time at which the leader accepted the command, followed by the command: see transactions/commands.py.
+A log entry consists of the time at which the leader accepted the command, followed by the command. See transactions/commands.py.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
@@ -20,20 +20,21 @@ from quorate.transactions.encoding import MALFORMED, STAMP, Done, Refusal, Rejec
 from quorate.transactions.records import Transaction, pack
 
 LIST_ITEMS_MAX = 1_000
-"""Of one answer."""
+"""The maximum number of items in one response."""
 SLICE_ITEMS = 500
-"""Transactions or outcomes that one step of a snapshot writes or reads."""
+"""The number of transactions or outcomes that one step of a snapshot writes or reads."""
 CHUNK_BYTES = 1 << 20
-"""A slice of transactions with large arguments is written in chunks of about this size, because it can be most of a node's memory."""
+"""The approximate chunk size for a slice of transactions. With large arguments, one slice can take most of a node's memory."""
 SNAPSHOT_VERSION = 2
-"""1 has no locks, and is written where there are none: a node of an older release can read it."""
+"""The latest snapshot format. Format 1 has no row locks. It is still written when there are none, so that older releases can read it."""
 KEYS_SHOWN = 3
-"""Of one branch, for people."""
+"""The number of row keys of each branch that are shown to operators."""
 ROW_LOCK_BYTES = 200
 """The memory that a row lock takes."""
 SMALL_COMMAND_BYTES = 1_024
-"""A transaction that has begun may add branches and row locks of up to this size even when there is no space. Larger ones count as new
-data, because a few hundred sagas with large arguments would otherwise exhaust a node's memory."""
+"""The size up to which a running transaction may add branches and row locks even when storage is full. Larger commands count as new data,
+because a few hundred sagas with large arguments would otherwise exhaust a node's memory.
+"""
 
 _COMMANDS: Mapping[int, type[AnyCommand]] = by_tag(AnyCommand)
 _QUERIES: Mapping[int, type[AnyQuery]] = by_tag(AnyQuery)
@@ -98,7 +99,10 @@ class CoordinatorMachine(Decisions, StateMachine):
                 return command.reply(self.identify(now_ms, command))
 
     def adds_data(self, command: bytes) -> bool:
-        """Whether it begins a transaction or adds much to one. Those that have begun hold locks in databases, and must be able to end."""
+        """Returns True if the command begins a transaction or adds a lot of data to one.
+
+        Running transactions hold locks in databases, so they must be able to end even when storage is full.
+        """
         if extends_transaction(command):
             return len(command) > SMALL_COMMAND_BYTES
         try:
@@ -107,7 +111,7 @@ class CoordinatorMachine(Decisions, StateMachine):
             return True
 
     def memory_use(self) -> MemoryUse:
-        """Outcomes are left out: their number is bounded, and nobody can delete them to get back under the quota."""
+        """Returns the memory in use. Outcomes are excluded, because their number is bounded and users cannot delete them to free space."""
         return MemoryUse(self._unfinished_bytes + ROW_LOCK_BYTES * len(self.locks))
 
     # Queries
@@ -154,7 +158,9 @@ class CoordinatorMachine(Decisions, StateMachine):
         stream = snapshot_values(chunks, "the coordinator")
         header = SnapshotHeader(*next(stream))
         if header.version not in (1, SNAPSHOT_VERSION):
-            raise ValueError(f"a snapshot of the coordinator in format {header.version}; this release reads up to {SNAPSHOT_VERSION}")
+            raise ValueError(
+                f"cannot read a coordinator snapshot in format {header.version}; this release reads formats up to {SNAPSHOT_VERSION}"
+            )
         unfinished: dict[str, Transaction] = {}
         unfinished_bytes = 0
         while len(unfinished) < header.transaction_count:
@@ -188,9 +194,9 @@ def _packed_in_chunks(transactions: list[Transaction]) -> Iterator[bytes]:
 
 
 def snapshot_values(chunks: Iterable[bytes], owner: str) -> Iterator[Any]:
-    """Yields the msgpack values of a snapshot, and raises ValueError when more are asked for than it has."""
+    """Yields the msgpack values of a snapshot. Raises ValueError if the caller requests more values than the snapshot has."""
     unpacker = Unpacker(use_list=True, max_buffer_size=0)
     for chunk in chunks:
         unpacker.feed(chunk)
         yield from unpacker
-    raise ValueError(f"the snapshot of {owner} is cut")
+    raise ValueError(f"the snapshot of {owner} is truncated")

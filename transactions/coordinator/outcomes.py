@@ -1,7 +1,7 @@
-"""The outcomes of transactions that have ended, remembered for as long as somebody may ask or repeat a request.
+"""The outcomes of ended transactions, retained for as long as a client may query them or retry a request.
 
-A transaction's id begins with the time at which it began. So, of one that is not known, it can be told whether it was forgotten or never
-committed: nothing that began after the latest one forgotten was ever forgotten.
+A gid starts with the time at which the transaction began. This shows whether an unknown transaction may have been forgotten or was never
+committed: a transaction that began after the latest forgotten one cannot have been forgotten.
 """
 
 from collections import deque
@@ -13,23 +13,25 @@ from msgpack import packb
 from quorate.transactions.records import COMMITTED, ROLLED_BACK, State, began_ms
 
 REMEMBERED_MS = 3_600_000
-"""An hour: a repeated request comes within seconds; who is in doubt asks within minutes."""
+"""How long an outcome is retained. Retries arrive within seconds, and a client that is in doubt queries within minutes."""
 REMEMBERED_MAX = 200_000
-"""Outcomes, some 40 MB."""
+"""The maximum number of retained outcomes, which take about 40 MB."""
 OLDEST_COUNT = 1_000
-"""Outcomes that are next to be forgotten and are looked up at once."""
+"""The number of eviction candidates that are looked up at once."""
 
 
 class Outcomes:
-    """By gid, oldest first."""
+    """The retained outcomes by gid, oldest first."""
 
     def __init__(self, forgotten_ms: int = 0) -> None:
         self.forgotten_ms = forgotten_ms
-        """The latest time in the gid of one that was forgotten."""
+        """The latest start time of any transaction whose outcome has been forgotten."""
         self._ended: dict[str, int] = {}
-        """When it ended, and its state in the last bit."""
+        """For each gid, the time at which the transaction ended, with its state in the lowest bit."""
         self._oldest: deque[str] = deque()
-        """The first keys of `_ended`, looked up together: to find its first key a dictionary passes all that were deleted before it."""
+        """The first keys of `_ended`. They are looked up in batches, because a dict has to skip all deleted entries to find its
+        first key.
+        """
 
     def __len__(self) -> int:
         return len(self._ended)
@@ -39,12 +41,12 @@ class Outcomes:
         return None if ended is None else COMMITTED if ended & 1 else ROLLED_BACK
 
     def may_have_forgotten(self, gid: str) -> bool:
-        """Of one that is not known."""
+        """Returns True if an unknown transaction is old enough for its outcome to have been forgotten."""
         return began_ms(gid) <= self.forgotten_ms
 
     def add(self, gid: str, state: State, now_ms: int) -> None:
         self._ended[gid] = now_ms << 1 | (state == COMMITTED)
-        # Two for one: after a busy hour their number falls again, without a step that takes long.
+        # Evicting up to two outcomes for each new one shrinks the table after a busy hour, without any long step.
         for _ in 0, 1:
             if not self._oldest:
                 self._oldest.extend(islice(self._ended, OLDEST_COUNT))
@@ -60,7 +62,7 @@ class Outcomes:
         return other
 
     def encode(self, slice_items: int) -> Iterator[bytes]:
-        """Lists that `extend` takes."""
+        """Yields packed lists of rows, which `extend` accepts once they are decoded."""
         rows = iter(self._ended.items())
         while rows_of_slice := list(islice(rows, slice_items)):
             yield packb(rows_of_slice)

@@ -1,4 +1,6 @@
-"""The page at `/transactions`: what is unfinished, who is awaited, and since when. Made like the pages of `quorate verify`."""
+"""Renders the page at `/transactions`, which lists the unfinished transactions. It uses the same style as the reports of
+`quorate verify`.
+"""
 
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -12,16 +14,16 @@ from quorate.units import format_duration
 
 PACKAGE = "quorate.transactions.coordinator"
 WHY_LENGTH_MAX = 300
-"""Of one row; `quorate transactions show` has all of it."""
+"""The maximum length of the reason in one row. `quorate transactions show` prints the full text."""
 
 
 class Row(NamedTuple):
-    """One transaction, in words."""
+    """The text of one table row."""
 
     gid: str
     state: str
     kind: str
-    """"heuristic", "awaited" or "undecided": its colour."""
+    """The CSS class that determines the row's colour: "heuristic", "awaited" or "undecided"."""
     waits_for: str
     since: str
     next: str
@@ -29,7 +31,7 @@ class Row(NamedTuple):
 
 
 def render(survey: Survey, *, node: str, stale: str = "") -> str:
-    """`stale`: why this is what the node itself has, instead of what the leader knows."""
+    """Returns the page as HTML. If `stale` is set, it explains why the report comes from this node instead of the leader."""
     style = templating.source("style.css") + templating.source("transactions.css", PACKAGE)
     return (
         templating.environment(PACKAGE)
@@ -50,10 +52,10 @@ def _row(each: Unfinished, now_ms: int) -> Row:
     transaction = each.transaction
     next_ms = min((awaited.next_ms for awaited in each.awaited if awaited.next_ms), default=0)
     if transaction.state == State.ACTIVE:
-        kind, planned = "undecided", f"rolled back {_in(transaction.deadline_ms, now_ms)}"
+        kind, planned = "undecided", f"rollback {_in(transaction.deadline_ms, now_ms)}"
     else:
         kind = "heuristic" if any(awaited.is_heuristic for awaited in each.awaited) else "awaited"
-        planned = f"tried again {_in(next_ms, now_ms)}" if next_ms else ""
+        planned = f"retry {_in(next_ms, now_ms)}" if next_ms else ""
     since = format_duration(max(0, now_ms - each.since_ms))
     why = each.why if len(each.why) <= WHY_LENGTH_MAX else f"{each.why[:WHY_LENGTH_MAX]}..."
     return Row(transaction.gid, STATES[transaction.state], kind, each.waits_for, since, planned, why)

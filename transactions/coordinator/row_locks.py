@@ -1,33 +1,34 @@
-"""Global row locks of the AT mode: which undecided transaction has written which rows of which database.
+"""The global row locks of AT mode, which record the rows that each undecided transaction has written.
 
-Who asks for a lock holds the row in its database already, so at most one transaction waits for each: the queue behind it is the database's,
-and none is kept here. Several branches of a transaction may have the same row: it is free when the last of them is.
+A transaction that requests a global lock already holds the row's lock in the database. At most one transaction therefore waits for each
+global lock, and the others queue in the database, so there is no wait queue here. Several branches of a transaction may lock the same row.
+The row is free once all of them have released it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
 
 HELD_MAX = 500_000
-"""In all, some 100 MB at each node."""
+"""The maximum total number of locked rows, which take about 100 MB on each node."""
 
 
 class RowLocks:
     def __init__(self) -> None:
         self._holders: dict[bytes, str] = {}
-        """The transaction that has each row."""
+        """The gid of the transaction that holds each row."""
         self._shared: dict[bytes, int] = {}
-        """How many further branches of it have the row, where there are any."""
+        """For rows that several branches of one transaction hold, the number of additional branches."""
         self.branches: dict[tuple[str, str], tuple[bytes, ...]] = {}
-        """The rows that a transaction has by each of its branches."""
+        """The rows that each branch holds, by gid and branch."""
 
     def __len__(self) -> int:
         return len(self._holders)
 
     def taken(self, gid: str, keys: Iterable[bytes]) -> tuple[bytes, str] | None:
-        """The first of these rows that another transaction has, and which."""
+        """Returns the first of these rows that another transaction holds, and that transaction's gid."""
         return next(((key, holder) for key in keys if (holder := self._holders.get(key, gid)) != gid), None)
 
     def take(self, gid: str, branch: str, keys: Sequence[bytes]) -> None:
-        """Those that no other transaction has."""
+        """Locks those of the rows that no other transaction holds."""
         known = dict.fromkeys(self.branches.get((gid, branch), ()))
         new = tuple(dict.fromkeys(key for key in keys if key not in known and self._holders.get(key, gid) == gid))
         for key in new:
@@ -47,12 +48,12 @@ class RowLocks:
                 del self._holders[key]
 
     def encode(self, slice_items: int) -> Iterator[list[tuple[str, str, tuple[bytes, ...]]]]:
-        """For a snapshot."""
+        """Returns the locks in slices, for a snapshot."""
         rows = [(gid, branch, keys) for (gid, branch), keys in self.branches.items()]
         return (rows[start : start + slice_items] for start in range(0, len(rows), slice_items))
 
     def copy(self) -> "RowLocks":
-        """For `encode` only."""
+        """Returns a partial copy that supports only `encode`."""
         copied = RowLocks()
         copied.branches = self.branches.copy()
         return copied

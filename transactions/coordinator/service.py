@@ -1,7 +1,7 @@
-"""The coordinator at a node: commands and queries of its clients, and the work of the leader.
+"""The coordinator's service on a node: handles client commands and queries, and runs the leader's background work.
 
-A command gets the leader's time in front. Processes that take part keep a subscription to the leader: over it they get the decisions that
-they are to carry out, and by it the leader knows whether they live.
+Each command is prefixed with the leader's time. Participating processes keep a subscription to the leader. They receive phase-two orders
+over it, and the leader uses it to detect whether they are alive.
 """
 
 import asyncio
@@ -36,14 +36,14 @@ if TYPE_CHECKING:
     from quorate.transactions.coordinator.callbacks import Connections
 
 TAKES_PART, LOOKS = (Permission(Verb.WRITE, GROUP),), (Permission(Verb.READ, GROUP),)
-"""Any process may finish what another has left, so the rights are to all transactions."""
+"""The permissions cover all transactions, because any process may finish the branches of another."""
 WAITING_MAX = 10_000
-"""Requests that wait for decisions; further ones are answered at once, and asked again."""
+"""The maximum number of requests that wait for decisions. Further requests get an immediate response, and their clients retry."""
 WAIT_MS_MAX = 60_000
 
 
 class TransactionsService(Service):
-    """Hosted by every node, in a group of its own."""
+    """The transaction coordinator, which every node hosts in a dedicated group."""
 
     name = "transactions"
     Settings = TransactionsSettings
@@ -61,19 +61,19 @@ class TransactionsService(Service):
         if settings.services:  # The leader calls them with aiohttp, whose import must not block a serving node.
             import_module("quorate.transactions.coordinator.callbacks")
         self.driver: Driver | None = None
-        """While this node leads."""
+        """The driver, which exists only while this node is the leader."""
         self._connections: Connections | None = None
         self._waiting: dict[str, list[Callable[[], None]]] = {}
-        """What answers those that wait for the decision of a transaction."""
+        """For each gid, the callbacks that respond to the requests that are waiting for its decision."""
         self._waiting_count = 0
 
     may_use_quota_reserve = staticmethod(extends_transaction)
 
     @property
     def connections(self) -> "Connections":
-        """To the leader and to the services of the configuration."""
+        """The node's clients of the leader and of the configured services."""
         if self._connections is None:
-            from quorate.transactions.coordinator.callbacks import Connections  # a client, which few nodes need
+            from quorate.transactions.coordinator.callbacks import Connections  # Imported lazily, because few nodes need it.
 
             self._connections = Connections(self.node, self.settings.services)
         return self._connections
@@ -99,7 +99,7 @@ class TransactionsService(Service):
         return self.settings.hosts
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """A participant needs no `operate`, with which it could take a backup of everything."""
+        """Returns the permissions for a route. A participant does not need `operate`, which would also let it back up all data."""
         if method == "POST":
             return TAKES_PART
         return OPERATOR if path == "/transactions" else LOOKS
@@ -113,14 +113,14 @@ class TransactionsService(Service):
         if any(replica.group == GROUP for replica in self.node.replicas):
             yield fact(local_machine(self.node), self.node.unix_ms())
 
-    # What clients call
+    # Client requests
 
     def _write(self, connection: ServerConnection, id: int, command: bytes) -> None:
-        """Replicate one command; the machine's result comes behind the status byte of a command outside any session."""
+        """Replicates one command. The response is the status byte of a sessionless command, followed by the state machine's result."""
         self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
 
     def _work(self, connection: ServerConnection, id: int, number: int, worker_id: str, capabilities: list[str]) -> None:
-        """A process offers to carry out decisions: they come as notifications."""
+        """Registers a process as a worker. It receives its orders as notifications."""
         driver = self._leading()
 
         def send(order: Order) -> None:
@@ -136,7 +136,7 @@ class TransactionsService(Service):
         connection.reply(id, self.node.replica(GROUP).core.status.term)
 
     def _leave(self, connection: ServerConnection, id: int, number: int) -> None:
-        """The subscription ends with its connection, or when the process is silent."""
+        """Only acknowledges the request, because a subscription ends when its connection closes or its heartbeats stop."""
         connection.reply(id, None)
 
     def _alive(self, connection: ServerConnection, id: int, worker_id: str) -> None:
@@ -147,7 +147,7 @@ class TransactionsService(Service):
         connection.reply(id, None)
 
     def _unfinished(self, connection: ServerConnection, id: int, gid: str, limit: int) -> None:
-        """For people: of one transaction, or the most urgent ones."""
+        """Responds with a status report on one transaction, or on the most urgent transactions."""
         driver = self._leading()
         now_ms, unix_ms = self.node.clock.now_ms(), self.node.unix_ms()
         connection.reply(id, survey(driver.machine, driver, gid=gid, limit=limit, now_ms=now_ms, unix_ms=unix_ms))
@@ -156,7 +156,7 @@ class TransactionsService(Service):
         connection.reply(id, self._leading().retry(self.node.clock.now_ms(), gid=gid, database=database))
 
     def _settled(self, connection: ServerConnection, id: int, gid: str, timeout_ms: int) -> None:
-        """Answered once the transaction is decided, or the time is over."""
+        """Responds once the transaction has been decided or the timeout has expired."""
         machine = self._leading().machine
         transaction = machine.unfinished.get(gid)
         if transaction is None or transaction.state != State.ACTIVE or self._waiting_count >= WAITING_MAX:
@@ -165,7 +165,7 @@ class TransactionsService(Service):
         self._waiting_count += 1
 
         def answer() -> None:
-            """Once."""
+            """Sends the response, unless it has already been sent."""
             if answer in waiting:
                 waiting.remove(answer)
                 if not waiting and self._waiting.get(gid) is waiting:
@@ -186,11 +186,11 @@ class TransactionsService(Service):
         replica = self.node.replica(GROUP)
         if self.driver is None:
             if replica.is_leader:
-                raise Unavailable(f"{self.node.name} leads the coordinator since just now; ask again")
+                raise Unavailable(f"{self.node.name} has only just become the coordinator's leader; retry the request")
             raise replica.not_leader()
         return self.driver
 
-    # What the leader does
+    # The leader's background work
 
     async def lead(self, replica: "Replica") -> None:
         machine = replica.machine
@@ -228,7 +228,7 @@ class TransactionsService(Service):
 
     @asynccontextmanager
     async def _calling_services(self, driver: Driver) -> AsyncIterator[None]:
-        """This node carries out decisions at the services of its configuration."""
+        """Makes this node confirm and cancel branches at the configured services for the duration of the block."""
         if not self.settings.services:
             yield
             return

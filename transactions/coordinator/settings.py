@@ -1,4 +1,4 @@
-"""The section `[services.transactions]` of a node's configuration. Every node needs the same."""
+"""The `[services.transactions]` section of a node's configuration. It must be the same on every node."""
 
 from typing import Annotated
 from urllib.parse import urlsplit
@@ -12,7 +12,7 @@ from quorate.transactions.resources import check_name
 
 def _name(name: str) -> str:
     try:
-        return check_name(name, "a service")
+        return check_name(name, "service")
     except BadRequest as error:
         raise ValueError(str(error)) from None
 
@@ -24,16 +24,16 @@ def _address(address: str) -> str:
     except ValueError:
         is_usable = False
     if not is_usable:
-        raise ValueError('a service\'s address looks like "http://stock:8080" or "https://example.com/stock"')
+        raise ValueError('a service address must be a URL such as "http://stock:8080" or "https://example.com/stock"')
     return address.rstrip("/")
 
 
 class TransactionsSettings(BaseModel):
-    """Who takes part over HTTP, and under which names this port is used."""
+    """The HTTP services that take part in transactions, and the host names of this node's HTTP port."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, str_strip_whitespace=True)
 
     services: dict[Annotated[str, AfterValidator(_name)], Annotated[str, AfterValidator(_address)]] = {}
-    """The services that can have branches, and where they are called. No other address is ever called."""
+    """The base URL of each service that can have branches. The nodes never call any other address."""
     hosts: tuple[Annotated[str, AfterValidator(checked_host)], ...] = ()
-    """Further host names under which clients reach this node's HTTP port, for instance those of a load balancer."""
+    """Additional host names under which clients reach this node's HTTP port, such as those of a load balancer."""

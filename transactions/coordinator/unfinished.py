@@ -1,6 +1,6 @@
-"""Reports on unfinished transactions: the survey that transactions/survey.py describes, the metrics, and the dashboard's summary.
+"""Reports on unfinished transactions: the status report of transactions/survey.py, the metrics, and the dashboard's summary.
 
-The log tells what was decided; how often a branch was tried, and when next, only the leader knows. Every node has the same
+The log contains the decisions, but only the leader knows the attempt count and the next retry time of a branch. Every node reports the same
 metrics, except for its own count of decisions.
 """
 
@@ -19,16 +19,16 @@ from quorate.transactions.survey import Awaited, Survey, Unfinished, participant
 from quorate.units import format_duration
 
 SHOWN_MAX = 1_000
-"""Transactions of one answer."""
+"""The maximum number of transactions in one response."""
 EXAMINED_MAX = 5_000
-"""Of more decided ones only the oldest are looked at: that takes some milliseconds."""
+"""The maximum number of decided transactions that are examined, oldest first. Examining them takes a few milliseconds."""
 LABELS = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled_back"}
 
 GAUGES = {
-    "quorate_transactions_unfinished": "transactions that have not ended, by what was decided",
-    "quorate_transactions_oldest_unfinished_seconds": "age of the oldest transaction that has not ended",
-    "quorate_transactions_awaited_branches": "branches that have not done yet what was decided, by who has to",
-    "quorate_transactions_heuristic_branches": "branches of which an operator has to say what became of them",
+    "quorate_transactions_unfinished": "unfinished transactions, by state",
+    "quorate_transactions_oldest_unfinished_seconds": "age of the oldest unfinished transaction",
+    "quorate_transactions_awaited_branches": "branches that have not completed phase two, by participant",
+    "quorate_transactions_heuristic_branches": "branches with a heuristic outcome that an operator must resolve",
 }
 ALARMING_MS = 60_000
 DECISIONS = "quorate_transactions_decisions"
@@ -43,25 +43,28 @@ def local_machine(node: HostingNode) -> CoordinatorMachine:
 
 
 def survey(machine: CoordinatorMachine, driver: Driver | None, *, gid: str = "", limit: int, now_ms: int, unix_ms: int) -> Survey:
-    """Of one transaction, or of all: the most urgent first. Without a driver (at a node that does not lead) attempts are unknown."""
+    """Returns a report on one transaction, or on the most urgent transactions.
+
+    A node that is not the leader has no driver, so its report contains no attempts.
+    """
     clock_ms = unix_ms - now_ms
     if gid:
         found = [machine.unfinished[gid]] if gid in machine.unfinished else []
     else:
         count = min(limit, SHOWN_MAX)
         found = nsmallest(count, decided(machine), key=_urgency)
-        undecided = (each for each in machine.unfinished.values() if each.state == State.ACTIVE)  # the oldest first
+        undecided = (each for each in machine.unfinished.values() if each.state == State.ACTIVE)  # Oldest first.
         found += islice(undecided, count - len(found))
     return Survey(unix_ms, len(machine.unfinished), tuple(_unfinished(each, driver, clock_ms) for each in found))
 
 
 def decided(machine: CoordinatorMachine) -> Iterator[Transaction]:
-    """Those that somebody has to finish: at most EXAMINED_MAX, the oldest first."""
+    """Returns up to EXAMINED_MAX decided transactions that are still unfinished, oldest first."""
     return islice((each for each in machine.unfinished.values() if each.state != State.ACTIVE), EXAMINED_MAX)
 
 
 def _urgency(transaction: Transaction) -> tuple[bool, int]:
-    """Of a decided one: first what an operator has to resolve; the oldest decision first."""
+    """Returns the sort key of a decided transaction. Heuristic outcomes come first, and then the oldest decisions."""
     return all(branch.state != BranchState.HEURISTIC for branch in transaction.branches), transaction.decided_ms
 
 
@@ -87,7 +90,7 @@ def _awaited(gid: str, branch: Branch, driver: Driver | None, clock_ms: int) -> 
 
 
 def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
-    """Branches are counted in the oldest decided transactions only: see EXAMINED_MAX."""
+    """Yields the metrics. Branches are counted only in the oldest EXAMINED_MAX decided transactions."""
     unfinished = machine.unfinished.values()
     by_state = Counter(map(attrgetter("state"), unfinished))
     first = next(iter(unfinished), None)
@@ -104,12 +107,12 @@ def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
 
 
 def fact(machine: CoordinatorMachine, unix_ms: int) -> Fact:
-    """Alarming once something decided is not carried out for long."""
+    """Returns the dashboard's status line, which is flagged if a decided transaction has been unfinished for too long."""
     first = next(iter(machine.unfinished.values()), None)
     if first is None:
-        return Fact("Transactions", "none is unfinished", path="/transactions")
+        return Fact("Transactions", "none unfinished", path="/transactions")
     since_ms = max((unix_ms - transaction.decided_ms for transaction in decided(machine)), default=0)
-    how = f"{len(machine.unfinished):,} unfinished, the oldest since {format_duration(max(0, unix_ms - first.began_ms))}"
+    how = f"{len(machine.unfinished):,} unfinished, the oldest began {format_duration(max(0, unix_ms - first.began_ms))} ago"
     return Fact("Transactions", how, is_alarming=since_ms > ALARMING_MS, path="/transactions")
 
 

@@ -1,6 +1,7 @@
-"""The local message table, also called transactional outbox, and the inbox of consumers.
+"""The transactional outbox, also called the local message table, and the inbox for consumers.
 
-A row and its message are written in one local transaction, so there are both or neither. A relay publishes the message afterwards, at least
-once; a consumer notes in its own transaction what it has seen, so that the message takes effect once. To be read in this order: message,
-tables, store, publisher, evidence, relay, outbox, inbox.
+A row and its message are written in one local transaction, so either both exist or neither does. A relay then publishes the message at
+least once. A consumer records the message id in its own transaction, so that the message takes effect exactly once.
+
+Suggested reading order: message, tables, store, publisher, evidence, relay, outbox, inbox.
 """

@@ -1,4 +1,4 @@
-"""What operators see of a local message table, and what they can do about messages that were given up."""
+"""Reports the status of an outbox, and retries or drops its dead letters."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -13,9 +13,9 @@ from quorate.transactions.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
 from quorate.transactions.sql.connections import Connections
 
 SHOWN_MAX = 100
-"""Dead letters, the latest first."""
+"""The maximum number of dead letters in a status report, newest first."""
 MOVED_MAX = 500
-"""In one transaction."""
+"""The maximum number of dead letters that one transaction moves or deletes."""
 
 
 @dataclass(frozen=True)
@@ -30,17 +30,22 @@ class DeadLetter:
 
 @dataclass(frozen=True)
 class Survey:
+    """The backlog and the dead letters of an outbox."""
+
     database: str
+    """The name of the database."""
     waiting: int
-    """Not published yet, claimed or not."""
+    """The number of unpublished messages, including those that are claimed."""
     oldest_ms: int
-    """Since the first of them was sent."""
+    """The age of the oldest unpublished message, in milliseconds."""
     claimed: Mapping[str, int]
-    """How many each relay has, by host and process."""
+    """The number of messages that each relay has claimed, by host and process id."""
     error: str | None
-    """Why the oldest one that has failed is not published yet."""
+    """The last error of the oldest message that has failed, or None."""
     dead: int
+    """The total number of dead letters."""
     dead_letters: Collection[DeadLetter]
+    """Up to 100 dead letters, newest first."""
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -59,7 +64,7 @@ class Administration:
         except Refused as error:
             if "quorate_outbox" not in str(error):
                 raise
-            raise Refused(f"database {self._name} has no local message table: no program has declared an outbox there") from None
+            raise Refused(f"database {self._name} has no outbox table; no application has declared an outbox in it") from None
 
     async def _survey(self) -> Survey:
         age = self._now - func.min(OUTBOX.c.created_at)
@@ -78,7 +83,7 @@ class Administration:
             return Survey(self._name, waiting, int(oldest_ms or 0), dict(claimed), error, dead or 0, [DeadLetter(*row) for row in rows])
 
     async def retry(self, ids: Collection[str]) -> int:
-        """Dead letters with these ids, or all of them if there are none, go back behind what waits. How many there were."""
+        """Moves the given dead letters, or all of them if `ids` is empty, to the end of the outbox. Returns their number."""
         copied = [name for name in (column.name for column in DEAD_LETTERS.c) if name not in ("seq", "attempts", "died_at")]
         return await self._remove(ids, [*copied, "attempts", "due_at"], [*(DEAD_LETTERS.c[name] for name in copied), literal(0), self._now])
 
@@ -86,12 +91,12 @@ class Administration:
         return await self._remove(ids)
 
     async def _remove(self, ids: Collection[str], names: Collection[str] = (), values: Collection[ColumnElement[object]] = ()) -> int:
-        """`names` and `values`: of the messages that are made of them."""
+        """Deletes dead letters and returns their number. If columns and values are given, it first copies the letters to the outbox."""
         count = 0
         wanted = select(DEAD_LETTERS.c.seq).where(DEAD_LETTERS.c.id.in_(ids) if ids else true()).limit(MOVED_MAX)
         while True:
             async with self._store.transaction() as connection:
-                await self._store.lock_claims(connection)  # another operator may be doing the same
+                await self._store.lock_claims(connection)  # Another operator may be moving the same dead letters.
                 found = (await connection.scalars(wanted.order_by(DEAD_LETTERS.c.seq))).all()
                 chosen = DEAD_LETTERS.c.seq.in_(found)
                 if found and names:

@@ -1,7 +1,8 @@
-"""Decides whether an unclassified error of a publisher is caused by the message or by an outage.
+"""Decides whether an unclassified publisher error was caused by the message or by an outage.
 
-A client library may raise the same exception for both, so the relay compares a message with the others. The invariant: while no message is
-published, a relay blames at most one message that had not been singled out before.
+A client library may raise the same exception for both, so the relay compares the message with others.
+
+Invariant: while no message is being published, a relay blames at most one message that had not already been singled out.
 """
 
 from dataclasses import dataclass, field
@@ -11,14 +12,18 @@ from itertools import count
 from socket import gaierror
 
 SUSPECT_COUNT_MAX = 20_000
-"""Failing messages that a relay remembers, as many as one claim examines. Forgetting one only delays its becoming a dead letter."""
+"""The maximum number of failing messages that a relay tracks, which is as many as one claim examines. Forgetting a message only delays the
+point at which it becomes a dead letter.
+"""
 CHAIN_LENGTH_MAX = 16
-"""Exceptions of one chain that are examined. Client libraries wrap an error a few times, and a chain may have a cycle."""
+"""The maximum number of chained exceptions to examine. Client libraries wrap an error a few times, and a chain may contain a cycle."""
 
 
 def is_network_error(error: BaseException) -> bool:
-    """Whether the error is, or was caused by, a failed connection or name lookup, or a timeout. Client libraries wrap those in their own
-    classes, such as httpx.ConnectError."""
+    """Returns True if the error, or one of its causes, is a connection failure, a name lookup failure or a timeout.
+
+    Client libraries wrap these errors in their own classes, such as httpx.ConnectError.
+    """
     link: BaseException | None = error
     for _ in range(CHAIN_LENGTH_MAX):
         if link is None:
@@ -40,10 +45,11 @@ class Cause(Enum):
 @dataclass
 class _Suspect:
     is_singled_out: bool = False
-    """True once a message of the same claim has begun after this one and has been published after this one failed. The beginning of an
-    outage does not look like that: there the earlier attempts succeed and the later ones fail."""
+    """True once a later message of the same claim has been published after this one failed. The start of an outage looks different, because
+    then the earlier attempts succeed and the later ones fail.
+    """
     failure_count: int = 0
-    """Failures since the relay last published any message."""
+    """The number of failures since the relay last published any message."""
 
 
 @dataclass
@@ -56,7 +62,7 @@ class Batch:
 
 
 class Evidence:
-    """The recent successes and failures of one relay. `attempts` is the number of attempts after which a message is a dead letter."""
+    """Tracks the recent successes and failures of one relay. A message becomes a dead letter after `attempts` attempts."""
 
     def __init__(self, attempts: int) -> None:
         self._attempts = attempts
@@ -108,8 +114,10 @@ class Evidence:
     def take_lookahead(self, id: str) -> int:
         """Returns how many messages behind this failing one may be tried now, which is usually 0.
 
-        Consecutive bad messages of one key look like an outage until a message behind them is published. If a real outage ends during such
-        a lookahead, good messages become dead letters, so each lookahead waits twice as long as the last and goes twice as far."""
+        Consecutive bad messages with the same key look like an outage until a message behind them is published. If a real outage ends
+        during such a lookahead, good messages become dead letters. Each lookahead therefore waits twice as long as the previous one and
+        goes twice as far.
+        """
         depth, suspect = self._lookahead_depth, self._failing.get(id)
         if suspect is None or suspect.failure_count < depth * self._attempts:
             return 0

@@ -1,7 +1,7 @@
-"""The inbox: which consumer has seen which message, noted in the transaction in which the message takes effect.
+"""The inbox, which deduplicates messages. A consumer records each message id in the transaction that handles the message.
 
-The rule: insert, and let the database say whether the row was there. A second consumer of the same message waits for the first one's
-transaction, and then knows whether that committed.
+The inbox always inserts the row and lets the database report a duplicate. A second consumer of the same message therefore waits for the
+first consumer's transaction, and then learns whether it committed.
 """
 
 import asyncio
@@ -17,9 +17,9 @@ from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, creat
 from quorate.transactions.sql.connections import Connections
 
 RETENTION_MS = 7 * 24 * 3_600_000
-"""A message that comes again later than a week after its first time is taken for new."""
+"""How long a message id is retained. A message that is redelivered after more than a week is treated as new."""
 REMOVED_MAX = 500
-"""Rows that one statement removes: it holds locks for some milliseconds."""
+"""The maximum number of rows that one statement deletes, so that it holds locks for only a few milliseconds."""
 
 
 class Inbox:
@@ -29,12 +29,13 @@ class Inbox:
         self._creating = asyncio.Lock()
 
     async def first(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
-        for what, name, length_max in ("consumer", consumer, CONSUMER_LENGTH_MAX), ("message's id", message_id, NAME_LENGTH_MAX):
+        for what, name, length_max in ("consumer", consumer, CONSUMER_LENGTH_MAX), ("message_id", message_id, NAME_LENGTH_MAX):
             if not 0 < len(name) <= length_max:
-                raise BadRequest(f"a {what} has 1 to {length_max} characters, not {len(name)}")
+                raise BadRequest(f"{what} must be 1 to {length_max} characters long, got {len(name)}")
         dialect = self._connections.dialect
         if dialect.has_one_writer:
-            # Another connection would wait for the caller's transaction. In this one the table goes if it is rolled back.
+            # Another connection would block on the caller's transaction. A table that is created here disappears if that transaction rolls
+            # back.
             connection = await own_connection(self._connections, session)
             await create(connection, dialect, INBOX)
             self._is_created = True
@@ -53,7 +54,7 @@ class Inbox:
                 self._is_created = True
 
     async def remove_old(self, connection: AsyncConnection) -> int:
-        """How many rows were removed: REMOVED_MAX, if there may be more."""
+        """Deletes expired rows and returns their number. A result of REMOVED_MAX means that there may be more."""
         if not self._is_created:
             return 0
         dialect = self._connections.dialect

@@ -1,4 +1,4 @@
-"""Messages to NATS JetStream, which drops a message that it has got within its duplicate window (two minutes by default)."""
+"""The publisher for NATS JetStream, which drops duplicates within its duplicate window (two minutes by default)."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
@@ -12,19 +12,47 @@ if TYPE_CHECKING:
 
 
 OPTIONS = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0.1}
-"""The relay repeats what fails. With the defaults, one attempt to connect takes two minutes."""
+"""The connection options. The relay does its own retries, and with the defaults one connection attempt would take two minutes."""
 EMPTY_HEADER_BLOCK = b"NATS/1.0\r\n\r\n"
 STREAM_STATE_ERRORS = (10002, 10109)
-"""JetStream errors with status 400 that concern the stream and not the message: the account's limits are exceeded, the stream is sealed."""
+"""The JetStream errors with status 400 that concern the stream and not the message: account limits exceeded, and stream sealed."""
 
 
 class JetStream(Broker["Client"]):
-    """The topic is the subject. While no stream takes it, the message is kept and repeated."""
+    """Publishes outbox messages to NATS JetStream. It requires the `nats` extra.
+
+    The topic is used as the subject, and the message id as `Nats-Msg-Id`. While no stream accepts the subject, the message stays in the
+    outbox and is retried.
+
+    Args:
+        url: The URL of the NATS server, such as `nats://127.0.0.1:4222`.
+
+    Raises:
+        ModuleNotFoundError: If nats-py is not installed.
+    """
 
     label = "NATS"
+    """The name of the broker in error messages.
+
+    :meta private:
+    """
     library = ("nats", "nats-py", "nats")
+    """The client's module, its package, and the extra that installs it.
+
+    :meta private:
+    """
 
     async def publish(self, topic: str, message: OutboxMessage) -> None:
+        """Publishes a message and waits for the stream's acknowledgement.
+
+        Args:
+            topic: The subject.
+            message: The message.
+
+        Raises:
+            MessageRejected: If the subject, the headers or the size of the message is invalid.
+            Unavailable: If NATS is unreachable, no stream accepts the subject, or the stream cannot store messages.
+        """
         import nats.errors
         from nats.js.errors import APIError, NoStreamResponseError
 
@@ -37,10 +65,10 @@ class JetStream(Broker["Client"]):
             raise Unavailable(f"no JetStream stream accepts the subject {topic!r}, or the stream's server is down") from None
         except APIError as error:
             if error.code == 400 and error.err_code not in STREAM_STATE_ERRORS:
-                raise MessageRejected(f"JetStream rejects the message: {error.description}") from None
+                raise MessageRejected(f"JetStream rejected the message: {error.description}") from None
             raise Unavailable(f"JetStream cannot store messages: {error.description}") from None
         except nats.errors.Error as error:
-            if type(error).__name__ in ("BadHeaderError", "BadSubjectError"):  # By name, because older versions of nats-py lack the first.
+            if type(error).__name__ in ("BadHeaderError", "BadSubjectError"):  # Older nats-py versions lack BadHeaderError.
                 raise MessageRejected(str(error)) from None
             # The server reports a missing permission separately, and lets the request time out.
             reason = f"{error}; the connection's last error was {client.last_error}" if client.last_error else error
@@ -59,7 +87,7 @@ class JetStream(Broker["Client"]):
 
 
 def _check(subject: str, headers: Mapping[str, object], body_size: int, size_max: int) -> None:
-    """Rejects what the server would not answer, or would answer by closing the connection that all messages share."""
+    """Rejects a message that the server would ignore, or that would make it close the shared connection."""
     if not all(subject.split(".")) or any(character in subject for character in " \t\r\n"):
         raise MessageRejected(f"{subject!r} is not a NATS subject: it contains whitespace or an empty token")
     size = len(EMPTY_HEADER_BLOCK) + body_size
@@ -71,8 +99,8 @@ def _check(subject: str, headers: Mapping[str, object], body_size: int, size_max
         except UnicodeEncodeError as error:
             raise MessageRejected(f"NATS header {name!r} cannot be encoded: {error}") from None
     if size > size_max:
-        raise MessageRejected(f"the message has {size:,} bytes with its headers, but the max_payload of NATS is {size_max:,}")
+        raise MessageRejected(f"the message is {size:,} bytes including its headers, but the max_payload of NATS is {size_max:,}")
 
 
 async def _ignore(error: Exception) -> None:
-    """It is raised too, and the relay tells of it."""
+    """Ignores an error. The client also raises it, and the relay logs it then."""

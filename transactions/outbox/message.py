@@ -1,4 +1,4 @@
-"""A message of the local message table."""
+"""The outbox message and its encoding."""
 
 import json
 from collections.abc import Mapping
@@ -11,30 +11,39 @@ from quorate.errors import BadRequest, Refused
 JSON = "application/json"
 BYTES = "application/octet-stream"
 SIZE_MAX = 1 << 20
-"""Of a body: NATS takes no more by default. A message names data, it does not carry it."""
+"""The maximum size of a body, which is also the default limit of NATS. A message should refer to large data instead of carrying it."""
 NAME_LENGTH_MAX = 255
-"""Of a topic and a key."""
+"""The maximum length of a topic or a key."""
 
 
 class MessageRejected(Refused):
-    """Raised by a publisher when the message itself is at fault. The message becomes a dead letter after the outbox's `attempts`."""
+    """The message itself is invalid and cannot be published.
+
+    A publisher raises this error to distinguish a bad message from an outage. The message becomes a dead letter after the outbox's
+    `attempts`.
+    """
 
 
 @dataclass(frozen=True)
 class OutboxMessage:
+    """A message from the outbox, as it is passed to a publisher."""
+
     id: str
-    """The same for every delivery: `Database.first` knows by it what a consumer has done already."""
+    """The message id, which is the same for every delivery. Pass it to `Database.is_first_delivery` to detect duplicates."""
     topic: str
+    """The topic that was passed to `Outbox.send`."""
     data: bytes
-    """The body as it travels."""
+    """The encoded body."""
     content_type: str = JSON
+    """`application/json`, or `application/octet-stream` if the body was sent as bytes."""
     key: str | None = None
-    """Messages of one topic and key are published in order."""
+    """The ordering key. Messages with the same topic and key are published in order."""
     headers: Mapping[str, str] = field(default_factory=dict)
+    """The headers that were passed to `Outbox.send`."""
 
     @cached_property
     def body(self) -> object:
-        """The body that was passed to `send`. Raises MessageRejected if the stored bytes cannot be decoded."""
+        """The body that was passed to `Outbox.send`. Accessing it raises `MessageRejected` if the stored bytes cannot be decoded."""
         try:
             return json.loads(self.data) if self.content_type == JSON else self.data
         except (ValueError, RecursionError) as error:
@@ -42,18 +51,18 @@ class OutboxMessage:
 
 
 def encode(body: object) -> tuple[bytes, str]:
-    """A body as bytes, and their content type."""
+    """Returns the encoded body and its content type."""
     if exceeds(body, SIZE_MAX):
-        raise BadRequest(f"a message's body has at most {SIZE_MAX:,} bytes: send a key to the data")
+        raise BadRequest(f"body must be at most {SIZE_MAX:,} bytes; store the data and send its key")
     if isinstance(body, bytes):
         data, content_type = body, BYTES
     else:
         try:
             data, content_type = json.dumps(body, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode(), JSON
         except (TypeError, ValueError, RecursionError) as error:
-            raise BadRequest(f"a message's body is bytes, or what JSON can hold: {error}") from None
+            raise BadRequest(f"body must be bytes or a JSON-serializable value: {error}") from None
     if len(data) > SIZE_MAX:
-        raise BadRequest(f"a message's body has at most {SIZE_MAX:,} bytes, not {len(data):,}: send a key to the data")
+        raise BadRequest(f"body must be at most {SIZE_MAX:,} bytes, got {len(data):,}; store the data and send its key")
     return data, content_type
 
 
@@ -62,11 +71,11 @@ def encode_headers(headers: Mapping[str, str]) -> str:
     try:
         return json.dumps(dict(headers))
     except (TypeError, ValueError, RecursionError) as error:
-        raise BadRequest(f"a message's headers must map strings to strings: {error}") from None
+        raise BadRequest(f"headers must map strings to strings: {error}") from None
 
 
 def decode_headers(stored: str) -> Mapping[str, str] | None:
-    """Returns None for headers that cannot be decoded, for example because the database truncated them."""
+    """Decodes stored headers. Returns None if they are invalid, for example because the database truncated them."""
     try:
         headers = json.loads(stored)
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""Local message tables in the metrics of a program that uses prometheus_client: see `Outbox.export`."""
+"""Exports outbox metrics through the application's prometheus_client. See `Outbox.export`."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,21 +11,21 @@ from quorate.errors import QuorateError
 from quorate.transactions.outbox.administration import Survey
 
 PERIOD_S = 10.0
-"""Between two looks: each counts the rows of the table."""
+"""The interval between updates. Each update counts the rows of the table."""
 
 
 @cache
 def gauges(registry: CollectorRegistry) -> tuple[Gauge, Gauge, Gauge]:
-    """Shared by all outboxes of a program, which differ in the label `database`."""
+    """Returns the gauges, which all outboxes of a process share. The `database` label distinguishes the outboxes."""
     return (
-        Gauge("quorate_outbox_waiting", "messages that are not published yet", ["database"], registry=registry),
-        Gauge("quorate_outbox_oldest_seconds", "age of the oldest of them", ["database"], registry=registry),
-        Gauge("quorate_outbox_dead_letters", "messages that were given up", ["database"], registry=registry),
+        Gauge("quorate_outbox_waiting", "messages that have not been published yet", ["database"], registry=registry),
+        Gauge("quorate_outbox_oldest_seconds", "age of the oldest unpublished message", ["database"], registry=registry),
+        Gauge("quorate_outbox_dead_letters", "messages that have become dead letters", ["database"], registry=registry),
     )
 
 
 async def measure(registry: CollectorRegistry, survey: Callable[[], Awaitable[Survey]]) -> None:
-    """For ever. While the database cannot be reached, the last figures stand."""
+    """Updates the gauges until it is cancelled. While the database is unreachable, the gauges keep their last values."""
     waiting, oldest, dead = gauges(registry)
     while True:
         with suppress(QuorateError):

@@ -1,10 +1,11 @@
-"""PostgreSQL's LISTEN and NOTIFY: processes that send wake the relays of others.
+"""Wakes the relays of other processes with PostgreSQL's LISTEN and NOTIFY.
 
-The rule: NOTIFY is sent after the commit, on another connection, once for all messages of the meantime. A transaction that contains one
-cannot be prepared, and commits of such transactions wait for each other. If a notice is lost, the relay looks by itself a second later.
+NOTIFY is sent after the commit, on a separate connection, and once for all messages since the previous notification. A transaction that
+contains a NOTIFY cannot be prepared, and the commits of such transactions block each other. If a notification is lost, the relay finds the
+messages by polling a second later.
 
-A connection pooler in transaction mode accepts LISTEN but delivers the notifications to other clients or to none. Behind a pooler the relay
-therefore polls for new messages instead.
+A connection pooler in transaction mode accepts LISTEN, but delivers the notifications to other clients or drops them. Behind a pooler, the
+relay therefore polls for new messages instead.
 """
 
 import asyncio
@@ -23,9 +24,9 @@ from quorate.transactions.sql.postgresql import PostgreSQL
 
 CHANNEL = "quorate_outbox"
 PAUSE_S = 5.0
-"""Before a connection that was lost is made again."""
+"""The delay before reconnecting after a connection is lost."""
 POLL_S = 0.1
-"""The interval between two polls behind a connection pooler. Each reads one index entry."""
+"""The polling interval behind a connection pooler. Each poll reads one index entry."""
 
 
 class _Asyncpg(Protocol):
@@ -39,7 +40,7 @@ class _Psycopg(Protocol):
 
 
 async def notify(connections: Connections, has_sent: asyncio.Event) -> None:
-    """Until it is cancelled, whenever the event is set."""
+    """Sends a notification whenever the event is set, until it is cancelled."""
     while True:
         await has_sent.wait()
         has_sent.clear()
@@ -49,20 +50,20 @@ async def notify(connections: Connections, has_sent: asyncio.Event) -> None:
 
 
 async def listen(connections: Connections, wake: Callable[[], None]) -> None:
-    """Until it is cancelled. Takes one connection of the pool."""
+    """Calls `wake` for each notification, until it is cancelled. It occupies one connection of the pool."""
     while True:
-        with suppress(Exception):  # whatever a driver says of a lost connection
+        with suppress(Exception):  # Drivers raise many different errors for a lost connection.
             connection = await connections.connect(timeout=CONNECT_S)
             try:
                 await connection.execution_options(**connections.dialect.control_options)
                 await _listen(connections.engine.dialect.driver, connection, wake)
             finally:
-                await discard(connection)  # else the application would get it, still listening
+                await discard(connection)  # Otherwise the pool would hand the application a connection that is still listening.
         await asyncio.sleep(PAUSE_S)
 
 
 async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], None]) -> None:
-    """Until the connection is lost."""
+    """Listens or polls until the connection is lost."""
     raw = (await connection.get_raw_connection()).driver_connection
     if await PostgreSQL().is_pooled(driver, raw):
         await _poll(connection, wake)
@@ -70,7 +71,7 @@ async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], N
         is_lost = asyncio.Event()
         cast(_Asyncpg, raw).add_termination_listener(lambda *_: is_lost.set())
         await cast(_Asyncpg, raw).add_listener(CHANNEL, lambda *_: wake())
-        wake()  # for what was sent before
+        wake()  # Messages may have been sent before the listener was added.
         await is_lost.wait()
     else:
         await connection.exec_driver_sql(f"LISTEN {CHANNEL}")

@@ -1,4 +1,4 @@
-"""`Outbox`: a program sends messages in its own transactions, and they are published once these have committed."""
+"""`Outbox`: an application writes messages in its own database transactions, and they are published after the commit."""
 
 import asyncio
 from collections.abc import Mapping
@@ -25,12 +25,27 @@ if TYPE_CHECKING:
     from sqlalchemy.pool import ConnectionPoolEntry
 
 HAS_SENT = "quorate_has_sent"
-"""Noted at a connection until it is back in its pool: by then its transaction has ended."""
+"""The key that marks a connection that has written messages. It is cleared when the connection returns to the pool, by which time the
+transaction has ended.
+"""
 DELAY_S_MAX = 30 * 24 * 3600.0
 
 
 class Outbox(Service):
-    """Made by `Database.outbox`."""
+    """A transactional outbox. Create it with `Database.outbox`.
+
+    Messages are stored in a table as part of the caller's database transaction. After the commit, a relay publishes each message at least
+    once.
+
+    Example:
+        ```python
+        outbox = shop.outbox(RabbitMQ("amqp://127.0.0.1/"))
+
+        async with coordinator, AsyncSession(shop.engine) as session, session.begin():
+            session.add(order)
+            await outbox.send(session, "orders", {"id": 7})
+        ```
+    """
 
     def __init__(self, connections: Connections, publisher: Publisher | Publish | None, settings: RelaySettings) -> None:
         self._connections = connections
@@ -42,7 +57,7 @@ class Outbox(Service):
         self._settings = settings
         self._relay: Relay | None = None
         self._has_sent = asyncio.Event()
-        """A transaction with messages has ended, which another process has to publish."""
+        """An event that is set when a transaction has written messages that another process must publish."""
         self._notices: asyncio.Task[None] | None = None
         self._registry: CollectorRegistry | None = None
         self._measuring: asyncio.Task[None] | None = None
@@ -52,7 +67,7 @@ class Outbox(Service):
 
     @property
     def engine(self) -> AsyncEngine:
-        """Whose transactions may send."""
+        """The SQLAlchemy engine whose sessions and connections can send messages through this outbox."""
         return self._connections.engine
 
     async def send(
@@ -65,16 +80,31 @@ class Outbox(Service):
         headers: Mapping[str, str] | None = None,
         delay: float = 0.0,
     ) -> str:
-        """Published if, and only if, the session's transaction commits. `body` is bytes, or what JSON can hold. Messages of one topic and
-        `key` are published in order. `delay` is in seconds. Gives the message's id."""
+        """Writes a message to the outbox. The message is published if and only if the session's transaction commits.
+
+        Args:
+            session: A session or connection of this outbox's engine.
+            topic: The topic, 1 to 255 characters.
+            body: Bytes or a JSON-serializable value, at most 1 MiB when encoded.
+            key: The ordering key, 1 to 255 characters. Messages with the same topic and key are published in order.
+            headers: Headers to pass to the broker.
+            delay: How long to wait before publishing the message, in seconds. The maximum is 30 days.
+
+        Returns:
+            The id of the message.
+
+        Raises:
+            BadRequest: If an argument is invalid, the session belongs to another engine, or the database user lacks the privileges for the
+                outbox tables.
+        """
         for what, name in ("topic", topic), ("key", key):
             if name is not None and not 0 < len(name) <= NAME_LENGTH_MAX:
-                raise BadRequest(f"a message's {what} has 1 to {NAME_LENGTH_MAX} characters, not {len(name)}")
+                raise BadRequest(f"{what} must be 1 to {NAME_LENGTH_MAX} characters long, got {len(name)}")
         if not 0 <= delay <= DELAY_S_MAX:
-            raise BadRequest(f"a message's delay is 0 to {DELAY_S_MAX:.0f} seconds, not {delay!r}")
+            raise BadRequest(f"delay must be between 0 and {DELAY_S_MAX:.0f} seconds, got {delay!r}")
         message = OutboxMessage(f"{unix_ms():012x}{token_hex(10)}", topic, *encode(body), key, headers or {})
         if headers:
-            encode_headers(headers)  # Refuses them before the caller's transaction is touched.
+            encode_headers(headers)  # This rejects invalid headers before the caller's transaction is used.
         await self._create()
         connection = await own_connection(self._connections, session)
         await self._store.add(connection, message, delay)
@@ -82,11 +112,26 @@ class Outbox(Service):
         return message.id
 
     async def survey(self) -> Survey:
-        """What waits, who has claimed it, and what was given up: for health checks, and metrics of your own."""
+        """Returns the current state of the outbox, for health checks and custom metrics.
+
+        Returns:
+            A record with the number of unpublished messages (`waiting`), the age of the oldest one (`oldest_ms`), the number that each
+            relay has claimed (`claimed`), the last error (`error`), the number of dead letters (`dead`), and up to 100 of the newest dead
+            letters (`dead_letters`).
+
+        Raises:
+            Unavailable: If the database cannot be reached.
+        """
         return await Administration(self._connections).survey()
 
     def export(self, registry: "CollectorRegistry | None" = None) -> None:
-        """Tell prometheus_client what waits, from `async with` the Coordinator on."""
+        """Exports the outbox's metrics through `prometheus_client`.
+
+        Call this method before entering the coordinator. The metrics are updated every 10 seconds while the coordinator is entered.
+
+        Args:
+            registry: The registry to use. The default is the global registry of `prometheus_client`.
+        """
         from prometheus_client import REGISTRY
 
         self._registry = registry or REGISTRY
@@ -98,13 +143,17 @@ class Outbox(Service):
                 self._is_created = True
 
     async def start(self) -> None:
-        self._has_sent = asyncio.Event()  # an event belongs to one event loop
+        """Creates the tables and starts the relay. The coordinator calls this method when it is entered.
+
+        :meta private:
+        """
+        self._has_sent = asyncio.Event()  # An event is bound to one event loop.
         try:
             await self._create()
         except Unavailable as error:
-            application_logger().warning("a database cannot be reached yet", database=self._connections.name, reason=str(error))
+            application_logger().warning("database is not reachable yet", database=self._connections.name, reason=str(error))
         if self._publisher is not None:
-            self._destination = Destination(self._publisher)  # Its semaphore belongs to one event loop too.
+            self._destination = Destination(self._publisher)  # Its semaphore is also bound to one event loop.
             self._relay = Relay(self._connections.name, self._store, self._destination, self._settings)
             self._relay.start()
         if self._connections.dialect.label == "PostgreSQL":
@@ -117,6 +166,10 @@ class Outbox(Service):
         event.listen(self._connections.engine.sync_engine, "checkin", self._on_checkin)
 
     async def stop(self) -> None:
+        """Stops the relay and closes the publisher. The coordinator calls this method when its block ends.
+
+        :meta private:
+        """
         if event.contains(self._connections.engine.sync_engine, "checkin", self._on_checkin):
             event.remove(self._connections.engine.sync_engine, "checkin", self._on_checkin)
         if running := [task for task in (self._notices, self._measuring) if task is not None]:
@@ -140,8 +193,8 @@ class Outbox(Service):
 
 
 async def own_connection(connections: Connections, session: AsyncSession | AsyncConnection) -> AsyncConnection:
-    """The one on which the caller's transaction runs. BadRequest if that is in another database."""
+    """Returns the connection of the caller's transaction. Raises BadRequest if it belongs to another engine."""
     connection = session if isinstance(session, AsyncConnection) else await session.connection()
     if connection.sync_engine.pool is not connections.engine.sync_engine.pool:
-        raise connections.bad(f"the session belongs to another engine: make it with {connections.name}.engine")
+        raise connections.bad(f"the session belongs to another engine; create it from {connections.name}.engine")
     return connection

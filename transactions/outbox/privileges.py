@@ -1,6 +1,6 @@
-"""Turns a missing privilege on the outbox's or inbox's tables into the statements that an administrator has to run.
+"""Turns a missing privilege on the outbox or inbox tables into the statements that an administrator has to run.
 
-The invariant: after these statements, run in any session of an administrator, everything that uses the tables works.
+Invariant: once an administrator has run these statements, in any session, every operation on the tables works.
 """
 
 from collections.abc import AsyncIterator, Collection
@@ -22,21 +22,23 @@ PRIVILEGES = {
     INBOX: "SELECT, INSERT, DELETE",
 }
 NO_SCHEMA = "3F000"
-"""PostgreSQL's error for CREATE TABLE when the user may use no schema of the search path."""
+"""The SQLSTATE that PostgreSQL returns for CREATE TABLE when the user cannot use any schema in the search path."""
 POSTGRESQL_SEQUENCE = f"{OUTBOX.name}_seq_seq"
 POSTGRESQL_SCHEMA_OF = "SELECT CAST(CAST(relnamespace AS regnamespace) AS text) || '.' FROM pg_class WHERE oid = to_regclass(:name)"
 
 
 @asynccontextmanager
 async def advising(connections: Connections, tables: Collection[Table], control: AsyncConnection | None = None) -> AsyncIterator[None]:
-    """Raises BadRequest with advice if the block lacks a privilege. `control` is the caller's control connection, if it has one."""
+    """Raises BadRequest with the required statements if the block lacks a privilege. `control` is the caller's control
+    connection, if any.
+    """
     try:
         yield
     except SQLAlchemyError as error:
         is_forbidden = connections.dialect.failure(error) is Failure.FORBIDDEN or getattr(root(error), "sqlstate", "") == NO_SCHEMA
         if not is_forbidden or connections.dialect.label == "SQLite":
             raise
-        # The caller's own transaction is of no use here: PostgreSQL refuses every statement after an error.
+        # The caller's transaction cannot be used here, because PostgreSQL rejects every statement after an error.
         async with connections.control() if control is None else nullcontext(control) as connection:
             advice = await _advice(connections, connection, tables, first_line(error))
         raise connections.bad(str(advice)) from None
@@ -55,4 +57,4 @@ async def _advice(connections: Connections, connection: AsyncConnection, tables:
         statements.append(f"GRANT {PRIVILEGES[table]} ON {schema}{table.name} TO {own.grantee}")
         if table is OUTBOX and is_postgresql:
             statements.append(f"GRANT USAGE ON SEQUENCE {schema}{POSTGRESQL_SEQUENCE} TO {own.grantee}")
-    return own.advice(f"may not create or use the tables of messages ({reason})", list(dict.fromkeys(statements)))
+    return own.advice(f"lacks the privileges to create or use the message tables ({reason})", list(dict.fromkeys(statements)))

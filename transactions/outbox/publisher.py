@@ -1,6 +1,6 @@
-"""Publishers: where a relay delivers messages, and how their errors are classified.
+"""Publishers, through which a relay delivers messages, and the classification of their errors.
 
-An error is an outage, which says nothing about the message, or a rejection of the message, or unclassified (see evidence.py).
+An error is either an outage, a rejection of the message, or unclassified (see evidence.py). An outage implies nothing about the message.
 """
 
 import asyncio
@@ -19,37 +19,59 @@ C = TypeVar("C")
 Publish = Callable[[str, OutboxMessage], object]
 
 DISCONNECT_S = 2.0
-"""A broker that has stopped reading, as RabbitMQ does during an alarm, never confirms that a connection is closed."""
+"""The timeout for closing a connection. A broker that has stopped reading, as RabbitMQ does during an alarm, never confirms the close."""
 LATE_CALL_COUNT_MAX = 1_000
-"""Synchronous calls whose result is kept after their attempt timed out. If another relay takes the message, it is never read."""
+"""The maximum number of synchronous calls whose result is kept after a timeout. If another relay takes over the message, the result is
+never read.
+"""
 
 
 class Publisher(ABC):
-    """Base class of publishers that hold a connection. `publish` and `close` may also be plain functions, which run in worker threads."""
+    """The base class for publishers that hold a connection to a broker.
+
+    A subclass may define `publish` and `close` as synchronous functions, which then run in worker threads.
+
+    Example:
+        ```python
+        class Webhook(Publisher):
+            async def publish(self, topic: str, message: OutboxMessage) -> None:
+                response = await http.post(f"https://example.com/{topic}", content=message.data)
+                response.raise_for_status()
+        ```
+    """
 
     @abstractmethod
     async def publish(self, topic: str, message: OutboxMessage) -> None:
         """Delivers one message, and returns once the receiver has stored it durably.
 
-        Raise ConnectionError, TimeoutError or Unavailable during an outage: the message is retried for as long as that lasts. Raise
-        MessageRejected if the message itself is at fault: it becomes a dead letter after the outbox's `attempts`. For any other error,
-        the relay decides by whether other messages are published."""
+        The type of the exception determines how a failure is handled. For a type that is not listed below, the relay infers the cause from
+        whether other messages can be published.
+
+        Args:
+            topic: The topic of the message.
+            message: The message.
+
+        Raises:
+            Unavailable: During an outage. The message is retried for as long as the outage lasts. `ConnectionError` and `TimeoutError` have
+                the same effect.
+            MessageRejected: If the message itself is invalid. It becomes a dead letter after the outbox's `attempts`.
+        """
 
     async def close(self) -> None:  # noqa: B027
-        """Called when the relay has stopped. A later `publish` connects again."""
+        """Closes the connection after the relay has stopped. A later call of `publish` must reconnect."""
 
     def _is_rejection(self, error: BaseException) -> bool:
-        """Whether an error of the client library means the same as MessageRejected."""
+        """Returns True if an error of the client library is equivalent to MessageRejected."""
         return False
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether the error says that the receiver is unavailable, and therefore nothing about the message."""
+    """Returns True if the error means that the receiver is unavailable, which implies nothing about the message."""
     return isinstance(error, (Unavailable, Uncertain, Overloaded, ConnectionError, TimeoutError))
 
 
 class Destination:
-    """The application's publisher, of whatever kind, as the relay calls it. Raises BadRequest for a value that cannot be one."""
+    """Adapts a Publisher or a plain function for the relay. The constructor raises BadRequest for any other value."""
 
     def __init__(self, publisher: Publisher | Publish) -> None:
         self._publisher = publisher if isinstance(publisher, Publisher) else None
@@ -57,7 +79,7 @@ class Destination:
         self._publish: Function[object] = Function(publish, role="the publisher of an outbox")
         self._free_threads = asyncio.Semaphore(THREAD_COUNT_MAX)
         self._calls: dict[str, asyncio.Task[object]] = {}
-        """Calls in worker threads by message id, until an attempt has read their result."""
+        """The calls in worker threads by message id. A call is kept until an attempt has read its result."""
 
     async def publish(self, message: OutboxMessage, *, timeout_s: float) -> None:
         """Makes one attempt. A thread cannot be interrupted, so after a timeout the next attempt waits for the same call."""
@@ -71,7 +93,7 @@ class Destination:
         call.result()
 
     async def _start_call(self, message: OutboxMessage, timeout_s: float) -> asyncio.Task[object]:
-        await self._free_threads.acquire()  # A call that waited in the executor's queue instead could begin after its lease has ended.
+        await self._free_threads.acquire()  # A call that waited in the executor's queue instead could start after its lease had expired.
         if len(self._calls) >= LATE_CALL_COUNT_MAX:
             self._calls = {id: call for id, call in self._calls.items() if not call.done()}
         call = self._calls[message.id] = asyncio.create_task(self._publish.call((message.topic, message), {}, timeout_s=timeout_s))
@@ -81,13 +103,13 @@ class Destination:
     def _on_call_ended(self, call: asyncio.Task[object]) -> None:
         self._free_threads.release()
         if not call.cancelled():
-            call.exception()  # Keeps asyncio from logging an error that no attempt reads.
+            call.exception()  # This stops asyncio from logging an error that no attempt reads.
 
     def is_rejection(self, error: BaseException) -> bool:
         return isinstance(error, MessageRejected) or (self._publisher is not None and self._publisher._is_rejection(error))
 
     async def close(self) -> None:
-        """Does not wait for a thread that is still blocked: closing the publisher may be what releases it."""
+        """Closes the publisher without waiting for blocked threads, because closing it may be what unblocks them."""
         for call in self._calls.values():
             call.cancel()
         if self._publisher is not None:
@@ -95,35 +117,43 @@ class Destination:
 
 
 class Broker(Publisher, Generic[C]):
-    """Connects with the first message, and again with the next one after the connection was lost."""
+    """A publisher that connects on the first message, and reconnects on the next message after the connection is lost."""
 
     label: str
     library: tuple[str, str, str]
-    """The module, its name, and the extra that brings it."""
+    """The client's module, its package, and the extra that installs it."""
 
     def __init__(self, url: str) -> None:
         module, name, extra = self.library
         if find_spec(module) is None:
-            raise ModuleNotFoundError(f'messages to {self.label} need {name}: pip install "quorate[{extra}]"')
+            raise ModuleNotFoundError(
+                f'publishing to {self.label} requires {name}; install Quorate with the "{extra}" extra: run pip install '
+                f"'.[{extra}]' in its source directory"
+            )
         self._url = url
         self._connection: C | None = None
         self._connecting = asyncio.Lock()
 
     async def connection(self) -> C:
+        """Returns the open connection, and connects first if necessary.
+
+        :meta private:
+        """
         async with self._connecting:
             if self._connection is not None and self._is_lost(self._connection):
                 await self.close()
             if self._connection is None:
                 try:
                     self._connection = await self._connect()
-                except Exception as error:  # No message is involved yet, so wrong credentials and TLS errors are outages too.
+                except Exception as error:  # No message is involved yet, so wrong credentials and TLS errors also count as outages.
                     raise Unavailable(f"cannot connect to {self.label}: {type(error).__name__}: {error}") from None
             return self._connection
 
     async def close(self) -> None:
+        """Closes the connection. The next call of `publish` reconnects."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            with suppress(Exception):  # what the other end says to a good-bye changes nothing
+            with suppress(Exception):  # An error while disconnecting is irrelevant.
                 async with asyncio.timeout(DISCONNECT_S):
                     await self._disconnect(connection)
 

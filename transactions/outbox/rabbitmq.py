@@ -1,4 +1,4 @@
-"""Messages to RabbitMQ, with publisher confirms: the broker has them on disk before they leave the table."""
+"""The publisher for RabbitMQ. Publisher confirms ensure that the broker has stored a message on disk before it leaves the outbox."""
 
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -13,7 +13,9 @@ if TYPE_CHECKING:
 ROUTING_KEY_BYTES_MAX = 255
 FRAME_OVERHEAD_BYTES = 8
 ISOLATED_COUNT_MAX = 10_000
-"""Ids of messages that have closed a channel. A forgotten one closes the shared channel once more."""
+"""The maximum number of remembered ids of messages that have caused a channel to close. A forgotten message closes the shared channel once
+more.
+"""
 
 
 class Link(NamedTuple):
@@ -21,14 +23,32 @@ class Link(NamedTuple):
     channel: "AbstractChannel"
     exchange: "AbstractExchange"
     frame_bytes_max: int
-    """The negotiated frame_max; 0 means no limit."""
+    """The negotiated frame_max, where 0 means no limit."""
 
 
 class RabbitMQ(Broker[Link]):
-    """The topic is the routing key; without an exchange it is the name of a queue. A message that reaches no queue is refused."""
+    """Publishes outbox messages to RabbitMQ, with publisher confirms. It requires the `rabbitmq` extra.
+
+    The topic is used as the routing key. A message that cannot be routed to any queue is rejected.
+
+    Args:
+        url: The AMQP URL of the broker.
+        exchange: The name of an existing exchange. With the default exchange, the topic is the name of a queue.
+
+    Raises:
+        ModuleNotFoundError: If aio-pika is not installed.
+    """
 
     label = "RabbitMQ"
+    """The name of the broker in error messages.
+
+    :meta private:
+    """
     library = ("aio_pika", "aio-pika", "rabbitmq")
+    """The client's module, its package, and the extra that installs it.
+
+    :meta private:
+    """
 
     def __init__(self, url: str, *, exchange: str = "") -> None:
         super().__init__(url)
@@ -36,6 +56,17 @@ class RabbitMQ(Broker[Link]):
         self._isolated: set[str] = set()
 
     async def publish(self, topic: str, message: OutboxMessage) -> None:
+        """Publishes a persistent message and waits for the broker's confirmation.
+
+        Args:
+            topic: The routing key.
+            message: The message.
+
+        Raises:
+            MessageRejected: If the routing key, the headers or the message is invalid.
+            aio_pika.exceptions.PublishError: If the message cannot be routed to any queue. The relay treats this as a rejection.
+            Unavailable: If RabbitMQ is unreachable, the exchange does not exist, or a queue is full.
+        """
         from aio_pika import DeliveryMode, Message
         from aio_pika.exceptions import AMQPError, ChannelInvalidStateError, ChannelNotFoundEntity, DeliveryError
 
@@ -52,14 +83,14 @@ class RabbitMQ(Broker[Link]):
         except DeliveryError as error:
             if self._is_rejection(error):
                 raise
-            raise Unavailable(f"RabbitMQ answered {topic!r} with basic.nack: a queue is full or unavailable") from None
+            raise Unavailable(f"RabbitMQ responded to {topic!r} with basic.nack: a queue is full or unavailable") from None
         except ChannelNotFoundEntity as error:
             raise Unavailable(f"RabbitMQ has no exchange {self._exchange!r}: {error}") from None
         except (AMQPError, ChannelInvalidStateError, OSError) as error:
             raise Unavailable(f"RabbitMQ did not confirm the message: {type(error).__name__}: {error}") from None
 
     async def _publish_shared(self, routing_key: str, sent: "Message") -> bool:
-        """Returns False if RabbitMQ closed the channel because of a message, which may be any of those in flight."""
+        """Publishes on the shared channel. Returns False if RabbitMQ closed the channel, which any message in flight may have caused."""
         from aio_pika.exceptions import ChannelPreconditionFailed
 
         link = await self.connection()
@@ -71,7 +102,7 @@ class RabbitMQ(Broker[Link]):
         return True
 
     async def _publish_isolated(self, routing_key: str, sent: "Message", id: str) -> None:
-        """Publishes on a channel of its own, where an error can only be caused by this message and disturbs no other."""
+        """Publishes on a dedicated channel, where an error can be caused only by this message and affects no other."""
         from aio_pika.exceptions import ChannelPreconditionFailed
 
         if len(self._isolated) >= ISOLATED_COUNT_MAX:
@@ -82,11 +113,11 @@ class RabbitMQ(Broker[Link]):
             async with link.connection.channel(publisher_confirms=True, on_return_raises=True) as channel:
                 await (await self._exchange_of(channel)).publish(sent, routing_key, mandatory=True)
         except ChannelPreconditionFailed as error:
-            raise MessageRejected(f"RabbitMQ rejects the message: {error}") from None
+            raise MessageRejected(f"RabbitMQ rejected the message: {error}") from None
         self._isolated.discard(id)
 
     def _is_rejection(self, error: BaseException) -> bool:
-        """True for a message that was returned because it reached no queue."""
+        """Returns True if the broker returned the message because it could not be routed to any queue."""
         from aio_pika.exceptions import PublishError
 
         return isinstance(error, PublishError)
@@ -111,11 +142,11 @@ class RabbitMQ(Broker[Link]):
 
 
 def _check(routing_key: str, sent: "Message", frame_bytes_max: int) -> None:
-    """Rejects what cannot be encoded, and headers that RabbitMQ would answer by closing the connection that all messages share."""
+    """Rejects a message that cannot be encoded, or whose headers would make RabbitMQ close the shared connection."""
     from pamqp.header import ContentHeader
 
     if (size := len(routing_key.encode())) > ROUTING_KEY_BYTES_MAX:
-        raise MessageRejected(f"a routing key has at most {ROUTING_KEY_BYTES_MAX} bytes in UTF-8, got {size}")
+        raise MessageRejected(f"a routing key must be at most {ROUTING_KEY_BYTES_MAX} bytes in UTF-8, got {size}")
     try:
         size = len(ContentHeader(body_size=len(sent.body), properties=sent.properties).marshal()) + FRAME_OVERHEAD_BYTES
     except (TypeError, ValueError, OverflowError) as error:

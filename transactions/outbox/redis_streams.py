@@ -1,4 +1,4 @@
-"""Messages to Redis streams."""
+"""The publisher for Redis streams."""
 
 import json
 from contextlib import suppress
@@ -14,24 +14,53 @@ if TYPE_CHECKING:
 
 CONNECTIONS_MAX = 8
 REJECTIONS = ("WRONGTYPE", "invalid bulk length", "too large to be stored", "exhausted the last possible ID")
-"""Parts of the errors that concern one message or its key. Every other error describes the server: OOM, MISCONF, NOREPLICAS, READONLY,
-LOADING, BUSY, MASTERDOWN, CLUSTERDOWN, NOAUTH, NOPERM and so on."""
+"""Substrings of the errors that concern one message or its key. Every other error concerns the server: OOM, MISCONF, NOREPLICAS, READONLY,
+LOADING, BUSY, MASTERDOWN, CLUSTERDOWN, NOAUTH, NOPERM and so on.
+"""
 ALWAYS_ACCEPTED_BYTES = 1_000_000
-"""Redis does not allow proto-max-bulk-len or client-query-buffer-limit to be set below 1 MiB."""
+"""A size that every server accepts, because proto-max-bulk-len and client-query-buffer-limit cannot be set below 1 MiB."""
 
 
 class RedisStreams(Broker["Redis"]):
-    """The topic is the name of a stream. Its entries have the fields `id`, `body`, `content_type`, `headers` (JSON), and `key` if there is
-    one. With `length`, the oldest entries beyond about so many are removed."""
+    """Publishes outbox messages to Redis streams. It requires the `redis` extra.
+
+    The topic is used as the name of the stream. Each entry has the fields `id`, `body`, `content_type` and `headers` (as JSON), and also
+    `key` if the message has one.
+
+    Args:
+        url: The URL of the Redis server.
+        length: The approximate maximum length of a stream, beyond which the oldest entries are removed. None means no limit.
+
+    Raises:
+        ModuleNotFoundError: If redis-py is not installed.
+    """
 
     label = "Redis"
+    """The name of the broker in error messages.
+
+    :meta private:
+    """
     library = ("redis", "redis-py", "redis")
+    """The client's module, its package, and the extra that installs it.
+
+    :meta private:
+    """
 
     def __init__(self, url: str, *, length: int | None = None) -> None:
         super().__init__(url)
         self._length = length
 
     async def publish(self, topic: str, message: OutboxMessage) -> None:
+        """Appends a message to a stream.
+
+        Args:
+            topic: The name of the stream.
+            message: The message.
+
+        Raises:
+            MessageRejected: If the message is too large, or the key exists and is not a stream.
+            Unavailable: If Redis is unreachable or is not accepting writes.
+        """
         from redis.exceptions import ConnectionError, RedisError
 
         headers = json.dumps(dict(message.headers))
@@ -51,14 +80,14 @@ class RedisStreams(Broker["Redis"]):
             with suppress(RedisError, OSError):
                 await redis.connection_pool.disconnect(inuse_connections=False)
             if any(part in str(error) for part in REJECTIONS):
-                raise MessageRejected(f"Redis rejects the message for stream {topic!r}: {error}") from None
+                raise MessageRejected(f"Redis rejected the message for stream {topic!r}: {error}") from None
             size = len(message.data) + len(headers)
             if isinstance(error, ConnectionError) and size > ALWAYS_ACCEPTED_BYTES and await _answers(redis):
                 raise MessageRejected(
                     f"Redis is available, but closed the connection on a message of {size:,} bytes; raise its proto-max-bulk-len and "
                     f"client-query-buffer-limit"
                 ) from None
-            raise Unavailable(f"Redis accepts no messages: {type(error).__name__}: {error}") from None
+            raise Unavailable(f"Redis is not accepting messages: {type(error).__name__}: {error}") from None
 
     async def _connect(self) -> "Redis":
         from redis.asyncio import BlockingConnectionPool, Redis
@@ -66,7 +95,7 @@ class RedisStreams(Broker["Redis"]):
         return Redis.from_pool(BlockingConnectionPool.from_url(self._url, max_connections=CONNECTIONS_MAX, timeout=None))
 
     def _is_lost(self, connection: "Redis") -> bool:
-        return False  # its pool connects again by itself
+        return False  # The connection pool reconnects automatically.
 
     async def _disconnect(self, connection: "Redis") -> None:
         await connection.aclose()

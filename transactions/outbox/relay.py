@@ -1,9 +1,10 @@
-"""The relay: claims messages, publishes them, and settles what became of each.
+"""The outbox relay: claims messages, publishes them, and records the results.
 
-Publishing begins in the first half of a message's lease and ends in the second. Messages of one topic and key are published one after the
-other; when one fails, those behind it go back to the table. During an outage only a few messages at a time are tried, with backoff. These
-probes alternate between the oldest messages of different topics and the least tried ones, because the failures may be confined to one topic
-or to the oldest messages.
+An attempt starts only in the first half of a message's lease, so that it ends before the lease expires. Messages with the same topic and
+key are published one at a time. If one of them fails, those behind it are returned to the table.
+
+During an outage, the relay probes with only a few messages at a time, with backoff. The probes alternate between the oldest messages of
+different topics and the messages with the fewest attempts, because the failures may be confined to one topic or to the oldest messages.
 """
 
 import asyncio
@@ -22,29 +23,31 @@ from quorate.transactions.outbox.store import Choice, Claimed, Returned, Store
 from quorate.transactions.tasks import wait_until_set
 
 IN_FLIGHT_MAX = 512
-"""Claimed messages in memory: half a gigabyte, if all had the largest body."""
+"""The maximum number of claimed messages in memory. They take 512 MiB if all of them have the largest possible body."""
 BATCH_MAX = 256
-"""Of one claim."""
+"""The maximum number of messages in one claim."""
 PROBE_COUNT = 8
-"""Messages that are tried while nobody answers: one of them alone may be the reason."""
+"""The number of messages in each probe during an outage. A single message might be the cause of its own failure."""
 LOOK_S = 1.0
-"""Between two looks when nothing wakes the relay: other processes send too, and delays end."""
+"""The polling interval. The relay must poll because other processes also send messages and because delays expire."""
 STOP_S = 5.0
-"""For messages that are being published when the program ends."""
+"""How long the relay waits at shutdown for the messages that are being published."""
 PAUSE_S_MIN = 0.1
 
 
 @dataclass(frozen=True)
 class RelaySettings:
     attempts: int
-    """After so many, a message that is refused is given up."""
+    """The number of attempts after which a rejected message becomes a dead letter."""
     lease_s: float
-    """For how long claimed messages are this relay's: twice the longest time that publishing one may take."""
+    """How long this relay holds the messages that it has claimed. Publishing one message may take at most half of this time."""
     pause_s_max: float
-    """Between two attempts."""
+    """The maximum delay between two attempts."""
 
     def counts(self, attempts: int) -> bool:
-        """Whether an attempt during an outage counts. The backoff has to grow, but half of the attempts remain for after the outage."""
+        """Returns True if an attempt during an outage is counted. The backoff must grow, but half of the attempts are kept for
+        afterwards.
+        """
         return attempts <= max(1, self.attempts // 2)
 
     def pause_s(self, attempts: int, rng: Random) -> float:
@@ -54,11 +57,9 @@ class RelaySettings:
 
 @dataclass(frozen=True)
 class _Failure:
-    """A failed attempt."""
-
     returned: Returned
     cause: Cause | None = None
-    """Set if the publisher's error is unclassified."""
+    """The inferred cause, if the publisher's error is unclassified."""
 
 
 class Relay:
@@ -74,10 +75,10 @@ class Relay:
         self._stopping = asyncio.Event()
         self._failed_claims = 0
         self._silent = 0
-        """Claims in a row of which no message had an answer."""
+        """The number of consecutive claims in which the receiver did not respond to any message."""
         self._answer_count = 0
         self._in_flight = 0
-        """Claimed and not settled."""
+        """The number of messages that are claimed but not settled yet."""
         self._published: list[Claimed] = []
         self._returned: list[Returned] = []
         self._has_results = asyncio.Event()
@@ -87,12 +88,12 @@ class Relay:
         self._running = asyncio.create_task(self._run())
 
     def wake(self) -> None:
-        """There may be something to publish."""
+        """Signals that there may be new messages to publish."""
         self._woken.set()
 
     async def stop(self) -> None:
-        """What is being published may end; everything else is free for other relays at once."""
-        assert self._running is not None, "start it first"
+        """Stops the relay. Attempts in progress may finish, and all other claimed messages are released immediately."""
+        assert self._running is not None, "the relay has not been started"
         self._stopping.set()
         self._woken.set()
         self._has_settled.set()
@@ -129,14 +130,14 @@ class Relay:
             claimed = await self._store.claim(count, self._settings.lease_s, choice=choice)
         except QuorateError as error:
             self._failed_claims += 1
-            self._complain("messages cannot be claimed", error)
+            self._complain("cannot claim outbox messages", error)
             return ()
         self._failed_claims = 0
         self._in_flight += len(claimed)
         return claimed
 
     async def _wait(self, *, is_more: bool) -> None:
-        """Until another claim may find something, and there is room for it."""
+        """Waits until another claim may find messages and there is room for them."""
         if self._failed_claims:
             await wait_until_set(self._stopping, self._settings.pause_s(self._failed_claims, self._rng))
             return
@@ -152,7 +153,7 @@ class Relay:
 
     async def _publish_in_order(self, chain: Iterable[Claimed], batch: Batch, begin_until: float) -> None:
         waiting = deque(chain)
-        passed: list[Returned] = []  # Failed messages that become dead letters if a message behind them is published now.
+        passed: list[Returned] = []  # These failed messages become dead letters if a message behind them is published now.
         lookahead_count = 0
         try:
             while waiting and asyncio.get_running_loop().time() < begin_until and not self._stopping.is_set():
@@ -175,15 +176,15 @@ class Relay:
             self._return(*passed, *(Returned(each, is_tried=False) for each in waiting))
 
     def _lookahead_count(self, failure: _Failure) -> int:
-        """How many messages behind a failed one are tried, to find out whether its failure is an outage."""
+        """Returns how many messages behind a failed one should be tried to find out whether the failure is an outage."""
         if failure.cause is Cause.OUTAGE:
             return self._evidence.take_lookahead(failure.returned.claimed.message.id)
         return 1 if failure.cause is Cause.ONLY_FAILURE and failure.returned.is_dead else 0
 
     async def _attempt(self, claimed: Claimed, batch: Batch) -> _Failure | None:
-        """Returns None if the message has been published."""
+        """Makes one attempt to publish a message. Returns None on success."""
         if claimed.is_abandoned and claimed.attempts > self._settings.attempts:
-            return _Failure(Returned(claimed, "each process that tried to publish it ended meanwhile", is_dead=True))
+            return _Failure(Returned(claimed, "every process that tried to publish the message exited during the attempt", is_dead=True))
         if not claimed.has_valid_headers:
             return _Failure(Returned(claimed, "the stored headers are not a JSON object", is_dead=True))
         silent, answer_count, attempt_index = self._silent, self._answer_count, self._evidence.begin()
@@ -197,14 +198,14 @@ class Relay:
             cause = None if is_classified else self._evidence.on_failed(claimed.message.id, batch, attempt_index)
             if cause is Cause.ONLY_FAILURE and is_network_error(error):
                 cause = Cause.OUTAGE
-            # Fewer failing messages than a batch cannot crowd others out of a claim, so they do not slow the relay down.
+            # As long as fewer messages fail than fit in a batch, they cannot crowd others out of a claim, so the relay does not back off.
             if not is_outage(error) and (cause is not Cause.OUTAGE or self._evidence.failing_count < BATCH_MAX):
                 self._on_answer()
-                self._complain("a message is refused", error, message=claimed.message.id)
+                self._complain("outbox message was rejected", error, message=claimed.message.id)
             elif answer_count == self._answer_count:
                 if not self._silent:
-                    self._complain("messages cannot be published, and are kept", error)
-                self._silent = max(self._silent, silent + 1)  # all that were tried at once count as one
+                    self._complain("cannot publish outbox messages; they will be retried", error)
+                self._silent = max(self._silent, silent + 1)  # Concurrent failures count as one.
             return _Failure(self._returned_after(claimed, error, is_blamed=not is_outage(error) and cause is not Cause.OUTAGE), cause)
         self._on_answer()
         self._evidence.on_published(claimed.message.id, batch, attempt_index)
@@ -229,7 +230,7 @@ class Relay:
         for each in returned:
             if each.is_dead:
                 application_logger().warning(
-                    "a message is given up", database=self._name, reason=each.error, message=each.claimed.message.id
+                    "outbox message became a dead letter", database=self._name, reason=each.error, message=each.claimed.message.id
                 )
         self._returned.extend(returned)
         self._has_results.set()
@@ -249,7 +250,7 @@ class Relay:
                 await asyncio.sleep(self._settings.pause_s(failures, self._rng))
 
     async def _settle(self) -> bool:
-        """All that is known by now, in one transaction."""
+        """Records all pending results in one transaction, and returns whether that succeeded."""
         published, returned = self._published, self._returned
         self._published, self._returned = [], []
         if not published and not returned:
@@ -260,12 +261,12 @@ class Relay:
             self._published[:0], self._returned[:0] = published, returned
             if not isinstance(error, QuorateError):
                 raise
-            self._complain("published messages cannot be marked, and may be published again", error)
+            self._complain("cannot mark outbox messages as published; they may be published again", error)
             return False
         self._in_flight -= len(published) + len(returned)
         self._has_settled.set()
         if any(each.message.key is not None for each in published) or returned:
-            self.wake()  # those behind them may go
+            self.wake()  # The messages behind them can now be published.
         for each in returned:
             if 0 < each.pause_s < LOOK_S:
                 asyncio.get_running_loop().call_later(each.pause_s, self.wake)
@@ -276,7 +277,7 @@ class Relay:
 
 
 def _chains(claimed: Collection[Claimed]) -> Collection[list[Claimed]]:
-    """Messages that have to be published one after the other."""
+    """Groups messages into chains that must be published in order."""
     chains: dict[tuple[str, str | int], list[Claimed]] = {}
     for each in claimed:
         chains.setdefault((each.message.topic, each.seq if each.message.key is None else each.message.key), []).append(each)

@@ -1,8 +1,11 @@
-"""The backlog in the database: claim messages, and settle what became of them.
+"""The outbox's database operations: claiming messages and recording the results.
 
-The rules. Whoever claims holds the lock of one row meanwhile, so each relay sees what the others have claimed: else two could take messages
-of one key at once. A claim is a lease with a token, and what is written about a message afterwards has no effect once its row has another
-token. No position is remembered: a message whose transaction commits late is found like any other.
+Invariants:
+
+- A relay holds a lock on a singleton row while it claims, so it sees what other relays have claimed. Otherwise two relays could claim
+  messages with the same key.
+- A claim is a lease with a token. A later update of a message has no effect if its row has a different token.
+- The relay keeps no cursor, so a message whose transaction commits late is found like any other.
 """
 
 import asyncio
@@ -35,15 +38,19 @@ from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.open_transaction import Stage
 
 TRANSACTION_S = 5.0
-"""One of these takes milliseconds. The database ends that of a relay that stands still for longer, and others go on."""
+"""The timeout of a relay's transaction, which normally takes milliseconds. If a relay is paused for longer, the database ends its
+transaction so that other relays can continue.
+"""
 EXAMINED_MAX = 20_000
-"""Due messages that one claim looks through for some that are not held back; that takes a tenth of a second at most."""
+"""The maximum number of due messages that one claim examines to find some that are not blocked. This takes at most 0.1 s."""
 ERROR_LENGTH_MAX = 500
 HOST_LENGTH_MAX = 64
 MYSQL_HEADERS_BYTES_MAX = 65_535
 """The capacity of a TEXT column in MariaDB and MySQL. Outside strict mode, these servers truncate a longer value without an error."""
 WITHOUT_SYNC = {"PostgreSQL": "SET LOCAL synchronous_commit = off"}
-"""If the whole machine dies, a claim or a mark may be lost, and a message published again. To wait for the disk would double the delay."""
+"""The statements that turn off synchronous commit, which would double the latency. If the database's machine crashes, a claim or a deletion
+may be lost, and a message may be published again.
+"""
 
 
 class Choice(Enum):
@@ -56,26 +63,26 @@ class Choice(Enum):
 
 @dataclass(frozen=True)
 class Claimed:
-    """A message that is this relay's to publish until its lease ends."""
+    """A message that this relay may publish until its lease expires."""
 
     seq: int
     token: str
     message: OutboxMessage
     attempts: int
-    """With this one."""
+    """The number of attempts, including this one."""
     is_abandoned: bool = False
-    """Whoever had claimed it before never said what became of it."""
+    """True if the relay that previously claimed the message never recorded a result."""
     has_valid_headers: bool = True
 
 
 @dataclass(frozen=True)
 class Returned:
-    """A claimed message that is not published."""
+    """A claimed message that was not published and is returned to the table."""
 
     claimed: Claimed
     error: str | None = None
     pause_s: float = 0.0
-    """Until it may be claimed again."""
+    """The delay before the message may be claimed again."""
     is_tried: bool = True
     is_dead: bool = False
 
@@ -85,7 +92,7 @@ class Store:
         self._connections = connections
         self._dialect = connections.dialect
         self._now = now_ms(connections.dialect)
-        # Made once: to build a statement takes as long as to run it.
+        # The statements are built once, because building one takes as long as running it.
         self._insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
         self._select_due = {choice: self._due(choice) for choice in Choice}
 
@@ -95,10 +102,10 @@ class Store:
             await self._dialect.insert(connection, f"INSERT INTO {CLAIMS.name} (singleton) VALUES (:one)", {"one": 1})
 
     async def add(self, connection: AsyncConnection, message: OutboxMessage, delay_s: float) -> None:
-        """In the caller's transaction."""
+        """Inserts a message in the caller's transaction."""
         headers = encode_headers(message.headers)
         if len(headers) > MYSQL_HEADERS_BYTES_MAX and is_mysql(self._dialect):
-            raise self._connections.bad(f"a message's headers have at most {MYSQL_HEADERS_BYTES_MAX:,} bytes as JSON, got {len(headers):,}")
+            raise self._connections.bad(f"headers must be at most {MYSQL_HEADERS_BYTES_MAX:,} bytes as JSON, got {len(headers):,}")
         row = {
             "id": message.id,
             "topic": message.topic,
@@ -116,22 +123,22 @@ class Store:
         """Leases up to `count` messages that are due."""
         async with self.transaction() as connection:
             if (await connection.execute(select(OUTBOX.c.seq).limit(1))).first() is None:
-                return []  # an idle relay writes nothing, not even a lock
+                return []  # An idle relay does not write or lock anything.
             await self.lock_claims(connection)
             rows = (await connection.execute(self._select_due[choice], {"count": count})).all()
             if not rows:
                 return []
-            token = f"{gethostname()[:HOST_LENGTH_MAX]}:{os.getpid()}:{token_hex(8)}"  # whose it is, for people
+            token = f"{gethostname()[:HOST_LENGTH_MAX]}:{os.getpid()}:{token_hex(8)}"  # The prefix identifies the relay to operators.
             lease = {"lease_token": token, "due_at": self._now + round(lease_s * 1000), "attempts": OUTBOX.c.attempts + 1}
             await connection.execute(update_by_key(OUTBOX).where(OUTBOX.c.seq.in_([row.seq for row in rows])).values(lease))
         return [_claimed(row, token) for row in rows]
 
     async def lock_claims(self, connection: AsyncConnection) -> None:
-        """Until the end of the transaction."""
+        """Locks out the claims of other relays until the end of the transaction."""
         await connection.execute(select(CLAIMS.c.singleton).with_for_update())
 
     def _due(self, choice: Choice) -> Select[tuple[object, ...]]:
-        # An index would not help to find the due ones, which are most, but databases believe it and then sort the whole backlog.
+        # `+ 0` disables the index on due_at. Most messages are due, but planners would use the index and then sort the whole backlog.
         is_due = OUTBOX.c.due_at + 0 <= self._now
         first = select(OUTBOX.c.seq, OUTBOX.c.topic, OUTBOX.c.ordering_key, OUTBOX.c.attempts).where(is_due).order_by(OUTBOX.c.seq)
         examined = first.limit(EXAMINED_MAX).subquery("examined").c
@@ -141,16 +148,18 @@ class Store:
         free = select(examined.seq).where(~self._is_held_back(examined.topic, examined.ordering_key))
         if choice is Choice.LEAST_TRIED:
             free = free.where(or_(examined.ordering_key.is_(None), examined.place == 1)).order_by(examined.attempts, examined.seq.desc())
-        elif choice is Choice.OLDEST_OF_EACH_TOPIC:  # within a topic still in order, for the sake of keys
+        elif choice is Choice.OLDEST_OF_EACH_TOPIC:  # Each topic stays in order, because of ordering keys.
             place = func.row_number().over(partition_by=examined.topic, order_by=examined.seq)
             free = free.order_by(place, literal_column("rand()" if is_mysql(self._dialect) else "random()"))
         chosen = free.order_by(examined.seq).limit(bindparam("count")).subquery("chosen")
         return select(OUTBOX).join(chosen, chosen.c.seq == OUTBOX.c.seq).order_by(OUTBOX.c.seq)
 
     def _is_held_back(self, topic: ColumnElement[str], key: ColumnElement[str]) -> ColumnElement[bool]:
-        """By a message of its topic and key that somebody is publishing, or that has failed and waits."""
-        # Not by comparing each message with earlier ones: of 100,000 behind one that has failed, that takes seconds.
-        # MySQL runs the subquery once for each message too, unless it is told to materialize it and no compared value can be NULL.
+        """Returns the condition that a message is blocked by another with the same topic and key that is being published or
+        awaits a retry.
+        """
+        # Comparing each message with earlier ones would take seconds when 100,000 messages are queued behind a failed one. MySQL also runs
+        # the subquery once per message, unless a hint makes it materialize the subquery and no compared value can be NULL.
         held = select(OUTBOX.c.topic, func.coalesce(OUTBOX.c.ordering_key, "")).where(
             OUTBOX.c.due_at > self._now, OUTBOX.c.attempts > 0, OUTBOX.c.ordering_key.is_not(None)
         )
@@ -161,7 +170,7 @@ class Store:
         return OUTBOX.c.lease_token == token
 
     async def settle(self, published: Iterable[Claimed], returned: Iterable[Returned]) -> None:
-        """Of messages whose lease somebody else has by now, nothing changes."""
+        """Deletes the published messages and reschedules the others. Messages that another relay has since claimed are left unchanged."""
         by_token: dict[str, list[int]] = {}
         for claimed in published:
             by_token.setdefault(claimed.token, []).append(claimed.seq)
@@ -190,8 +199,8 @@ class Store:
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[AsyncConnection]:
-        """One of the relay's own. Errors come out explained."""
-        # Each statement has to see what was committed before it, and not before the transaction.
+        """Opens a transaction for the relay's own statements, and translates database errors into QuorateErrors."""
+        # Each statement must see everything that was committed before the statement, not just before the transaction.
         transaction = await self._connections.begin(None, isolation="READ COMMITTED", timeout=TRANSACTION_S)
         try:
             async with advising(self._connections, OUTBOX_TABLES), asyncio.timeout(TRANSACTION_S):
@@ -215,5 +224,5 @@ def _claimed(row: Row[Any], token: str) -> Claimed:
 
 
 def _storable(text: str) -> str:
-    """Without what databases refuse: one such error would keep all other messages from being marked."""
+    """Removes or escapes characters that databases reject. One such error text would prevent the whole batch from being settled."""
     return text.replace("\0", "").encode(errors="backslashreplace").decode()

@@ -1,7 +1,7 @@
-"""The tables of messages, in the database whose rows they go with.
+"""The outbox and inbox tables, which are created in the application's database.
 
-Only what is still to be published is in `quorate_outbox`: a published message is deleted with its mark, and one that was given up moves to
-`quorate_dead_letters`. So the table stays as small as the backlog.
+`quorate_outbox` holds only unpublished messages. A published message is deleted, and a message that has exhausted its attempts moves to
+`quorate_dead_letters`. The table is therefore only as large as the backlog.
 """
 
 from typing import Any
@@ -36,11 +36,11 @@ CONSUMER_LENGTH_MAX = 64
 _METADATA = MetaData()
 _MARIADB = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
 _OPTIONS: dict[str, Any] = {f"{dialect}_{name}": value for dialect in ("mariadb", "mysql") for name, value in _MARIADB.items()}
-_NUMBER = BigInteger().with_variant(Integer, "sqlite")  # SQLite counts by itself only in an INTEGER
+_NUMBER = BigInteger().with_variant(Integer, "sqlite")  # SQLite auto-increments only INTEGER columns.
 
 
 def _content() -> list[SchemaItem]:
-    """Of a message, as `send` writes it."""
+    """Returns the message columns that the outbox and the dead letter table have in common."""
     return [
         Column("id", String(64), nullable=False),
         Column("topic", String(NAME_LENGTH_MAX), nullable=False),
@@ -59,13 +59,13 @@ OUTBOX = Table(
     _METADATA,
     Column("seq", _NUMBER, primary_key=True, autoincrement=True),
     *_content(),
-    Column("due_at", BigInteger, nullable=False),  # may be claimed from then on: after a delay, a pause, or the end of a lease
+    Column("due_at", BigInteger, nullable=False),  # When the message can next be claimed, after a delay, a backoff or a lease.
     Column("lease_token", String(128)),
-    UniqueConstraint("due_at", "seq"),  # an index that every database makes with its table
-    sqlite_autoincrement=True,  # a number that was deleted does not come again
+    UniqueConstraint("due_at", "seq"),  # Every database creates this index together with the table.
+    sqlite_autoincrement=True,  # A deleted number is never reused.
     **_OPTIONS,
 )
-"""All times are milliseconds since 1970, by the database's clock."""
+"""The unpublished messages. All times are Unix times in milliseconds, on the database's clock."""
 DEAD_LETTERS = Table(
     "quorate_dead_letters",
     _METADATA,
@@ -75,7 +75,7 @@ DEAD_LETTERS = Table(
     **_OPTIONS,
 )
 CLAIMS = Table("quorate_outbox_claims", _METADATA, Column("singleton", SmallInteger, primary_key=True, autoincrement=False), **_OPTIONS)
-"""One row: whoever claims messages holds its lock."""
+"""A table with a single row, which a relay locks while it claims messages."""
 OUTBOX_TABLES = (OUTBOX, DEAD_LETTERS, CLAIMS)
 INBOX = Table(
     "quorate_inbox",
@@ -92,12 +92,12 @@ _NOW_MS = {
     "SQLite": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
 }
 _MYSQL_NOW_MS = "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(3)) DIV 1000)"
-"""UNIX_TIMESTAMP(NOW()) converts through local time, which is ambiguous for an hour when daylight saving time ends."""
+"""The current time in MySQL. UNIX_TIMESTAMP(NOW()) converts through local time, which is ambiguous when daylight saving time ends."""
 _BY_PRIMARY_KEY = "FORCE INDEX (PRIMARY)"
 
 
 def is_mysql(dialect: Dialect) -> bool:
-    """True for MariaDB and MySQL."""
+    """Returns True for MariaDB and MySQL."""
     return isinstance(dialect, MariaDB)
 
 
@@ -106,22 +106,23 @@ def now_ms(dialect: Dialect) -> ColumnClause[int]:
 
 
 def update_by_key(table: Table) -> Update:
-    """An UPDATE that locks only the rows whose primary keys its WHERE clause lists.
+    """Returns an UPDATE that locks only the rows whose primary keys are listed in its WHERE clause.
 
     InnoDB locks every row that a statement reads, and its optimizer scans the table when the list covers much of it. Such a scan waits for
-    each row that an open transaction has inserted."""
+    each row that an open transaction has inserted.
+    """
     return update(table).with_hint(_BY_PRIMARY_KEY, dialect_name="mysql").with_hint(_BY_PRIMARY_KEY, dialect_name="mariadb")
 
 
 def delete_by_key(table: Table, dialect: Dialect) -> Delete:
-    """A DELETE that locks only the rows whose primary keys its WHERE clause lists; see `update_by_key`."""
+    """Returns a DELETE that locks only the rows whose primary keys are listed in its WHERE clause. See `update_by_key`."""
     if not is_mysql(dialect):
         return delete(table)
     return delete(table).prefix_with(table.name).with_hint(_BY_PRIMARY_KEY)  # Only the multiple-table syntax accepts an index hint.
 
 
 def create_statement(connection: AsyncConnection, table: Table, schema: str = "") -> str:
-    """CREATE TABLE IF NOT EXISTS, on one line. `schema` is quoted and ends with a dot."""
+    """Returns the CREATE TABLE IF NOT EXISTS statement on one line. `schema` must be quoted and end with a dot."""
     compiled = str(CreateTable(table, if_not_exists=True).compile(dialect=connection.dialect))
     return " ".join(compiled.split()).replace(table.name, schema + table.name, 1)
 

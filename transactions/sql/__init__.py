@@ -1,6 +1,9 @@
-"""SQL databases as resource managers: XA on PostgreSQL and MariaDB, and local transactions that take effect once on these and SQLite."""
+"""SQL databases as resource managers: XA on PostgreSQL and MariaDB, and idempotent local transactions on these and on SQLite."""
 
 try:
     import sqlalchemy  # noqa: F401
 except ModuleNotFoundError:
-    raise ModuleNotFoundError('databases in transactions need SQLAlchemy and a driver: pip install "quorate[transactions]"') from None
+    raise ModuleNotFoundError(
+        'databases in transactions require SQLAlchemy and a driver; install Quorate with the "transactions" extra: run pip '
+        "install '.[transactions]' in its source directory"
+    ) from None

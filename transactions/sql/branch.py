@@ -1,4 +1,4 @@
-"""A branch in the process that works on it, from its first statement until its decision is carried out."""
+"""A database branch in the process that runs it, from its first statement to its commit or rollback."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -15,11 +15,13 @@ from quorate.transactions.sql.open_transaction import OpenTransaction, Stage, di
 from quorate.transactions.sql.tables import Mark, Tables, is_tombstone
 
 HELD_S = 5.0
-"""A prepared branch keeps its connection for the decision, which then needs no other; if that takes longer, others may need it."""
+"""How long a prepared branch keeps its connection, so that phase two needs no new one. After that, the connection is released for other
+work.
+"""
 
 
 class Owner(Protocol):
-    """What a branch needs of its database. `SqlDatabase` implements and documents it."""
+    """The interface that a branch needs from its database. `SqlDatabase` implements and documents it."""
 
     connections: Connections
     dialect: Dialect
@@ -65,12 +67,12 @@ class SqlWork(_BranchWork):
         return f"<SqlWork {self._branch} {self._transaction.stage.name}>"
 
     async def prepare(self) -> None:
-        """Uncertain if the answer was lost and the database cannot be asked. To repeat it then asks again."""
+        """Prepares the branch. Raises Uncertain if the response was lost and the database is unreachable, and a retry then checks again."""
         if self._preparing is None:
             self._preparing = self._database.spawn(self._prepare())
         elif self._preparing.done() and isinstance(self._preparing.exception(), Uncertain):
             self._preparing = self._database.spawn(self._ask())
-        # Half-way through, a cancellation would leave the outcome unknown. So it goes on, and `finish` waits for it.
+        # Cancelling a PREPARE would leave its outcome unknown, so it is shielded, and `finish` waits for it.
         await asyncio.shield(self._preparing)
 
     async def _prepare(self) -> None:
@@ -102,14 +104,14 @@ class SqlWork(_BranchWork):
             self._held = asyncio.get_running_loop().call_later(HELD_S, lambda: self._database.spawn(self.leave()))
 
     async def _ask(self) -> None:
-        """The answer to PREPARE was lost: see whether it was done, and if not, make sure that it never will be."""
+        """Checks whether a PREPARE whose response was lost succeeded. If it did not, this ensures that it never will."""
         try:
             if self._branch in await self._database.prepared():
                 return
             finished = await self._database.finish(self._branch, commit=False, details=self.details)
         except QuorateError as error:
-            raise Uncertain(f"branch {self._branch} may be prepared or not: {error}") from None
-        raise Refused(f"the connection was lost before branch {self._branch} was prepared; it is {finished.value}")
+            raise Uncertain(f"it is unknown whether branch {self._branch} was prepared: {error}") from None
+        raise Refused(f"the connection was lost before branch {self._branch} was prepared; its outcome is: {finished.value}")
 
     async def abandon(self) -> None:
         if self._preparing is not None:
@@ -124,8 +126,10 @@ class SqlWork(_BranchWork):
                 self._database.abandoned(self._branch)
 
     async def finish(self, *, commit: bool) -> bool:
-        """Carry the decision out on the branch's own connection. False if another has to do it. The caller has taken the branch off
-        `works`."""
+        """Commits or rolls back the branch on its own connection. Returns False if another connection has to do it.
+
+        The caller must have removed the branch from `works`.
+        """
         if self._preparing is not None:
             try:
                 await asyncio.wait([self._preparing])
@@ -147,11 +151,11 @@ class SqlWork(_BranchWork):
                 raise
             return False
         transaction.stage = Stage.ENDED
-        self._database.spawn(transaction.release())  # some drivers send a ROLLBACK first, for which nobody needs to wait
+        self._database.spawn(transaction.release())  # Some drivers send a ROLLBACK first, which the caller need not wait for.
         return True
 
     async def leave(self) -> None:
-        """Give the connection back: a prepared branch stays as it is, and any process can finish it."""
+        """Releases the connection. A prepared branch stays prepared, and any process can finish it."""
         if self._database.works.pop(self._branch, None) is not self:
             return
         if self._held is not None:
@@ -165,27 +169,28 @@ class SqlWork(_BranchWork):
 
 
 class LocalWork(_BranchWork):
-    """A local transaction whose commit decides the whole transaction, because no other branch could vote no.
+    """A local transaction whose commit decides the global transaction, because no other branch can vote no.
 
-    It writes a row in `quorate_branches`, which proves the commit for as long as it is kept. A process that asks for the outcome before the
-    commit puts a tombstone in that row's place, which makes the commit fail."""
+    It inserts a row into `quorate_branches`, which proves the commit for as long as the row is retained. A process that checks the outcome
+    before the commit inserts a tombstone with the same key, which makes the commit fail.
+    """
 
     async def prepare(self) -> None:
-        """Everything but the COMMIT."""
+        """Flushes the session and writes the commit marker, so that only the COMMIT remains."""
         transaction, database = self._transaction, self._database
         await transaction.flush()
         try:
             await transaction.send(database.in_own_role(database.tables.marker(self._branch, Mark.COMMIT)))
         except asyncio.CancelledError:
-            await transaction.revoke()  # The reply is still due, so the connection cannot be used again.
+            await transaction.revoke()  # The response is still pending, so the connection cannot be reused.
             raise
         except Exception as error:
             if is_tombstone(error, self._branch):
-                raise Refused(f"branch {self._branch} was taken for left and rolled back, before it could commit") from None
+                raise Refused(f"branch {self._branch} was presumed abandoned and rolled back before it could commit") from None
             raise database.connections.explained(error) from None
 
     async def commit(self) -> None:
-        # Half-way through, a cancellation would leave the outcome unknown.
+        # Cancelling a COMMIT would leave its outcome unknown.
         await asyncio.shield(self._database.spawn(self._commit()))
 
     async def _commit(self) -> None:
@@ -200,7 +205,7 @@ class LocalWork(_BranchWork):
         try:
             return await self._database.settle(self._branch)
         except QuorateError as unknown:
-            raise Uncertain(f"the answer to COMMIT was lost, and the database cannot be asked: {unknown}") from None
+            raise Uncertain(f"the response to COMMIT was lost, and its outcome cannot be checked: {unknown}") from None
 
     async def abandon(self) -> None:
         await asyncio.shield(self._database.spawn(self._transaction.rollback()))

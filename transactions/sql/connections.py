@@ -1,4 +1,4 @@
-"""Connections to one database, and what its errors mean to callers. Passwords appear in none."""
+"""Opens connections to one database and translates its errors into QuorateErrors. Error messages never contain the password."""
 
 import asyncio
 import os
@@ -22,22 +22,22 @@ from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.urls import make_engine, supported
 
 CONNECT_S = 5.0
-"""For a connection outside any transaction's own time."""
+"""The connect timeout when no transaction deadline applies."""
 CONTROL_S = 30.0
-"""For all that is done on one: a database that stands still would hold it for ever."""
+"""The timeout for all work on a control connection. Without it, a paused database would hold the connection forever."""
 OWNER = "quorate_owner"
 """The key in a connection's `info` for the process id and the event loop that opened it."""
 
 _of_parent: list[object] = []
-"""Connections inherited from the parent process, at most one pool's worth for each engine. Finalizing one would close it for the parent."""
+"""The connections inherited from the parent process, at most one pool for each engine. Finalizing one would close it for the parent too."""
 _watched: WeakSet[Engine] = WeakSet()
 
 
 class Connections:
-    """Made from an address, or from an AsyncEngine, which is left open."""
+    """The connections to one database, given as a URL or an AsyncEngine. An engine that the caller passes in is never closed."""
 
     def __init__(self, name: str, database: str | URL | AsyncEngine) -> None:
-        self.name = check_name(name, "a database")
+        self.name = check_name(name, "database")
         self._is_own_engine = not isinstance(database, AsyncEngine)
         try:
             self.engine = database if isinstance(database, AsyncEngine) else make_engine(database)
@@ -54,19 +54,22 @@ class Connections:
             await self.engine.dispose()
 
     async def connect(self, *, timeout: float) -> AsyncConnection:
-        """Unavailable says why there is none."""
+        """Returns a connection, or raises Unavailable with the reason."""
         try:
             async with asyncio.timeout(timeout):
                 return await self.engine.connect()
         except (TimeoutError, PoolTimeout):
-            raise Unavailable(f"{self}: no connection within {timeout:g} s; it cannot be reached, or all connections are in use") from None
+            raise Unavailable(
+                f"{self}: timed out after {timeout:g} s waiting for a connection; the database is unreachable, or all connections "
+                "are in use"
+            ) from None
         except Exception as error:
             raise Unavailable(f"{self} cannot be reached: {self._said(error)}") from None
 
     async def begin(
         self, branch: BranchId | None, *, isolation: str | None, timeout: float, for_application: bool = False
     ) -> OpenTransaction:
-        """`for_application`: the session is handed to the application, so it has that application's class, options and listeners."""
+        """Begins a transaction. With `for_application`, its session uses the application's session class, options and listeners."""
         make_session = self.sessions.joining if for_application and self.sessions is not None else plain_session
         for is_last in (False, True):
             connection = await self.connect(timeout=timeout)
@@ -80,7 +83,7 @@ class Connections:
         raise AssertionError("unreachable")
 
     async def isolation(self) -> str | None:
-        """The level at which the engine's own transactions begin, where ours have to name it."""
+        """Returns the engine's default isolation level, if the dialect has to name it when it begins a transaction."""
         connection = await self.connect(timeout=CONNECT_S)
         try:
             return await self.dialect.isolation(connection)
@@ -91,12 +94,12 @@ class Connections:
 
     @asynccontextmanager
     async def control(self) -> AsyncIterator[AsyncConnection]:
-        """For statements that belong to no application's transaction. Errors come out explained."""
+        """Yields a connection for statements outside any application transaction, and translates errors into QuorateErrors."""
         connection = await self.connect(timeout=CONNECT_S)
         try:
             async with asyncio.timeout(CONTROL_S):
                 await connection.execution_options(**self.dialect.control_options)
-                with suppress(DBAPIError):  # the server was restarted: SQLAlchemy notices, and connects again
+                with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice and reconnect.
                     await connection.exec_driver_sql("SELECT 1")
                 await connection.rollback()
                 yield connection
@@ -109,7 +112,7 @@ class Connections:
         await connection.close()
 
     async def tables(self, connection: AsyncConnection) -> Tables:
-        """Those of ours that these connections use, there or not."""
+        """Returns Quorate's tables in the schema of these connections, whether or not the tables exist."""
         return Tables(self.dialect, await self.dialect.schema(connection), await self.dialect.grantee(connection))
 
     # Errors
@@ -118,20 +121,20 @@ class Connections:
         return BadRequest(f"database {self.name}: {message}")
 
     def explained(self, error: Exception) -> QuorateError:
-        """What a caller can act on."""
+        """Translates a database error into a QuorateError that the caller can act on."""
         if isinstance(error, QuorateError):
             return error
         if isinstance(error, TimeoutError):
-            return Unavailable(f"{self} did not answer in time")
+            return Unavailable(f"a request to {self} timed out")
         if self.dialect.failure(error) in (Failure.LOST, Failure.BLOCKED):
             return Unavailable(f"{self}: {self._said(error)}")
-        return Refused(f"{self} refuses: {self._said(error)}")
+        return Refused(f"{self} returned an error: {self._said(error)}")
 
     def __str__(self) -> str:
         url = self.engine.url
         if not url.host and "host" in url.query:
             return f"database {self.name} at {','.join(url.normalized_query['host'])}"
-        return f"database {self.name} at {url.host}:{url.port or 'its usual port'}" if url.host else f"database {self.name}"
+        return f"database {self.name} at {url.host}:{url.port or '(default port)'}" if url.host else f"database {self.name}"
 
     def _said(self, error: Exception) -> str:
         line = first_line(error)
@@ -140,17 +143,18 @@ class Connections:
 
 
 def replace_inherited_connections(engine: AsyncEngine) -> None:
-    """Makes the pool replace connections of another process or of a closed event loop. A second call for the same engine changes nothing.
+    """Makes the pool replace connections that belong to another process or to a closed event loop. The call is idempotent.
 
-    An application that uses its engine while it is imported, for example with `asyncio.run` under `gunicorn --preload`, leaves such
-    connections in the pool. Workers that shared one would mix their statements on its socket. Source: SQLAlchemy's manual, "Using
-    Connection Pools with Multiprocessing or os.fork()"."""
+    An application that uses its engine at import time, for example with `asyncio.run` under `gunicorn --preload`, leaves such connections
+    in the pool. Workers that shared one would interleave their statements on its socket. Source: SQLAlchemy's manual, "Using Connection
+    Pools with Multiprocessing or os.fork()".
+    """
     if isinstance(engine.pool, StaticPool):
         return  # The only connection may hold an in-memory database.
     if engine.sync_engine in _watched:
         return
     _watched.add(engine.sync_engine)
-    declared_by = _current_owner()  # It stands for the owner of the connections that are in the pool already.
+    declared_by = _current_owner()  # This is the presumed owner of the connections that are already in the pool.
 
     @event.listens_for(engine.sync_engine, "connect")
     def on_connect(connection: object, entry: ConnectionPoolEntry) -> None:

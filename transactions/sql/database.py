@@ -1,7 +1,7 @@
-"""A SQL database in distributed transactions.
+"""A SQL database as a participant in distributed transactions.
 
-The rule: what became of a branch is proved by the database alone. Its row in `quorate_branches` is visible: committed. It is prepared:
-undecided. A tombstone stands in the row's place: rolled back, for good.
+Invariant: the database alone proves the outcome of a branch. If its row in `quorate_branches` is visible, the branch has committed. If it
+is prepared, it is undecided. If a tombstone has taken the row's place, it has been rolled back permanently.
 """
 
 import asyncio
@@ -27,25 +27,27 @@ Mode = Literal["xa", "local", "at"]
 T = TypeVar("T")
 
 FINISH_S = 10.0
-"""One attempt at carrying out a decision; the coordinator repeats it."""
+"""The timeout of one attempt to commit or roll back a branch. The coordinator retries failed attempts."""
 FINISH_ATTEMPTS = 5
-"""Between two looks at a branch somebody else may prepare or finish it."""
+"""The maximum number of times that `_finish` checks a branch, because another connection may prepare or finish it between two steps."""
 RUN_S = 30.0
-"""How long a function waits for a lock, or for anything else between two statements."""
+"""The lock timeout and the idle timeout of a TCC action's transaction."""
 ABANDONED_MAX = 10_000
-"""The decision follows at once; this many may be without one, some 3 MB."""
+"""The maximum number of abandoned branches that are remembered, which take about 3 MB. The decision normally follows immediately."""
 CLEANING_S = 600.0
-"""Between two looks for old rows."""
+"""The interval between cleanups of old rows."""
 MARGIN_MS = 24 * 3_600_000
-"""Rows are not relied on for a day before they may be removed: clocks differ, and so do the nodes of a cluster of databases."""
+"""The period before a row may be deleted during which it is no longer relied on. It allows for clock skew, including skew between the nodes
+of a database cluster.
+"""
 CLEANED_S = 5.0
-"""How long closing waits for the one that is under way."""
+"""How long `close` waits for a cleanup that is in progress."""
 TOMBSTONE_S = 0.5
-"""How long a rollback waits for a PREPARE that is just being made."""
+"""How long a rollback waits for a concurrent PREPARE."""
 
 
 class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
-    """Made from an address, or from an AsyncEngine, which is left open."""
+    """The resource manager for a database, given as a URL or an AsyncEngine. An engine that the caller passes in is never closed."""
 
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, mode: Mode = "xa") -> None:
         super().__init__()
@@ -58,18 +60,20 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         self.has_details = self.dialect.is_prepared_bound and mode == "xa"
         self.decides = self.asks_for_decisions = self.settles = mode == "local"
         self.works: dict[BranchId, SqlWork] = {}
-        """The branches whose connections are open here."""
+        """The branches whose connections are open in this process."""
         self._abandoned: dict[BranchId, bool] = {}
-        """Branches that were rolled back here before they were prepared: nobody has to ask the database about them."""
+        """The branches that this process rolled back before they were prepared. Finishing them needs no database query."""
         self._tables: Tables | None = None
         self._isolation: str | None = None
         self._role_reset = ""
         self.removers: list[Callable[[AsyncConnection], Awaitable[int]]] = []
-        """Each removes old rows of another table of ours, and says how many: REMOVED_MAX, if there may be more."""
+        """Functions that delete old rows from Quorate's other tables and return their number. REMOVED_MAX means that there may be more."""
         self._cleaning: asyncio.Task[None] | None = None
         self._closing: asyncio.Event
         if mode == "xa" and not self.dialect.has_xa:
-            raise self.connections.bad(f'{self.dialect.label} cannot prepare transactions: declare it with mode="local"')
+            raise self.connections.bad(
+                f'{self.dialect.label} does not support prepared transactions; declare the database with mode="local"'
+            )
 
     @property
     def engine(self) -> AsyncEngine:
@@ -80,7 +84,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
 
     async def open(self, coordinator: str) -> None:
         if BranchId.parse(str(BranchId(coordinator, "0" * 32, "x"))) is None:
-            raise BadRequest(f"a coordinator's id has 16 hexadecimal digits, unlike {coordinator!r:.80}")
+            raise BadRequest(f"a coordinator id must be 16 hexadecimal digits, got {coordinator!r:.80}")
         async with self.connections.control() as connection:
             try:
                 tables = await self.connections.tables(connection)
@@ -96,8 +100,9 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 raise self.connections.bad(str(error)) from None
         if known != coordinator:
             raise self.connections.bad(
-                f"coordinator {known} works with it, and this is {coordinator}: two would not see each other's transactions. Use the first "
-                f"one's cluster or data folder; if that is gone for good, run: DELETE FROM {tables.coordinator};"
+                f"it is used by coordinator {known}, but this is coordinator {coordinator}, and the two would not see each "
+                "other's transactions. Use the first coordinator's cluster or data directory. If that is permanently lost, "
+                f"run: DELETE FROM {tables.coordinator};"
             )
         self._isolation = await self.connections.isolation()
         self._tables = tables
@@ -108,7 +113,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     async def _clean(self, tables: Tables, closing: asyncio.Event) -> None:
         while not closing.is_set():
             found = 0
-            with suppress(QuorateError):  # what cannot be removed now is found again
+            with suppress(QuorateError):  # The next cleanup finds any rows that cannot be deleted now.
                 async with self.connections.control() as connection:
                     found = await tables.remove_old(connection, unix_ms())
                     for remove in self.removers:
@@ -119,7 +124,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     async def close(self) -> None:
         if self._cleaning is not None:
             self._closing.set()
-            await asyncio.wait([self._cleaning], timeout=CLEANED_S)  # SQLAlchemy logs an error where a statement is cancelled
+            await asyncio.wait([self._cleaning], timeout=CLEANED_S)  # SQLAlchemy logs an error if a statement is cancelled.
             self._cleaning.cancel()
             await asyncio.wait([self._cleaning])
             self._cleaning = None
@@ -136,7 +141,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         transaction = await self.begin_for_application(branch, timeout)
         if branch in self.works:
             await transaction.rollback()
-            raise self.connections.bad(f"branch {branch} is open in this process already")
+            raise self.connections.bad(f"branch {branch} is already open in this process")
         work = self.works[branch] = SqlWork(self, branch, transaction)
         return work
 
@@ -145,7 +150,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         return await self.connections.begin(branch, isolation=self._isolation, timeout=timeout, for_application=True)
 
     def in_own_role(self, statement: str = "") -> str:
-        """`statement`, preceded by what undoes the application's SET ROLE. For the end of a transaction."""
+        """Returns `statement`, prefixed with a reset of the application's SET ROLE. It is used at the end of a transaction."""
         return "; ".join(filter(None, (self._role_reset, statement)))
 
     async def prepare(self, transaction: OpenTransaction, branch: BranchId) -> None:
@@ -158,7 +163,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 if self._abandoned.pop(branch, False) and not commit:
                     return Finished.ROLLED_BACK
                 work = self.works.pop(branch, None)
-                # A rollback that a crash would undo goes on to its tombstone: the coordinator is about to forget the branch.
+                # A rollback that is not durable also needs a tombstone, because the coordinator is about to forget the branch.
                 if work is not None and await work.finish(commit=commit) and (commit or self.dialect.is_rollback_durable):
                     return Finished.COMMITTED if commit else Finished.ROLLED_BACK
                 async with self.connections.control() as connection:
@@ -167,7 +172,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             raise self.connections.explained(error) from None
 
     async def _finish(self, connection: AsyncConnection, branch: BranchId, commit: bool, details: Mapping[str, str | int]) -> Finished:
-        """From a connection that has nothing to do with the branch."""
+        """Commits or rolls back a branch from a connection other than its own."""
         send = await self.dialect.sender_of(connection)
         for _ in range(FINISH_ATTEMPTS):
             try:
@@ -177,7 +182,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             except Exception as error:
                 if self.dialect.failure(error) not in (Failure.UNKNOWN_BRANCH, Failure.BLOCKED):
                     raise
-            if str(branch) in await self.dialect.prepared(connection):  # held by another connection, or prepared just now
+            if str(branch) in await self.dialect.prepared(connection):  # Another connection holds it, or it was only just prepared.
                 await self.dialect.free(connection, details)
                 continue
             try:
@@ -189,12 +194,12 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             except Exception as error:
                 if self.dialect.failure(error) is not Failure.BLOCKED:
                     raise
-                await self.dialect.rollback(send, None)  # the branch's own row is being written: it is prepared by now, or will be
+                await self.dialect.rollback(send, None)  # The branch's own row is being written, so it is prepared or about to be.
                 continue
             if written_by == Mark.PREPARE:
                 return Finished.COMMITTED if commit else Finished.HEURISTIC
             return Finished.HEURISTIC if commit else Finished.ROLLED_BACK
-        raise Unavailable(f"{self.connections}: another connection holds branch {branch}; repeat it later")
+        raise Unavailable(f"{self.connections}: another connection holds branch {branch}; retry later")
 
     async def prepared(self) -> list[BranchId]:
         async with self.connections.control() as connection:
@@ -204,7 +209,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     async def settle(self, branch: BranchId) -> bool:
         tombstone = row(branch, Mark.ROLLBACK)
         if began_ms(branch.gid) < unix_ms() - RETENTION_MS + MARGIN_MS:
-            raise self.connections.bad(f"branch {branch} is older than the rows that would prove its commit")
+            raise self.connections.bad(f"branch {branch} is too old; the row that would prove its commit may have been deleted")
         transaction = await self.connections.begin(None, isolation=self._isolation, timeout=FINISH_S)
         try:
             connection = await transaction.session.connection()
@@ -219,7 +224,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         finally:
             await transaction.rollback()
 
-    # Functions that take effect at once
+    # TCC actions
 
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[AsyncSession], Awaitable[T]]) -> T | None:
         transaction = await self.begin_for_application(None, RUN_S)
@@ -239,7 +244,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         return result
 
     async def commit(self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]], last: str = "") -> None:
-        """A local transaction, after the statement `last`. `has_committed` finds out after the answer was lost."""
+        """Runs the statement `last` and commits a local transaction. If the response is lost, `has_committed` determines the outcome."""
         try:
             async with asyncio.timeout(transaction.timeout):
                 await self.dialect.commit(transaction.send, last)
@@ -256,7 +261,10 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             await transaction.release()
 
     async def _has_committed(self, branch: BranchId, operation: Operation) -> bool:
-        """After the answer to COMMIT was lost. Its row cannot be written again if it did, and until it has ended the attempt waits."""
+        """Returns whether a TCC operation committed, after the response to its COMMIT was lost.
+
+        Inserting the operation's row again fails if it committed, and blocks while its transaction is still open.
+        """
         try:
             transaction = await self.connections.begin(None, isolation=self._isolation, timeout=RUN_S)
             try:
@@ -266,14 +274,14 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 await transaction.rollback()
         except Exception as error:
             said = self.connections.explained(error)
-            raise Uncertain(f"branch {branch}: its {operation.value} may have taken effect; repeat it: {said}") from None
+            raise Uncertain(f"the {operation.value} phase of branch {branch} may have taken effect and must be retried: {said}") from None
 
-    # For its branches
+    # The interface for branches
 
     @property
     def tables(self) -> Tables:
         if self._tables is None:
-            raise self.connections.bad("it is not open yet")
+            raise self.connections.bad("it has not been opened yet")
         return self._tables
 
     def abandoned(self, branch: BranchId) -> None:
@@ -285,18 +293,19 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
 async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, operation: Operation) -> bool:
     """Records a TCC operation at the start of its local transaction, and returns whether its function has to run.
 
-    Raises Refused for a Try after its Cancel, and BadRequest for an order that no coordinator gives. It always inserts before it reads, so
-    one of two concurrent calls waits for the other, and neither locks a gap that the other needs."""
+    Raises Refused for a try after its cancel, and BadRequest for a sequence of operations that no coordinator would send. It always inserts
+    before it reads, so one of two concurrent calls waits for the other, and neither locks a gap that the other needs.
+    """
     own, tried = row(branch, Mark(operation.value)), row(branch, Mark.TRY)
     if not await tables.insert(connection, own):
         before = await tables.written_by(connection, own)
         if before == own.operation:
             return False
         if operation is Operation.TRY:
-            raise Refused(f"branch {branch} was cancelled before it was tried")
-        raise BadRequest(f"branch {branch}: {operation.value} after {before}")
+            raise Refused(f"branch {branch} was cancelled before its try phase ran")
+        raise BadRequest(f"branch {branch}: cannot {operation.value} after {before}")
     if operation is Operation.CANCEL:
-        return not await tables.insert(connection, own._replace(phase=tried.phase))  # nothing was tried, and now never will be
+        return not await tables.insert(connection, own._replace(phase=tried.phase))  # In an empty rollback, this row blocks a late try.
     if operation is Operation.CONFIRM and await tables.written_by(connection, tried) != Mark.TRY:
-        raise BadRequest(f"branch {branch}: nothing was tried, so there is nothing to confirm")
+        raise BadRequest(f"branch {branch} cannot be confirmed because its try phase has not run")
     return True

@@ -1,7 +1,7 @@
-"""What differs between databases: their statements, and what their errors mean.
+"""The differences between databases: their statements, and the meaning of their errors.
 
-The rule: a transaction begins and ends by statements of ours, several in one round trip, past what SQLAlchemy and the driver do of
-themselves. Between them the application works through SQLAlchemy as ever.
+Quorate begins and ends each transaction with its own statements, several per round trip, bypassing the transaction handling of SQLAlchemy
+and the driver. In between, the application uses SQLAlchemy as usual.
 """
 
 from abc import ABC, abstractmethod
@@ -17,8 +17,9 @@ from quorate.errors import QuorateError
 from quorate.transactions.resources import BranchId
 
 CONNECTIONS_MAX = 64
-"""Of one engine, opened as needed and kept: opening one takes longer than a transaction. Servers allow 100 to 151 by default. With fewer,
-transactions that work in two databases would wait for each other's connections."""
+"""The pool size of an engine. Connections are opened on demand and kept, because opening one takes longer than a transaction. Servers allow
+100 to 151 connections by default. With a smaller pool, transactions that span two databases would wait for each other's connections.
+"""
 
 ENDED_UNSEEN = (
     "the database transaction was ended by something that could not be checked beforehand, such as a stored procedure, dynamic SQL or a "
@@ -30,74 +31,74 @@ Send = Callable[[str], Awaitable[str]]
 
 
 class Failure(Enum):
-    """What an error says about the statement."""
+    """The classification of a database error."""
 
-    LOST = "the connection is lost, and the outcome unknown"
+    LOST = "the connection was lost, and the outcome is unknown"
     UNKNOWN_BRANCH = "no such branch is prepared, or this session cannot finish it yet"
-    BLOCKED = "somebody else holds what it needs"
+    BLOCKED = "another session holds a lock that the statement needs"
     MISSING = "no such table"
-    FORBIDDEN = "the user lacks a right"
-    OTHER = "the database refuses it"
+    FORBIDDEN = "the user lacks a privilege"
+    OTHER = "the database rejected the statement"
 
 
 class Dialect(ABC):
-    """One kind of database."""
+    """The SQL statements and error handling for one database product."""
 
     label: str
-    """As people write it."""
+    """The product name for use in messages."""
     drivers: Mapping[str, str]
-    """The drivers that work, best first: SQLAlchemy's name, and the package that brings it."""
+    """The supported drivers in order of preference. Each SQLAlchemy driver name maps to the package that provides it."""
     transaction_options: Mapping[str, str] = {}
-    """Execution options of a connection on which a transaction of ours begins."""
+    """The execution options of a connection on which Quorate begins a transaction."""
     control_options: Mapping[str, str] = {}
-    """... and of one for statements that belong to no application's transaction."""
+    """The execution options of a control connection, whose statements are outside any application transaction."""
     has_xa = True
     is_prepared_bound = False
-    """Whether a prepared branch can be finished only on its own connection, for as long as that is open."""
+    """True if only its own connection can finish a prepared branch while that connection is open."""
     is_rollback_durable = True
-    """Whether the rollback of a prepared branch is on the disk when it is answered. If not, the next commit takes it there."""
+    """True if the rollback of a prepared branch is on disk when the server responds. Otherwise the next commit flushes it."""
     has_one_writer = False
-    """Whether everybody else who writes waits for an open transaction."""
+    """True if an open transaction blocks all other writers."""
     table_options = ""
     engine_options: Mapping[str, int] = {"pool_size": CONNECTIONS_MAX, "max_overflow": 0}
-    """The arguments of an engine that is made from a URL."""
+    """The arguments for an engine that is created from a URL."""
 
     @abstractmethod
     def sender(self, driver: str, connection: object) -> Send:
-        """For the driver's own connection."""
+        """Returns a function that sends statements directly on the driver's connection."""
 
     async def sender_of(self, connection: AsyncConnection) -> Send:
         return self.sender(connection.dialect.driver, (await connection.get_raw_connection()).driver_connection)
 
     @abstractmethod
     def has_left_transaction(self, driver: str, connection: object) -> bool:
-        """True if the server's last reply on the driver's own connection said that no transaction is open. Sends nothing."""
+        """Returns True if the server's last response on the driver's connection reported no open transaction. It sends nothing."""
 
     async def refresh_status(self, send: Send) -> None:  # noqa: B027
         """Brings `has_left_transaction` up to date after a statement has failed."""
 
     @abstractmethod
     def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
-        """The keywords with which `sql` would end the open transaction, or None if it is not known to do so."""
+        """Returns the keywords in `sql` that would end the open transaction, or None if there are no known ones."""
 
     def product(self, connection: AsyncConnection) -> str:
-        """The name of the server's software."""
+        """Returns the product name of the connected server."""
         return self.label
 
     async def grantee(self, connection: AsyncConnection) -> str:
-        """The current user, quoted as GRANT needs it."""
-        return "its user"
+        """Returns the current user, quoted for use in GRANT."""
+        return "the database user"
 
     def schema_grants(self, schema: str, grantee: str) -> list[str]:
-        """The GRANT statements without which no table in the schema can be used. `schema` is the result of `schema()`."""
+        """Returns the GRANT statements that are needed to use any table in the schema. `schema` is the result of `schema()`."""
         return []
 
     async def missing_xa_grants(self, connection: AsyncConnection) -> list[str]:
-        """The GRANT statements that the user needs before prepared branches can be recovered."""
+        """Returns the GRANT statements that the user needs in order to recover prepared branches."""
         return []
 
     async def role_reset(self, connection: AsyncConnection) -> str:
-        """A statement that returns a transaction to the role that this connection has now. Empty if none is needed."""
+        """Returns a statement that restores the connection's current role, or an empty string if none is needed."""
         return ""
 
     def failure(self, error: BaseException) -> Failure:
@@ -105,61 +106,70 @@ class Dialect(ABC):
 
     @abstractmethod
     def _failure(self, error: BaseException) -> Failure:
-        """Of the driver's own error. LOST for everything that did not come from the server."""
+        """Classifies a driver error. Any error that did not come from the server is LOST."""
 
     @abstractmethod
     async def schema(self, connection: AsyncConnection) -> str:
-        """Where our tables are, quoted, as it stands before a table's name."""
+        """Returns the schema of Quorate's tables, quoted and with a trailing dot."""
 
     async def check_xa(self, connection: AsyncConnection) -> None:
-        """BadRequest says why branches cannot be prepared here, and how to mend it."""
+        """Raises BadRequest, with the remedy, if the server cannot prepare transactions."""
         raise NotImplementedError(self.label)
 
     @abstractmethod
     async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
-        """Raises what the statement would raise, for example because the user lacks a privilege. The statement has no effect."""
+        """Raises the error that the statement would raise, for example for a missing privilege, without letting it take effect."""
 
     async def isolation(self, connection: AsyncConnection) -> str | None:
-        """What transactions of this engine begin with, where `begin` has to say it."""
+        """Returns the engine's default isolation level, if `begin` has to name it explicitly."""
         return None
 
     async def details(self, connection: AsyncConnection) -> Mapping[str, str | int]:
-        """What another process needs to finish a branch that was prepared on this connection."""
+        """Returns the data that another process needs to finish a branch that was prepared on this connection."""
         return {}
 
     @abstractmethod
     async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
-        """A local transaction, or a branch. No lock is waited for longer than `timeout` seconds, and the database itself ends a
-        transaction whose process stands still for longer."""
+        """Begins a local transaction or an XA branch.
+
+        Lock waits time out after `timeout` seconds. The database also ends the transaction if the process is idle or paused for longer than
+        that.
+        """
 
     @abstractmethod
     async def commit(self, send: Send, last: str = "") -> None:
-        """A local transaction, after this statement, if there is one: both in one round trip where the driver can."""
+        """Runs the statement `last`, if there is one, and commits a local transaction. Both share one round trip if the driver
+        allows it.
+        """
 
     async def rollback(self, send: Send, branch: BranchId | None) -> str:
-        """Rolls back a transaction that is not prepared. Returns a description of the changes that the server kept, if there are any."""
+        """Rolls back a transaction that is not prepared. Returns a description of any changes that the server could not undo."""
         await send("ROLLBACK")
         return ""
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
-        """Run the statement `marker`, then prepare. Refused if the database has rolled back instead."""
+        """Runs the statement `marker` and prepares the branch. Raises Refused if the database rolled back instead."""
         raise NotImplementedError(self.label)
 
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
-        """Finishes a prepared branch, on its own connection or on another. Fails with UNKNOWN_BRANCH if there is none. Returns the same
-        as `rollback`."""
+        """Commits or rolls back a prepared branch, on its own connection or on another, and returns the same as `rollback`.
+
+        The error for a branch that does not exist is classified as UNKNOWN_BRANCH.
+        """
         raise NotImplementedError(self.label)
 
     async def free(self, connection: AsyncConnection, details: Mapping[str, str | int]) -> None:  # noqa: B027
-        """Make a prepared branch finishable from here that another connection still holds."""
+        """Detaches a prepared branch from the connection that still holds it, so that this connection can finish it."""
 
     async def prepared(self, connection: AsyncConnection) -> list[str]:
-        """Names of prepared branches, of ours and of others."""
+        """Returns the names of all prepared transactions, including those that Quorate did not create."""
         return []
 
     async def ensure_table(self, connection: AsyncConnection, name: str, create: str) -> None:
-        """Run `create` if the table is missing, even while other processes do the same. The connection needs `control_options`,
-        because within a transaction PostgreSQL refuses every statement after an error."""
+        """Runs `create` if the table is missing, and tolerates other processes that do the same.
+
+        The connection must use `control_options`, because PostgreSQL rejects every statement after an error inside a transaction.
+        """
         look = f"SELECT 1 FROM {name} WHERE 1 = 0"
         try:
             await verbatim(connection, look)
@@ -170,20 +180,20 @@ class Dialect(ABC):
                 await verbatim(connection, create)
             except DBAPIError as refusal:
                 try:
-                    await verbatim(connection, look)  # PostgreSQL fails one of two concurrent CREATE TABLE statements
+                    await verbatim(connection, look)  # PostgreSQL fails one of two concurrent CREATE TABLE statements.
                 except DBAPIError:
                     raise refusal from None
 
     async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
-        """False if there is a row with this key already. Waits for a transaction that has written one and not ended."""
+        """Inserts a row, and returns False if its key already exists. It waits for any open transaction that has inserted the same key."""
         return (await connection.execute(text(f"{statement} ON CONFLICT DO NOTHING"), parameters)).rowcount == 1
 
     def install(self, engine: AsyncEngine) -> None:  # noqa: B027
-        """What every transaction of the engine needs, the application's own too."""
+        """Installs the event listeners that every transaction of the engine needs, including the application's own transactions."""
 
 
 def root(error: BaseException) -> BaseException:
-    """The driver's own error: SQLAlchemy wraps it once or twice."""
+    """Returns the driver's own error, which SQLAlchemy wraps once or twice."""
     while True:
         inner = error.orig if isinstance(error, DBAPIError) else None
         if inner is None:
@@ -192,9 +202,9 @@ def root(error: BaseException) -> BaseException:
 
 
 def first_line(error: BaseException) -> str:
-    """The first line of the driver's message. Further lines repeat statements and their arguments."""
+    """Returns the first line of the driver's message. The other lines repeat the statement and its parameters."""
     said = root(error)
-    message = said.args[1] if len(said.args) == 2 else said  # MariaDB's drivers put the number first.
+    message = said.args[1] if len(said.args) == 2 else said  # MariaDB drivers put the error number first.
     return str(message).strip().partition("\n")[0] or type(said).__name__
 
 

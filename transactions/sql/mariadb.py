@@ -1,7 +1,8 @@
-"""MariaDB and MySQL: XA START to XA PREPARE.
+"""The dialect for MariaDB and MySQL, which uses XA START and XA PREPARE.
 
-In MariaDB a prepared branch stays with its connection: no other can finish it until that one has closed, though XA RECOVER lists it all the
-time. So the connection's number is kept with the branch, and whoever finishes the branch from elsewhere closes that connection.
+In MariaDB, a prepared branch stays bound to its connection. XA RECOVER lists the branch, but no other connection can finish it until that
+connection has closed. The connection id is therefore stored with the branch, and a process that finishes the branch from elsewhere kills
+that connection first.
 """
 
 import asyncio
@@ -25,31 +26,31 @@ FAILURES = {
     1397: Failure.UNKNOWN_BRANCH,
     1205: Failure.BLOCKED,
     1213: Failure.BLOCKED,
-    3572: Failure.BLOCKED,  # MySQL, for NOWAIT
+    3572: Failure.BLOCKED,  # MySQL returns this for NOWAIT.
     1146: Failure.MISSING,
     1044: Failure.FORBIDDEN,
     1142: Failure.FORBIDDEN,
     1143: Failure.FORBIDDEN,
     1227: Failure.FORBIDDEN,
-    1053: Failure.LOST,  # the server shuts down
-    1927: Failure.LOST,  # the connection was killed
-    4031: Failure.LOST,  # MySQL closed the connection after wait_timeout
+    1053: Failure.LOST,  # The server is shutting down.
+    1927: Failure.LOST,  # The connection was killed.
+    4031: Failure.LOST,  # MySQL closed the connection after wait_timeout.
 }
 CLIENT_ERRORS = range(2000, 3000)
-"""Numbers that drivers give to errors of their own."""
+"""The error numbers that drivers use for client-side errors."""
 ROLLED_BACK = (1399, 1402, 1613, 1614)
 """The errors of XA END after the server has rolled the branch back, for example after a deadlock. XA ROLLBACK is still needed."""
 NO_SAVEPOINT = 1305
 INCOMPLETE_ROLLBACK = "Warning 1196 "
-"""How the row of SHOW WARNINGS begins after a rollback that could not undo every change."""
+"""The prefix of the SHOW WARNINGS row after a rollback that could not undo every change."""
 RECOVER_FAILED = 1401
 """MySQL's error for XA RECOVER without the privilege XA_RECOVER_ADMIN."""
 XA_VERSIONS_MIN = {"MariaDB": (10, 5, 2), "MySQL": (5, 7, 7)}
-"""Older servers roll a prepared branch back when its connection closes."""
+"""The minimum versions for XA. Older servers roll a prepared branch back when its connection closes."""
 TIMEOUT_S_MAX = 31_536_000
 """The largest value of lock_wait_timeout and of the idle timeouts."""
 CLOSING_S = 0.005
-"""A connection that was closed frees its branch some 3 ms later."""
+"""The wait after killing a connection, which releases its branch about 3 ms later."""
 
 SAVE = (
     "SET @quorate_lock_wait = @@innodb_lock_wait_timeout, @quorate_table_wait = @@lock_wait_timeout"
@@ -59,11 +60,13 @@ RESTORE = (
     "SET innodb_lock_wait_timeout = @quorate_lock_wait, lock_wait_timeout = @quorate_table_wait"
     " /*M! , idle_transaction_timeout = @quorate_idle */ /*!50700 , wait_timeout = @quorate_idle */"
 )
-"""These settings have no form that ends with the transaction, and the connection may be the application's afterwards. MySQL has no
-idle_transaction_timeout, so wait_timeout takes its place. Only MariaDB runs /*M! comments, and only MySQL runs /*!50700 comments."""
+"""The statement that restores the timeouts. They cannot be scoped to a transaction, and the application may use the connection next. MySQL
+has no idle_transaction_timeout, so wait_timeout is used instead. Only MariaDB runs /*M! comments, and only MySQL runs /*!50700 comments.
+"""
 WITNESS = "quorate_begun"
-"""A savepoint at the start of a local transaction. It is missing at the commit if the server has ended that transaction meanwhile and has
-silently begun another."""
+"""The name of a savepoint that is set when a local transaction begins. If it is missing at commit, the server has ended that transaction
+and silently begun another.
+"""
 
 
 class _Cursor(Protocol):
@@ -83,7 +86,7 @@ class _Connection(Protocol):
 
 
 def _xid(branch: BranchId) -> str:
-    """Two parts of at most 64 bytes each; joined by "-" they are the branch's name."""
+    """Returns the XID as two parts of at most 64 bytes each. Joining them with "-" gives the branch id."""
     return f"'{str(branch).removesuffix(f'-{branch.branch}')}','{branch.branch}'"
 
 
@@ -108,7 +111,7 @@ async def _roll_back(send: Send, statements: str) -> str:
 class MariaDB(Dialect):
     label = "MariaDB"
     drivers = {"asyncmy": "asyncmy", "aiomysql": "aiomysql"}
-    control_options = {"isolation_level": "AUTOCOMMIT"}  # without it XA COMMIT fails outside the branch's own connection
+    control_options = {"isolation_level": "AUTOCOMMIT"}  # Otherwise XA COMMIT fails on other connections.
     is_prepared_bound = True
     is_rollback_durable = False
     table_options = " ENGINE = InnoDB CHARACTER SET ascii COLLATE ascii_bin"
@@ -133,7 +136,7 @@ class MariaDB(Dialect):
 
     def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
         def definition_of(routine: Routine) -> str:
-            """Empty if the user may not read it."""
+            """Returns the body of a stored procedure, or an empty string if the user may not read it."""
             if is_branch:  # Inside XA the server itself refuses to commit.
                 return ""
             with closing(connection.connection.cursor()) as cursor:
@@ -171,7 +174,7 @@ class MariaDB(Dialect):
     async def schema(self, connection: AsyncConnection) -> str:
         name = await scalar(connection, "SELECT DATABASE()")
         if name is None:
-            raise BadRequest("its address names no database: write it at the end, as in mariadb://user:password@host/name")
+            raise BadRequest("the URL has no database name; add it at the end, as in mariadb://user:password@host/name")
         return f"{_quoted(str(name))}."
 
     async def check_xa(self, connection: AsyncConnection) -> None:
@@ -187,15 +190,15 @@ class MariaDB(Dialect):
             for statement in (f"XA START {probe}", f"XA END {probe}", f"XA ROLLBACK {probe}"):
                 await connection.exec_driver_sql(statement)
         except DBAPIError as error:
-            raise BadRequest(f"the server makes no XA transactions: {error.orig}") from None
+            raise BadRequest(f"the server does not support XA transactions: {error.orig}") from None
 
     async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
-        """CREATE TABLE cannot be rolled back. To prepare a statement checks the rights that it needs."""
+        """Checks the privileges by preparing the statement, because CREATE TABLE cannot be rolled back."""
         await connection.execute(text("SET @quorate_statement = :statement"), {"statement": statement})
         await connection.exec_driver_sql("PREPARE quorate_statement FROM @quorate_statement")
 
     async def details(self, connection: AsyncConnection) -> Mapping[str, str | int]:
-        """Numbers begin again when the server is restarted; with the client's address and port they are unique."""
+        """Returns the connection id and the client's address and port. Connection ids alone are reused after a server restart."""
         known = (await connection.get_raw_connection()).info
         if "quorate_details" not in known:
             client = "SELECT id, host FROM information_schema.processlist WHERE id = CONNECTION_ID()"
@@ -250,12 +253,14 @@ class MariaDB(Dialect):
         if isinstance(number, int):
             client = await scalar(connection, "SELECT host FROM information_schema.processlist WHERE id = :id", id=number)
             if client is not None and client == details.get("client"):
-                with suppress(DBAPIError):  # gone meanwhile, or another user's: its process lets it go by itself
+                with suppress(DBAPIError):  # The connection has closed, or it belongs to another user and its process will release it.
                     await connection.exec_driver_sql(f"KILL {number}")
         await asyncio.sleep(CLOSING_S)
 
     async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
-        """Only the statement is undone when it fails. INSERT IGNORE would make drivers print a warning."""
+        """Inserts a row and catches the duplicate key error, which undoes only this statement. INSERT IGNORE would make drivers print a
+        warning.
+        """
         try:
             await connection.execute(text(statement), parameters)
         except IntegrityError:
@@ -263,7 +268,7 @@ class MariaDB(Dialect):
         return True
 
     async def prepared(self, connection: AsyncConnection) -> list[str]:
-        """Of the whole server: its databases share their branches."""
+        """Returns the prepared branches of the whole server, because XA RECOVER is not limited to one database."""
         names = []
         for _, gtrid_length, _, joined in await connection.execute(text("XA RECOVER")):
             data = joined if isinstance(joined, bytes) else str(joined).encode()

@@ -1,7 +1,8 @@
-"""One open transaction in a database, with an ordinary session in it. It begins and ends by us alone.
+"""One open database transaction with an ordinary session in it. Only Quorate begins and ends the transaction.
 
-The application may call `commit` on the session: it flushes, and what it wrote takes effect with the transaction. `rollback` gives the
-whole transaction up, since nobody else would know that a part of it is missing; `begin_nested` rolls back parts.
+The application may call `commit` on the session. That only flushes, and the writes take effect with the global transaction. `rollback`
+aborts the whole transaction, because the other participants would not know that part of it is missing. Use `begin_nested` for a partial
+rollback.
 
 Nothing else may end the transaction. A statement that would do so is refused before it runs. If the server has ended the transaction, for
 example after a deadlock, every later statement and the commit are refused, even if the application has caught the error.
@@ -25,18 +26,21 @@ from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Sen
 from quorate.transactions.sql.statements import is_ordinary
 
 OPTION = "quorate_transaction"
-"""The execution option by which a connection's events find their transaction. A weak reference: in a cycle, each session and connection
-would be left to the garbage collector."""
+"""The execution option through which a connection's event listeners find their transaction. It holds a weak reference, because a reference
+cycle would leave each session and connection to the garbage collector.
+"""
 
 
 ANSWER_S = 1.0
-"""For what needs no lock. A database that stands still for longer loses the connection, and rolls back by itself what was open on it."""
+"""The timeout for statements that need no locks. If the database takes longer, the connection is closed, and the database rolls back its
+open transaction.
+"""
 
 
 class Stage(Enum):
     OPEN = "open"
-    GIVEN_UP = "rolled back by its application: session.rollback() ends it, begin_nested() rolls back parts"
-    REVOKED = "rolled back by its coordinator"
+    GIVEN_UP = "rolled back by the application; session.rollback() ends the whole transaction, so use begin_nested() for a partial rollback"
+    REVOKED = "rolled back by the coordinator"
     PREPARED = "prepared"
     ENDED = "ended"
 
@@ -45,20 +49,22 @@ MakeSession = Callable[[AsyncConnection], AsyncSession]
 
 
 class OpenTransaction:
-    """Made by `begin`; ended by its owner with `dialect` and `send`, and then `release` or `discard`."""
+    """An open database transaction. `begin` creates it. Its owner ends it with `dialect` and `send`, and then calls `release`
+    or `discard`.
+    """
 
     def __init__(
         self, dialect: Dialect, connection: AsyncConnection, make_session: MakeSession, branch: BranchId | None, timeout: float
     ) -> None:
-        assert connection.sync_connection is not None, "it has connected"
+        assert connection.sync_connection is not None, "the connection has not been started"
         self._driver = connection.dialect.driver, connection.sync_connection.connection.driver_connection
         self.stage = Stage.OPEN
         self.connection = connection
         self.send = dialect.sender(*self._driver)
         self.details: Mapping[str, str | int] = {}
-        """What another process needs to finish the branch."""
+        """The data that another process needs to finish the branch."""
         self.recorder: object | None = None
-        """Of the AT mode: takes the application's statements."""
+        """In AT mode, the recorder that intercepts the application's statements."""
         self.session = make_session(connection)
         self._dialect = dialect
         self._branch = branch
@@ -66,10 +72,10 @@ class OpenTransaction:
         self._is_used = False
         self._has_begun = False
         self._ended_because = ""
-        """Why the server no longer has the transaction. The stage stays OPEN, because the connection still needs our rollback."""
+        """The reason why the server has ended the transaction. The stage stays OPEN, because the connection still needs a rollback."""
         self._is_flushed = False
         self.leftover = ""
-        """After the rollback, describes the changes that it did not undo. Empty if there are none."""
+        """A description of the changes that the rollback did not undo, or an empty string if there are none."""
 
     @classmethod
     async def begin(
@@ -82,7 +88,7 @@ class OpenTransaction:
         timeout: float,
         make_session: MakeSession,
     ) -> "OpenTransaction":
-        """On a fresh connection, which is the transaction's from now on."""
+        """Begins a transaction on a fresh connection, which the transaction then owns."""
         try:
             async with asyncio.timeout(timeout):
                 self = cls(dialect, connection, make_session, branch, timeout)
@@ -90,11 +96,11 @@ class OpenTransaction:
                     self.details = await dialect.details(connection)
 
                 def begin(connection: Connection) -> None:
-                    """All at once: each call from asyncio into SQLAlchemy costs as much as a statement."""
+                    """Does all the setup in one call, because each switch from asyncio into SQLAlchemy costs as much as a statement."""
                     connection.execution_options(**{OPTION: ref(self)}, **dialect.transaction_options)
-                    # Our BEGIN comes first, so that a SET LOCAL in the application's "begin" listener is inside the transaction.
+                    # Quorate's BEGIN comes first, so that a SET LOCAL in the application's "begin" listener runs inside the transaction.
                     self._now(connection, lambda send: dialect.begin(send, branch, isolation=isolation, timeout=timeout))
-                    connection.begin()  # for SQLAlchemy only: the session joins it, and does not end it
+                    connection.begin()  # This only informs SQLAlchemy, so that the session joins the transaction and does not end it.
 
                 await connection.run_sync(begin)
                 self._has_begun = True
@@ -106,7 +112,7 @@ class OpenTransaction:
         return self
 
     async def rollback(self) -> None:
-        """Never raises: a transaction whose connection is lost is rolled back by its database."""
+        """Rolls the transaction back. It never raises, because a database rolls back when the connection is lost."""
         if self.stage in (Stage.ENDED, Stage.PREPARED):
             return
         was_open, self.stage = self.stage is Stage.OPEN, Stage.ENDED
@@ -122,7 +128,7 @@ class OpenTransaction:
             raise
 
     async def _roll_back(self, send: Send) -> None:
-        # A failed COMMIT or PREPARE ends the transaction too, as does an error that `on_error` has seen. Neither commits anything.
+        # A failed COMMIT or PREPARE also ends the transaction, as does an error that `on_error` has seen. Neither commits anything.
         is_end_explained = self._is_flushed or self._ended_because not in ("", ENDED_UNSEEN)
         if not is_end_explained and (self._ended_because or self._dialect.has_left_transaction(*self._driver)):
             self.leftover = ENDED_UNSEEN
@@ -131,7 +137,7 @@ class OpenTransaction:
             self.leftover = kept
 
     async def release(self) -> None:
-        """Nothing of the application is open on the connection any more: it goes back to its pool."""
+        """Returns the connection to its pool. The transaction must have been prepared or ended."""
         try:
             await self.connection.run_sync(self._close)
         except Exception:
@@ -143,39 +149,39 @@ class OpenTransaction:
         connection.close()
 
     async def lose(self) -> None:
-        """The connection is lost."""
+        """Ends the transaction after its connection has been lost."""
         await _notice_loss(self.connection)
         self.stage = Stage.ENDED
         await discard(self.connection)
 
     async def revoke(self) -> None:
-        """Somebody else has decided, whatever the application is doing."""
+        """Aborts the transaction by closing its connection, even if the application is using it, because it was decided elsewhere."""
         if self.stage is Stage.OPEN:
             self.stage = Stage.REVOKED
             await discard(self.connection)
 
     def check(self) -> None:
-        """Refused unless the application may still work here."""
+        """Raises Refused if the application may no longer use the transaction."""
         if self.stage is Stage.OPEN and self._has_begun and not self._ended_because and self._dialect.has_left_transaction(*self._driver):
             self._ended_because = ENDED_UNSEEN
         if self._ended_because:
             raise Refused(self._ended_because)
         if self.stage is not Stage.OPEN:
-            raise Refused(f"this transaction is {self.stage.value}")
+            raise Refused(f"this transaction has been {self.stage.value}")
 
     async def flush(self, *, closes: bool = False) -> None:
-        """Does what the session's own commit would do before COMMIT. Refused if the transaction cannot commit any more."""
+        """Does the work that the session's own commit would do before COMMIT. Raises Refused if the transaction can no longer commit."""
         self.check()
         if self.session.in_transaction():
             await self.session.run_sync(_flush, closes)
             self.check()
         self._is_flushed = True
 
-    # What SQLAlchemy tells of the connection
+    # SQLAlchemy connection events
 
     def on_commit(self) -> None:
         if self.stage is Stage.OPEN:
-            raise BadRequest("this connection belongs to a transaction, which commits it: leave out the connection's own commit()")
+            raise BadRequest("this connection is committed by its global transaction; remove the call to the connection's commit()")
 
     def on_rollback(self, connection: Connection) -> None:
         if self.stage is Stage.OPEN:
@@ -184,12 +190,12 @@ class OpenTransaction:
                 self._now(connection, self._roll_back)
 
     def on_options(self, connection: Connection, options: dict[str, object]) -> None:
-        """An isolation level for the session: begin again with it."""
+        """Restarts the transaction if the session sets an isolation level."""
         level = options.get("isolation_level")
         if level is None or self.stage is not Stage.OPEN:
             return
         if self._is_used:
-            raise BadRequest("the isolation level is set before the first statement of a session")
+            raise BadRequest("the isolation level must be set before the first statement of a session")
         del options["isolation_level"]
 
         async def again(send: Send) -> None:
@@ -199,23 +205,24 @@ class OpenTransaction:
         self._now(connection, again)
 
     def _now(self, connection: Connection, work: Callable[[Send], Awaitable[None]]) -> None:
-        """Events are synchronous, in a greenlet that can wait."""
+        """Runs asynchronous work from a synchronous event listener, which is possible because listeners run in a greenlet."""
         cast(AdaptedConnection, connection.connection.dbapi_connection).run_async(lambda _: work(self.send))
 
     def on_statement(self, connection: Connection, sql: str) -> None:
         self.check()
-        # The AT mode's recorder refuses these statements itself, among others.
+        # In AT mode, the recorder refuses these statements itself.
         if self.recorder is None and not is_ordinary(sql):
             ending = self._dialect.ending(connection, sql, is_branch=self._branch is not None)
             if ending is not None:
                 raise BadRequest(
                     f"{ending} would end the database transaction before its outcome is decided, so the statement was not run. "
-                    "Run it outside the transaction, on the database's engine; session.begin_nested() rolls back a part"
+                    "Run it on the database's engine, outside the transaction, or use session.begin_nested() for a partial "
+                    "rollback"
                 )
         self._is_used = True
 
     def on_error(self, connection: Connection, error: BaseException) -> None:
-        """Finds out whether the server has rolled back the whole transaction, or only the failed statement."""
+        """Checks whether the server has rolled back the whole transaction or only the failed statement."""
         if self.stage is not Stage.OPEN or self._ended_because or self._dialect.failure(error) is Failure.LOST:
             return
         try:
@@ -240,14 +247,14 @@ def _flush(session: Session, closes: bool) -> None:
 
 
 async def _notice_loss(connection: AsyncConnection) -> None:
-    """SQLAlchemy finds out by itself, and drops the connections of the same age too."""
+    """Makes SQLAlchemy notice the lost connection, so that it also invalidates the pool's other connections of the same age."""
     with suppress(Exception):
         async with asyncio.timeout(ANSWER_S):
             await connection.exec_driver_sql("SELECT 1")
 
 
 async def discard(connection: AsyncConnection) -> None:
-    """Cut a connection in an unknown state. What it had open and not prepared, the database rolls back."""
+    """Closes a connection whose state is unknown. The database rolls back any transaction on it that is not prepared."""
     with suppress(Exception):
         await connection.invalidate()
     with suppress(Exception):
@@ -255,7 +262,7 @@ async def discard(connection: AsyncConnection) -> None:
 
 
 def install(engine: AsyncEngine) -> None:
-    """Pass the engine's events to the connection's OpenTransaction, if it has one. A second call for the same engine changes nothing."""
+    """Forwards the engine's events to each connection's OpenTransaction, if it has one. The call is idempotent."""
     for name, listener in _LISTENERS.items():
         event.listen(engine.sync_engine, name, listener)
 
@@ -269,7 +276,7 @@ def _on_begin(connection: Connection) -> None:
     if (transaction := transaction_of(connection)) is not None:
         transaction.check()
     elif OPTION in connection.get_execution_options():
-        raise Refused(f"this transaction is {Stage.ENDED.value}")
+        raise Refused(f"this transaction has been {Stage.ENDED.value}")
 
 
 def _on_commit(connection: Connection) -> None:

@@ -1,7 +1,7 @@
-"""PostgreSQL: PREPARE TRANSACTION, which any later session of the same database and user can finish.
+"""The dialect for PostgreSQL, which uses PREPARE TRANSACTION. Any later session of the same database and user can finish a branch.
 
-The driver is in its autocommit mode throughout, so that BEGIN is ours and takes the settings of the transaction along. No statement
-relies on the session's state outside a transaction, because a pooler may give each transaction another server connection.
+The driver stays in autocommit mode, so that Quorate can send BEGIN together with the transaction's settings. No statement relies on session
+state outside a transaction, because a pooler may assign each transaction a different server connection.
 """
 
 from collections.abc import Awaitable
@@ -20,7 +20,7 @@ from quorate.transactions.sql.statements import standard_ending
 
 FAILURES = {
     "42704": Failure.UNKNOWN_BRANCH,
-    "55000": Failure.BLOCKED,  # another session is finishing this very branch
+    "55000": Failure.BLOCKED,  # Another session is finishing the same branch.
     "55P03": Failure.BLOCKED,
     "40001": Failure.BLOCKED,
     "40P01": Failure.BLOCKED,
@@ -28,13 +28,13 @@ FAILURES = {
     "42501": Failure.FORBIDDEN,
 }
 LOST = ("08", "57P")
-"""Classes of errors after which the connection is gone: connection exceptions, and a server that shuts down."""
+"""The SQLSTATE prefixes that mean a lost connection: connection exceptions and server shutdown."""
 TIMEOUT_MS_MAX = 2**31 - 1
 """The largest value of lock_timeout and idle_in_transaction_session_timeout: 24.8 days."""
 CONTROL = "quorate_control"
 """The execution option of control connections, and the key in `Connection.info` that is set while one of their statements runs."""
 PSYCOPG_IDLE = 0
-"""psycopg.pq.TransactionStatus.IDLE."""
+"""The value of psycopg.pq.TransactionStatus.IDLE."""
 
 SCHEMA = """
     SELECT quote_ident(coalesce(current_schema(), (
@@ -42,7 +42,9 @@ SCHEMA = """
         JOIN pg_namespace ON trim(path.name) IN (nspname, quote_ident(nspname)) ORDER BY position LIMIT 1
     )))
 """
-"""current_schema() skips a schema without the USAGE privilege. If that leaves none, the first is used, and errors advise a GRANT."""
+"""The query for the current schema. current_schema() skips schemas without the USAGE privilege. If none remains, the query returns the
+first schema in the search path, so that errors can suggest a GRANT.
+"""
 
 
 class _Asyncpg(Protocol):
@@ -106,7 +108,7 @@ class PostgreSQL(Dialect):
         return standard_ending(sql)
 
     async def is_pooled(self, driver: str, connection: object) -> bool:
-        """Whether the driver's own connection leads to a pooler, which announces a made-up process ID."""
+        """Returns True if the driver is connected to a pooler, which reports a fake backend process ID."""
         pid = cast(_Asyncpg, connection).get_server_pid() if driver == "asyncpg" else cast(_Psycopg, connection).pgconn.backend_pid
         return await self.sender(driver, connection)(f"SELECT 1 WHERE pg_backend_pid() = {pid}") == "SELECT 0"
 
@@ -117,7 +119,7 @@ class PostgreSQL(Dialect):
         return [f"GRANT USAGE ON SCHEMA {schema.removesuffix('.')} TO {grantee}"]
 
     async def role_reset(self, connection: AsyncConnection) -> str:
-        """A prepared transaction belongs to the role that prepares it, and only that role or a superuser can finish it."""
+        """Returns the statement that restores the role. Only the role that prepared a transaction, or a superuser, can finish it."""
         names = "quote_literal(session_user), quote_literal(current_user), quote_literal(current_setting('role'))"
         has_plpgsql = "EXISTS (SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege('public', oid, 'USAGE'))"
         session_user, current_user, role, can_branch = (await connection.execute(text(f"SELECT {names}, {has_plpgsql}"))).one()
@@ -142,14 +144,14 @@ class PostgreSQL(Dialect):
     async def schema(self, connection: AsyncConnection) -> str:
         found = await scalar(connection, SCHEMA)
         if found is None:
-            raise BadRequest("no schema of its search_path exists: name one, as in ALTER ROLE ... SET search_path = ...")
+            raise BadRequest("no schema in the search_path exists; set one, as in ALTER ROLE ... SET search_path = ...")
         return f"{found}."
 
     async def check_xa(self, connection: AsyncConnection) -> None:
         if await scalar(connection, "SELECT current_setting('max_prepared_transactions')::int") == 0:
             raise BadRequest(
-                "the server does not prepare transactions: set max_prepared_transactions in postgresql.conf to at least max_connections, "
-                "and restart it"
+                "prepared transactions are disabled; set max_prepared_transactions in postgresql.conf to at least "
+                "max_connections, and restart the server"
             )
 
     async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
@@ -170,12 +172,12 @@ class PostgreSQL(Dialect):
 
     async def commit(self, send: Send, last: str = "") -> None:
         if (tag := await send(f"{last}; COMMIT" if last else "COMMIT")) != "COMMIT":
-            raise Refused(f"a statement had failed, so the transaction is rolled back ({tag})")
+            raise Refused(f"the transaction was rolled back because an earlier statement failed ({tag})")
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
-        # After a failed statement the answer is ROLLBACK, and no error.
+        # After a failed statement, the server responds with the tag ROLLBACK instead of an error.
         if (tag := await send(f"{marker}; PREPARE TRANSACTION '{branch}'")) != "PREPARE TRANSACTION":
-            raise Refused(f"a statement had failed, so the branch is rolled back ({tag})")
+            raise Refused(f"the branch was rolled back because an earlier statement failed ({tag})")
 
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
         await send(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{branch}'")
@@ -194,7 +196,10 @@ def _is_asyncpg_old() -> bool:
 
 
 def _old_asyncpg_sender(connection: _Asyncpg) -> Send:
-    """Before 0.32, asyncpg opens a cursor only in a transaction that it knows of, and `session.stream()` needs a cursor."""
+    """Returns a sender that keeps asyncpg informed of the open transaction.
+
+    Before 0.32, asyncpg opens a cursor only in a transaction that it knows about, and `session.stream()` needs a cursor.
+    """
 
     async def send(statements: str) -> str:
         try:
@@ -225,7 +230,7 @@ def _commit_control_statement(connection: Connection, *_: Any) -> None:
 def _roll_back_control_statement(context: ExceptionContext) -> None:
     connection = context.connection
     if connection is not None and not context.is_disconnect and not connection.invalidated and connection.info.pop(CONTROL, False):
-        with suppress(Exception):  # The statement's own error says more.
+        with suppress(Exception):  # The statement's own error is more informative.
             _execute(connection, "ROLLBACK")
 
 

@@ -21,9 +21,11 @@ def plain_session(connection: AsyncConnection) -> AsyncSession:
 
 
 def engine_of(maker: Any) -> object:
-    """The engine to which a sessionmaker is bound."""
+    """Returns the engine to which a sessionmaker is bound."""
     if (engine := maker.kw.get("bind")) is None:
-        raise BadRequest("the sessionmaker is not bound to an engine: pass a URL or an AsyncEngine, and the sessionmaker as sessionmaker=")
+        raise BadRequest(
+            "the sessionmaker is not bound to an engine; pass a URL or an AsyncEngine as url, and the sessionmaker as sessionmaker="
+        )
     return engine
 
 
@@ -42,7 +44,7 @@ class Sessions:
         return session
 
     def joining(self, connection: AsyncConnection) -> AsyncSession:
-        """A session inside the transaction that is open on `connection`."""
+        """Returns a session that joins the transaction that is open on `connection`."""
         binds = {key: connection if bind is connection.engine else bind for key, bind in (self._factory.kw.get("binds") or {}).items()}
         # With another join_transaction_mode, closing the session would discard its writes, or its commit() would end the transaction.
         session: AsyncSession = self._factory(bind=connection, binds=binds, join_transaction_mode="rollback_only", twophase=False)

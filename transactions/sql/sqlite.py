@@ -1,7 +1,8 @@
-"""SQLite: local transactions only.
+"""The dialect for SQLite, which supports only local transactions.
 
-Python's module begins a transaction at its first write, by when others may have changed what was read; of concurrent increments most are
-lost. So its own transactions are switched off, and each begins with BEGIN IMMEDIATE: one writes at a time, the others wait.
+Python's sqlite3 module begins a transaction only at the first write. By then, other connections may have changed the rows that were read,
+so most concurrent increments are lost. This dialect turns off that behaviour and starts each transaction with BEGIN IMMEDIATE, which
+serializes writers.
 """
 
 import sqlite3
@@ -23,7 +24,7 @@ FAILURES = {
     sqlite3.SQLITE_PERM: Failure.FORBIDDEN,
 }
 PRIMARY_CODE = 0xFF
-"""The low byte of an error's number; the others tell it more precisely."""
+"""The mask for the primary result code. The higher bytes hold the extended code."""
 
 
 class _Aiosqlite(Protocol):
@@ -47,7 +48,7 @@ class SQLite(Dialect):
         aiosqlite = cast(_Aiosqlite, connection)
 
         async def send(statement: str) -> str:
-            if statement != "ROLLBACK" or aiosqlite.in_transaction:  # SQLite rolls back by itself after some errors.
+            if statement != "ROLLBACK" or aiosqlite.in_transaction:  # SQLite rolls back automatically after some errors.
                 await aiosqlite.execute(statement)
             return ""
 
@@ -56,7 +57,7 @@ class SQLite(Dialect):
     def has_left_transaction(self, driver: str, connection: object) -> bool:
         try:
             return not cast(_Aiosqlite, connection).in_transaction
-        except (ValueError, sqlite3.ProgrammingError):  # The connection is closed, which its next use reports.
+        except (ValueError, sqlite3.ProgrammingError):  # The connection is closed, and its next use will report that.
             return False
 
     def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
@@ -76,7 +77,7 @@ class SQLite(Dialect):
         await verbatim(connection, f"EXPLAIN {statement}")
 
     async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
-        """Done by the engine, as for every transaction of it."""
+        """Does nothing, because the engine's "begin" listener starts every transaction."""
 
     async def commit(self, send: Send, last: str = "") -> None:
         if last:
@@ -89,7 +90,8 @@ class SQLite(Dialect):
 
 def _begin(connection: Connection) -> None:
     pooled = connection.connection
-    if "quorate_begins" not in pooled.info:  # not when it connects: an engine that we are given may have done so before
+    # A "connect" listener would miss the connections that the application's engine has already opened.
+    if "quorate_begins" not in pooled.info:
         cast(_Adapted, pooled.dbapi_connection).isolation_level = None
         pooled.info["quorate_begins"] = True
     connection.exec_driver_sql("BEGIN IMMEDIATE")

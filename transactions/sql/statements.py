@@ -1,7 +1,8 @@
-"""Recognises SQL statements that would end the open transaction, so that they can be refused before they run.
+"""Recognizes SQL statements that would end the open transaction, so that they can be refused before they run.
 
-The check is lexical. What it cannot see, such as SQL built at run time, is detected afterwards by OpenTransaction.
-Source: "Statements That Cause an Implicit Commit" in the manuals of MySQL and MariaDB.
+The check is lexical. OpenTransaction detects the cases that it misses, such as SQL that is built at run time, after they have run.
+
+Source: "Statements That Cause an Implicit Commit" in the MySQL and MariaDB manuals.
 """
 
 import re
@@ -41,12 +42,12 @@ _MYSQL_CALL = re.compile(r"\bCALL\s+(?:(`[^`]+`|[\w$]+)\s*\.\s*)?(`[^`]+`|[\w$]+
 
 
 def is_ordinary(sql: str) -> bool:
-    """True for a single query or row change, which needs no further check."""
+    """Returns True for a single query or row change, which needs no further check."""
     return ";" not in sql and _ORDINARY.match(sql) is not None
 
 
 def standard_ending(sql: str, *, is_single: bool = False) -> str | None:
-    """The keywords in `sql` that end a PostgreSQL or SQLite transaction. `is_single`: the driver runs only the first statement."""
+    """Returns the keywords in `sql` that end a PostgreSQL or SQLite transaction. With `is_single`, only the first statement is checked."""
     statements = _FUNCTION_BODY.sub(" ", _STANDARD_QUOTED.sub(" ", sql)).lstrip("; \t\r\n").split(";")
     for statement in statements[:1] if is_single else statements:
         if found := _STANDARD_END.match(statement):
@@ -55,12 +56,12 @@ def standard_ending(sql: str, *, is_single: bool = False) -> str | None:
 
 
 def mysql_ending(sql: str, definition_of: Callable[[Routine], str]) -> str | None:
-    """The keywords that end a MySQL or MariaDB transaction, in `sql` or in a stored procedure that it calls, directly or not."""
+    """Returns the keywords that end a MySQL or MariaDB transaction, in `sql` or in any stored procedure that it calls, even indirectly."""
     code = _mysql_code(sql)
     if found := (_MYSQL_END_IN_BODY if _MYSQL_COMPOUND.match(code) else _MYSQL_END).search(code):
         return _keywords(found)
     called = _called(code, None)
-    for schema, name in called:  # The list grows while it is read, by each procedure once.
+    for schema, name in called:  # The list grows during the iteration, and each procedure is added only once.
         body = _mysql_code(definition_of((schema, name)))
         if found := _MYSQL_END_IN_BODY.search(body):
             return f"{_keywords(found)} in the procedure {name}"
@@ -69,7 +70,7 @@ def mysql_ending(sql: str, definition_of: Callable[[Routine], str]) -> str | Non
 
 
 def _mysql_code(sql: str) -> str:
-    """`sql` without comments and string literals. A literal that is executed as dynamic SQL becomes a statement."""
+    """Returns `sql` without comments and string literals. A literal that is executed as dynamic SQL becomes a statement."""
 
     def replacement(found: re.Match[str]) -> str:
         return f"; {found['literal'][1:-1]} " if found["dynamic"] else (found["name"] or " ").replace(";", " ")

@@ -1,7 +1,8 @@
-"""What a database itself remembers: which coordinator decides here, and how far each branch has come.
+"""Quorate's tables in a participating database, which record its coordinator and the progress of each branch.
 
-A row of `quorate_branches` is written in the transaction that it tells of, so it is there exactly if that transaction committed. The key
-holds the phase, not the operation: of two operations of one phase only the first can write its row, and the other sees who it was.
+A row of `quorate_branches` is written in the transaction that it describes, so it exists if and only if that transaction committed. The
+primary key contains the phase instead of the operation. Of two operations in the same phase, only the first can insert its row, and the
+second can see which operation that was.
 """
 
 from collections.abc import Sequence
@@ -18,22 +19,23 @@ from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, root, scalar, verbatim
 
 RETENTION_MS = 60 * 24 * 3_600_000
-"""How long rows are kept after their transaction began: 60 days. A transaction lasts 30 days at most. A database or a service that was away
-for as long after it may find no proof of what it did; the branch is then reported as heuristic."""
+"""How long rows are retained after their transaction began: 60 days. A transaction lasts at most 30 days. A database or service that is
+unavailable for another 30 days may find no proof of its outcome, and the branch is then reported as heuristic.
+"""
 IDENTITY = "identity"
-"""Stands in one row in place of a transaction's id, after all of which it comes: so the row is never removed."""
+"""The gid of the row that holds the database's identity. It sorts after every real gid, so the row is never deleted."""
 REMOVED_MAX = 500
-"""Transactions whose rows one statement removes: it holds locks for a few milliseconds."""
+"""The maximum number of transactions whose rows one statement deletes, so that it holds locks for only a few milliseconds."""
 
 
 class Mark(StrEnum):
-    """What has written a row. The first phase decides whether there is anything to finish, the second how it is finished."""
+    """The operation that wrote a row. Phase one determines whether there is anything to finish, and phase two how it is finished."""
 
     PREPARE = "prepare"
     ROLLBACK = "rollback"
-    """Of a branch that was not prepared: a tombstone, at which a late PREPARE fails."""
+    """The tombstone of a branch that was not prepared. It makes a late PREPARE fail."""
     COMMIT = "commit"
-    """Of a local transaction that decides the whole."""
+    """The commit marker of a local transaction that decides the global transaction."""
     TRY = "try"
     CONFIRM = "confirm"
     CANCEL = "cancel"
@@ -44,7 +46,7 @@ class Mark(StrEnum):
 
 
 class Row(NamedTuple):
-    """One row of `quorate_branches`. Its fields are safe in a statement: they hold nothing but letters, digits, "_" and "."."""
+    """One row of `quorate_branches`. Its fields are safe to embed in SQL, because they contain only letters, digits, "_" and "."."""
 
     gid: str
     branch: str
@@ -53,27 +55,30 @@ class Row(NamedTuple):
 
 
 def row(branch: BranchId, operation: Mark) -> Row:
-    """BadRequest for a branch that is none."""
+    """Returns the row for an operation on a branch. Raises BadRequest if the branch id is invalid."""
     if BranchId.parse(str(branch)) != branch:
-        raise BadRequest(f"not a branch: {str(branch)!r:.200}")
+        raise BadRequest(f"invalid branch id: {str(branch)!r:.200}")
     return Row(branch.gid, branch.branch, operation.phase, operation)
 
 
 def is_tombstone(error: Exception, branch: BranchId) -> bool:
-    """Whether the statement from `Tables.marker` has failed because the row exists. SQLite names the key's columns, others its values."""
+    """Returns True if the statement from `Tables.marker` failed because its row already exists.
+
+    SQLite's error names the key's columns, and other databases name its values.
+    """
     message = str(root(error))
     return branch.gid in message or "quorate_branches.gid" in message
 
 
 class Tables:
-    """Our tables in one schema, as this user of the database may use them."""
+    """Quorate's tables in one schema, as accessed by the current database user."""
 
     def __init__(self, dialect: Dialect, schema: str, grantee: str) -> None:
         self._dialect = dialect
         self.schema = schema
-        """Quoted, with a trailing dot."""
+        """The schema name, quoted and with a trailing dot."""
         self.grantee = grantee
-        """The current user, quoted as GRANT needs it."""
+        """The current user, quoted for use in GRANT."""
         self.coordinator = f"{schema}quorate_coordinator"
         self.branches = f"{schema}quorate_branches"
 
@@ -86,11 +91,11 @@ class Tables:
         )
 
     async def open(self, connection: AsyncConnection, coordinator: str) -> str:
-        """Make the tables if they are not there. Gives the id of the coordinator that was here first."""
+        """Creates the tables if they are missing, and returns the id of the first coordinator that used this database."""
         try:
             for name, create in zip((self.coordinator, self.branches), self.create(), strict=True):
                 await self._dialect.ensure_table(connection, name, create)
-            # Without this check, a missing privilege would first show when a transaction commits.
+            # Without this check, a missing privilege would not show until a transaction commits.
             await verbatim(connection, f"INSERT INTO {self.branches} SELECT '', '', 0, '' FROM {self.coordinator} WHERE 1 = 0")
             known = await self._remember(connection, coordinator)
             await connection.commit()
@@ -101,7 +106,7 @@ class Tables:
             raise
 
     async def coordinator_id(self, connection: AsyncConnection) -> str:
-        """Of the coordinator that works with this database; empty if none does yet."""
+        """Returns the id of the coordinator that uses this database, or an empty string if there is none yet."""
         try:
             return await self._known(connection) or ""
         except SQLAlchemyError as error:
@@ -110,7 +115,7 @@ class Tables:
             return ""
 
     async def rehearse(self, connection: AsyncConnection) -> None:
-        """Raises BadRequest if the user lacks a privilege that `open` or a branch needs. Changes nothing."""
+        """Raises BadRequest if the user lacks a privilege that `open` or a branch needs. It changes nothing."""
         uses = (
             f"INSERT INTO {self.coordinator} SELECT singleton, id FROM {self.coordinator} WHERE 1 = 0",
             f"INSERT INTO {self.branches} VALUES ('', '', 1, '')",
@@ -119,7 +124,7 @@ class Tables:
         await self.rehearse_statements(connection, uses, self.create())
 
     async def rehearse_statements(self, connection: AsyncConnection, uses: Sequence[str], creates: Sequence[str]) -> None:
-        """Checks the privileges for the statements `uses`, and if one of their tables is missing, for the statements `creates`."""
+        """Checks the privileges for the statements in `uses`. If one of their tables is missing, it also checks those in `creates`."""
         if any([await self._lacks_table(connection, statement) for statement in uses]):
             for statement in creates:
                 await self._lacks_table(connection, statement)
@@ -139,22 +144,22 @@ class Tables:
             raise error
 
     def missing_privileges(self, *further: str) -> BadRequest:
-        """An error with every statement that an administrator has to run, for these tables and then the `further` ones."""
+        """Returns an error that lists the statements that an administrator must run for these tables, followed by `further`."""
         grants = [f"GRANT SELECT, INSERT, DELETE ON {table} TO {self.grantee}" for table in (self.coordinator, self.branches)]
         statements = [*self.create(), *self._dialect.schema_grants(self.schema, self.grantee), *grants, *further]
-        return self.advice("may not create or use the tables that are needed", statements)
+        return self.advice("lacks the privileges to create or use the required tables", statements)
 
     def advice(self, problem: str, statements: Sequence[str]) -> BadRequest:
         return BadRequest(f"{self.grantee} {problem}. As an administrator, run: {'; '.join(statements)};")
 
     async def check_recovery(self, connection: AsyncConnection) -> None:
-        """BadRequest if the user may not list prepared branches. Its advice covers the tables too."""
+        """Raises BadRequest if the user may not list prepared branches. The error also lists any missing table privileges."""
         if grants := await self._dialect.missing_xa_grants(connection):
             try:
                 await self.rehearse(connection)
             except BadRequest:
                 raise self.missing_privileges(*grants) from None
-            raise self.advice('may not run XA RECOVER, which mode="xa" needs to finish branches after a failure', grants)
+            raise self.advice('lacks the privilege to run XA RECOVER, which mode="xa" needs to finish branches after a failure', grants)
 
     async def _known(self, connection: AsyncConnection) -> str | None:
         found = await scalar(connection, f"SELECT id FROM {self.coordinator}")
@@ -168,23 +173,27 @@ class Tables:
         return known or coordinator
 
     def marker(self, branch: BranchId, operation: Mark = Mark.PREPARE) -> str:
-        """The statement that proves a branch's commit, by a row that is there only then. Fails if there is a tombstone."""
+        """Returns the statement that inserts the row that proves a branch's commit. The statement fails if there is a tombstone."""
         values = row(branch, operation)
         return f"INSERT INTO {self.branches} VALUES ('{values.gid}', '{values.branch}', {values.phase}, '{values.operation}')"
 
     async def insert(self, connection: AsyncConnection, row: Row) -> bool:
-        """False if another operation of this phase was here first. Waits for one that is under way."""
+        """Inserts a row, and returns False if an operation of the same phase came first. It waits for such an operation that is in
+        progress.
+        """
         insert = f"INSERT INTO {self.branches} (gid, branch, phase, operation) VALUES (:gid, :branch, :phase, :operation)"
         return await self._dialect.insert(connection, insert, {**row._asdict(), "operation": str(row.operation)})
 
     async def written_by(self, connection: AsyncConnection, row: Row) -> str | None:
-        """The operation that has this row's place."""
+        """Returns the operation that wrote the row with the same key, or None if there is no such row."""
         select = f"SELECT operation FROM {self.branches} WHERE gid = :gid AND branch = :branch AND phase = :phase"
         found = await scalar(connection, select, gid=row.gid, branch=row.branch, phase=row.phase)
         return None if found is None else str(found)
 
     async def identity(self, connection: AsyncConnection) -> str:
-        """Tells this database apart from others, also where programs call them by the same name. Made at the first call."""
+        """Returns the unique id of this database, and creates it on first use. It distinguishes databases that are declared with the same
+        name.
+        """
         select = f"SELECT operation FROM {self.branches} WHERE gid = '{IDENTITY}'"
         known = await scalar(connection, select)
         if known is None:
@@ -199,8 +208,10 @@ class Tables:
 
 
 async def remove_old_rows(connection: AsyncConnection, table: str, now_ms: int) -> int:
-    """Removes rows after RETENTION_MS, by the time in their gid. Returns the number of transactions: REMOVED_MAX, if there may be more."""
-    # The rows are looked up first: a DELETE over a range would wait for those of branches that are still prepared.
+    """Deletes the rows whose gid is older than RETENTION_MS, and returns the number of transactions. REMOVED_MAX means that there may be
+    more.
+    """
+    # The rows are selected first, because a range DELETE would wait for the rows of branches that are still prepared.
     select = f"SELECT DISTINCT gid FROM {table} WHERE gid < :first_kept LIMIT {REMOVED_MAX}"
     found = (await connection.execute(text(select), {"first_kept": f"{now_ms - RETENTION_MS:012x}"})).scalars().all()
     if found:

@@ -1,7 +1,7 @@
-"""Turns a database URL, as hosting providers issue it, into an AsyncEngine.
+"""Creates an AsyncEngine from a database URL in the form that hosting providers issue.
 
-A parameter that asks for security is either honoured or refused, never dropped. Sources: "Connection Strings" in the libpq manual, and
-"Command Options for Encrypted Connections" in the MySQL manual.
+A security parameter is either honoured or refused, never ignored. Sources: "Connection Strings" in the libpq manual, and "Command Options
+for Encrypted Connections" in the MySQL manual.
 """
 
 import re
@@ -25,7 +25,7 @@ from quorate.transactions.sql.sqlite import SQLite
 MARIADB = MariaDB()
 POSTGRESQL = PostgreSQL()
 DIALECTS: Mapping[str, Dialect] = {"postgresql": POSTGRESQL, "mariadb": MARIADB, "mysql": MARIADB, "sqlite": SQLite()}
-"""By SQLAlchemy's name."""
+"""The supported dialects, by SQLAlchemy's backend name."""
 ALIASES = {"postgres": "postgresql", "mysql2": "mysql"}
 OTHER_CLIENTS = frozenset({"connection_limit", "pool_timeout", "reconnect", "supa"})
 """Parameters that providers add for Prisma, Rails and their own statistics. They are ignored."""
@@ -35,16 +35,16 @@ _HOST_AND_PORT = re.compile(r"\[?(?P<host>.*?)\]?(?::(?P<port>\d+))?")
 
 
 def supported(backend: str, driver: str) -> Dialect:
-    """The dialect of an engine. Raises BadRequest if the database or the driver is not supported."""
+    """Returns the dialect for an engine. Raises BadRequest if the database or the driver is not supported."""
     dialect = DIALECTS.get(backend)
     if dialect is None or driver not in dialect.drivers:
         there_are = ", ".join(f"{name}+{driver}" for name, each in DIALECTS.items() for driver in each.drivers)
-        raise BadRequest(f"{backend}+{driver} is not supported; there are {there_are}")
+        raise BadRequest(f"{backend}+{driver} is not supported; use one of {there_are}")
     return dialect
 
 
 def make_engine(database: object) -> AsyncEngine:
-    """Raises BadRequest for a URL that cannot work. Nothing is connected yet."""
+    """Creates an engine without connecting. Raises BadRequest if the URL is invalid or unsupported."""
     url = _parse(database)
     backend, _, driver = url.drivername.partition("+")
     backend = ALIASES.get(backend, backend)
@@ -59,32 +59,32 @@ def make_engine(database: object) -> AsyncEngine:
             return _mysql_engine(url, driver)
         return create_async_engine(url, **dialect.engine_options)
     except (ImportError, NoSuchModuleError):
-        raise BadRequest(f'its driver is missing: pip install "{dialect.drivers[driver]}"') from None
+        raise BadRequest(f'the driver is not installed; run pip install "{dialect.drivers[driver]}"') from None
     except (ArgumentError, ValueError) as error:
-        raise BadRequest(f"its URL has an invalid parameter: {error}") from None
+        raise BadRequest(f"the URL has an invalid parameter: {error}") from None
 
 
 def _parse(database: object) -> URL:
     if isinstance(database, Engine):
-        raise BadRequest("a synchronous Engine cannot be used: pass its URL with an async driver, or the result of create_async_engine()")
+        raise BadRequest("a synchronous Engine cannot be used; pass its URL with an async driver, or the result of create_async_engine()")
     if not isinstance(database, str | URL):
         raise BadRequest(f"expected a URL, an AsyncEngine or an async_sessionmaker, got {type(database).__name__}")
     try:
         url = _parse_text(database.strip()) if isinstance(database, str) else database
     except (ArgumentError, ValueError):
         raise BadRequest(
-            'its address cannot be read. It looks like "postgresql://user:password@host:5432/name", and in the password @ is written '
-            "%40, / is %2F"
+            'the URL cannot be parsed. The format is "postgresql://user:password@host:5432/name". '
+            "In the password, write @ as %40 and / as %2F"
         ) from None
-    if url.host and url.host.lower().startswith("%2f"):  # the directory of a Unix socket
+    if url.host and url.host.lower().startswith("%2f"):  # The host is the directory of a Unix socket.
         url = url._replace(host=None).update_query_dict({"host": unquote(url.host)})
-    if isinstance(password := url.query.get("password"), str):  # SQLAlchemy hides a password only in its usual place.
+    if isinstance(password := url.query.get("password"), str):  # SQLAlchemy does not mask a password in the query string.
         url = url.set(password=password).difference_update_query(["password"])
     return url
 
 
 def _parse_text(text: str) -> URL:
-    """SQLAlchemy takes libpq's list of hosts only as parameters."""
+    """Parses a URL. A libpq host list is converted to query parameters, which is the only form that SQLAlchemy accepts."""
     listed = _HOST_LIST.fullmatch(text)
     if listed is None:
         return make_url(text)
@@ -94,7 +94,7 @@ def _parse_text(text: str) -> URL:
 
 
 def _take(url: URL, *names: str) -> tuple[URL, dict[str, str]]:
-    """Removes these parameters from the URL, and returns their values. The last of repeated values counts, as in libpq."""
+    """Removes these parameters from the URL and returns their values. If a parameter is repeated, the last value wins, as in libpq."""
     return url.difference_update_query(names), {name: url.normalized_query[name][-1] for name in names if name in url.query}
 
 
@@ -109,7 +109,7 @@ ASYNCPG_DSN = (
     *("sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl", "sslpassword", "ssl_min_protocol_version", "ssl_max_protocol_version"),
     *("passfile", "target_session_attrs", "application_name", "options"),
 )
-"""libpq parameters that asyncpg understands in a DSN, though not as the keyword arguments into which SQLAlchemy turns a URL."""
+"""The libpq parameters that asyncpg accepts in a DSN, but not as the keyword arguments into which SQLAlchemy converts a URL."""
 ASYNCPG_NUMBERS = {"connect_timeout": float, "timeout": float, "command_timeout": float, "statement_cache_size": int}
 ASYNCPG_ARGUMENTS = ("host", "port", "user", "database", "ssl", "prepared_statement_cache_size", "direct_tls")
 """Parameters that SQLAlchemy passes on correctly."""
@@ -119,20 +119,22 @@ LIBPQ_TUNING = (
     *("keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
     *("client_encoding", "fallback_application_name", "sslcompression", "sslsni"),
 )
-"""libpq parameters that asyncpg lacks and can do without."""
+"""The libpq parameters that asyncpg does not support and that are safe to ignore."""
 LIBPQ_OPTIONAL = ("channel_binding", "gssencmode", "load_balance_hosts")
-"""libpq parameters that asyncpg satisfies only with the values `disable` and `prefer`."""
+"""The libpq parameters that asyncpg can satisfy only with the values `disable` and `prefer`."""
 LIBPQ_ONLY = ("hostaddr", "require_auth", "requirepeer", "sslcertmode", "sslcrldir", "sslnegotiation")
 
 WITHOUT_PREPARED_STATEMENTS: Mapping[str, Mapping[str, object]] = {
     "asyncpg": {"statement_cache_size": 0, "prepared_statement_cache_size": 0, "prepared_statement_name_func": lambda: ""},
     "psycopg": {"prepare_threshold": None},
 }
-"""Behind a pooler, the next transaction may run on another server connection, which lacks a named statement or has one of that name."""
+"""The arguments that disable named prepared statements. Behind a pooler, the next transaction may run on another server connection, where
+the statement is missing or its name is taken.
+"""
 
 
 def _libpq_only(url: URL) -> list[str]:
-    """The parameters of the URL that only psycopg can honour."""
+    """Returns the parameters of the URL that only psycopg can honour."""
     return [
         name
         for name, (*_, value) in url.normalized_query.items()
@@ -145,7 +147,7 @@ def _libpq_only(url: URL) -> list[str]:
 def _postgresql_engine(url: URL, driver: str) -> AsyncEngine:
     url, taken = _take(url, "pgbouncer", "dbname")
     url = url.set(database=taken.get("dbname"))
-    if url.query.get("ssl") == "true":  # libpq's spelling for compatibility with JDBC
+    if url.query.get("ssl") == "true":  # libpq accepts this spelling for compatibility with JDBC.
         url = url.difference_update_query(["ssl"]).update_query_dict({"sslmode": "require"})
     if url.query.get("sslmode", "prefer") not in SSL_MODES:
         raise BadRequest(f"sslmode must be one of {', '.join(SSL_MODES)}, got {url.query['sslmode']!r}")
@@ -158,11 +160,11 @@ def _postgresql_engine(url: URL, driver: str) -> AsyncEngine:
 def _asyncpg_arguments(url: URL) -> tuple[URL, dict[str, Any]]:
     if unsupported := _libpq_only(url):
         name = unsupported[0]
-        raise BadRequest(f"asyncpg does not support {name}={url.query[name]}: start the URL with postgresql+psycopg://")
+        raise BadRequest(f"asyncpg does not support {name}={url.query[name]}; start the URL with postgresql+psycopg://")
     url, dsn = _take(url.difference_update_query([*LIBPQ_TUNING, *LIBPQ_OPTIONAL]), *ASYNCPG_DSN)
     url, numbers = _take(url, *ASYNCPG_NUMBERS)
     if unknown := sorted(url.query.keys() - {*ASYNCPG_ARGUMENTS, *ASYNCPG_IF_KNOWN}):
-        raise BadRequest(f"its URL has the unknown parameter {unknown[0]!r}; a server setting is written as options=-c%20name%3Dvalue")
+        raise BadRequest(f"the URL has an unknown parameter {unknown[0]!r}; pass a server setting as options=-c%20name%3Dvalue")
     arguments: dict[str, Any] = {name: ASYNCPG_NUMBERS[name](value) for name, value in numbers.items()}
     if (timeout := arguments.pop("connect_timeout", 0)) > 0:
         arguments["timeout"] = timeout
@@ -172,7 +174,7 @@ def _asyncpg_arguments(url: URL) -> tuple[URL, dict[str, Any]]:
 
 
 def _adapt_to_pooler(engine: AsyncEngine, is_pooled: bool | None) -> None:
-    """Turns named prepared statements off behind a pooler. If `is_pooled` is None, the first connection finds that out."""
+    """Disables named prepared statements behind a pooler. If `is_pooled` is None, the first connection detects the pooler."""
     driver = "asyncpg" if engine.dialect.driver == "asyncpg" else "psycopg"
 
     @event.listens_for(engine.sync_engine, "do_connect")
@@ -195,11 +197,11 @@ MYSQL_TLS = (
     *("sslmode", "sslca", "sslcapath", "sslcert", "sslkey", "sslcipher", "sslcheckhostname"),
     *("ssl", "usessl", "sslaccept", "sslverifycert", "sslverifyidentity"),
 )
-"""In lower case and without hyphens and underscores, because each client spells them differently."""
+"""The TLS parameters, in lower case and without hyphens or underscores, because each client spells them differently."""
 CLIENT_SSL = 0x800
 """The capability flag with which a server offers TLS."""
 NEEDS_TLS = (2061, 3159)
-"""Error numbers: caching_sha2_password needs a secure connection, and the server has require_secure_transport."""
+"""The error numbers that mean that TLS is required, either by caching_sha2_password or by require_secure_transport."""
 
 
 def _mysql_engine(url: URL, driver: str) -> AsyncEngine:
@@ -216,7 +218,7 @@ def _mysql_engine(url: URL, driver: str) -> AsyncEngine:
 
 
 def _mysql_ssl_mode(tls: Mapping[str, str]) -> str | None:
-    """The ssl-mode that the parameters amount to, or None if there are none."""
+    """Returns the ssl-mode that is equivalent to the TLS parameters, or None if there are none."""
     if "sslmode" in tls:
         mode = tls["sslmode"].upper().replace("-", "_")
         if mode not in MYSQL_SSL_MODES:
@@ -249,7 +251,7 @@ def _tls_context(mode: str | None, tls: Mapping[str, str]) -> ssl.SSLContext:
             context.set_ciphers(tls["sslcipher"])
     except OSError as error:
         files = ", ".join(tls[name] for name in ("sslca", "sslcapath", "sslcert", "sslkey", "sslcipher") if name in tls)
-        raise BadRequest(f"the TLS parameters of its URL cannot be loaded ({files}): {error.strerror or error}") from None
+        raise BadRequest(f"the TLS parameters of the URL cannot be loaded ({files}): {error.strerror or error}") from None
     return context
 
 
@@ -257,7 +259,7 @@ def _require_tls(engine: AsyncEngine, context: ssl.SSLContext) -> None:
     @event.listens_for(engine.sync_engine, "do_connect")
     def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
         connection: Any = dialect.connect(*positional, **{**arguments, "ssl": context})
-        # aiomysql carries on in plain text if the server offers no TLS.
+        # aiomysql falls back to plain text if the server does not offer TLS.
         if dialect.driver == "aiomysql" and not connection.driver_connection.server_capabilities & CLIENT_SSL:
             connection.close()
             raise ConnectionError("the URL requires TLS, which the server does not offer")

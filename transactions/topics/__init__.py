@@ -1,4 +1,4 @@
-"""Topics on a replicated log of their own: messages that become visible with a transaction, or never, and groups of consumers.
+"""Topics on their own replicated log, with transactional messages and consumer groups.
 
-broker/ runs in the nodes and client/ in the application. Neither imports the other; they share only the modules directly in this package.
+broker/ runs in the nodes and client/ in the application. Neither imports the other, and they share only the modules in this package.
 """

@@ -1,6 +1,6 @@
-"""The operations and queries of topics, and their results. broker/machine.py carries them out.
+"""The operations and queries of topics, and their results. broker/machine.py applies them.
 
-A command is a list of operations, each with its own result, so that what a process writes at the same time shares an entry of the log.
+A command is a list of operations, each with its own result, so that the concurrent writes of a process share one log entry.
 """
 
 from collections.abc import Sequence
@@ -57,11 +57,11 @@ class Decision(Record, tag=Answer.OK):
 
 
 class AlreadyDecided(Decision, tag=Answer.CLOSED):
-    """The decision came before the messages, which were not stored."""
+    """The result for messages that arrived after their transaction was decided, and were therefore not stored."""
 
 
 class Position(Record, tag=Answer.OK):
-    """A place in a topic."""
+    """A position in a topic."""
 
     sequence: int
 
@@ -73,7 +73,7 @@ class Changed(Record, tag=Answer.OK):
 
 
 class Overview(Record, tag=Answer.OK):
-    """All topics, the oldest transactions whose messages are held, and the bytes that everything takes."""
+    """All topics, the oldest transactions whose messages are held, and the total memory in use."""
 
     topics: list[TopicState]
     held_count: int
@@ -98,11 +98,11 @@ class DeadLetters(Record, tag=Answer.OK):
         return cls([Failed.from_row(each) for each in letters])
 
 
-# Operations. Each may be repeated.
+# Operations. All of them are idempotent.
 
 
 class Send(Request[Done], tag=Operation.SEND):
-    """Publishes the messages whose id their topic does not know."""
+    """Publishes messages, except for those whose id their topic has already seen."""
 
     messages: Sequence[Item[NewMessage]]
 
@@ -113,7 +113,7 @@ class Hold(Request[Done | AlreadyDecided], tag=Operation.HOLD):
     id: str
     worker: str
     decider: str
-    """The identity of the database whose commit decides, or empty for the coordinator. It is asked after `lasts_ms`."""
+    """The identity of the database whose commit decides, or empty for the coordinator. A status check follows after `lasts_ms`."""
     lasts_ms: int
     messages: Sequence[Item[NewMessage]]
 
@@ -126,14 +126,14 @@ class Decide(Request[Decision | Unknown], tag=Operation.DECIDE):
 
 
 class Publish(Request[Decision], tag=Operation.PUBLISH):
-    """Holds and commits at once, for a transaction that has only messages."""
+    """Holds and commits messages in one step, for a transaction that contains only messages."""
 
     id: str
     messages: Sequence[Item[NewMessage]]
 
 
 class Join(Request[Position], tag=Operation.JOIN):
-    """Creates a group if it is new. It begins with the oldest message."""
+    """Creates a consumer group if it does not exist. A new group starts at the oldest message."""
 
     topic: str
     group: str
@@ -149,7 +149,7 @@ class Acknowledge(Request[Done], tag=Operation.DONE):
 
 
 class Fail(Request[Done], tag=Operation.FAIL):
-    """Has messages delivered again later."""
+    """Records failed deliveries and schedules the messages for redelivery."""
 
     topic: str
     group: str
@@ -158,7 +158,7 @@ class Fail(Request[Done], tag=Operation.FAIL):
 
 
 class Replay(Request[Position], tag=Operation.REPLAY):
-    """Delivers everything from a sequence number on, again or for the first time."""
+    """Moves a group's position, so that all messages from `sequence` onwards are delivered."""
 
     topic: str
     group: str
@@ -166,7 +166,7 @@ class Replay(Request[Position], tag=Operation.REPLAY):
 
 
 class Revive(Request[Changed], tag=Operation.REVIVE):
-    """Delivers these dead letters once more, or all if none is named."""
+    """Redelivers the given dead letters, or all of them if none is given."""
 
     topic: str
     group: str
@@ -174,7 +174,7 @@ class Revive(Request[Changed], tag=Operation.REVIVE):
 
 
 class Drop(Request[Changed], tag=Operation.DROP):
-    """Deletes these dead letters, or all if none is named."""
+    """Deletes the given dead letters, or all of them if none is given."""
 
     topic: str
     group: str
@@ -204,7 +204,7 @@ AnyOperation = Send | Hold | Decide | Publish | Join | Acknowledge | Fail | Repl
 
 
 class GetOutcome(Request[Decision | Unknown | Forgotten], tag=Query.OUTCOME):
-    """Reads what became of the messages of a transaction."""
+    """Reads the outcome of a transaction's messages."""
 
     id: str
 

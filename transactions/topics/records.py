@@ -1,4 +1,4 @@
-"""What the log of topics holds: messages in each of their states, and the summaries that operators get."""
+"""The records in the log of topics: messages in each of their states, and the summaries for operators."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -6,15 +6,15 @@ from typing import Any, NamedTuple
 from quorate.transactions.records import GID_LENGTH
 
 BODY_BYTES_MAX = 262_144
-"""Of one message: larger data belongs into a store, and its key into the message."""
+"""The maximum size of a message body. Larger data should be stored elsewhere, with its key in the message."""
 FAILURES_MAX = 16
-"""Then a message is a dead letter: after some 45 minutes, by the delays of broker/topic.py."""
+"""The number of failures after which a message becomes a dead letter. With the backoff in broker/topic.py, this takes about 45 minutes."""
 GONE = -1
-"""In place of a generation: the group was removed, or the process was taken for dead. Its consumers have to begin anew."""
+"""A special generation that tells consumers to resubscribe, because their group was removed or their process was presumed dead."""
 
 
 class NewMessage(NamedTuple):
-    """A message that is not published yet."""
+    """A message that has not been published yet."""
 
     topic: str
     id: str
@@ -23,15 +23,15 @@ class NewMessage(NamedTuple):
 
 
 class Message(NamedTuple):
-    """One that consumers see."""
+    """A published message, which is visible to consumers."""
 
     sequence: int
-    """Its place in the topic, from 1."""
+    """The position in the topic, starting at 1."""
     published_ms: int
-    """By the clock of the node that led then, as all times here."""
+    """The publication time. Like all times in this module, it comes from the clock of the node that was the leader at the time."""
     id: str
     key: str
-    """Messages with the same key are consumed one after the other; empty for none."""
+    """The ordering key, or an empty string. Messages with the same key are consumed one at a time."""
     body: bytes
 
 
@@ -40,19 +40,19 @@ class Failure(NamedTuple):
 
     sequence: int
     earlier_count: int
-    """The failures of this message before this one, which tells a repeated report from a further failure."""
+    """The number of earlier failures of this message, which distinguishes a retried report from a new failure."""
     delay_ms: int
     """The time until the next delivery, or -1 for exponential backoff."""
     error: str
 
 
 class Failed(NamedTuple):
-    """A message that a group could not consume yet."""
+    """A message that a group has failed to handle."""
 
     message: Message
     failure_count: int
     due_ms: int
-    """When it is delivered again; of a dead letter, when it died."""
+    """The time of the next delivery or, for a dead letter, the time of its last failure."""
     error: str
 
     @classmethod
@@ -62,54 +62,54 @@ class Failed(NamedTuple):
 
 
 class Held(NamedTuple):
-    """The messages of a transaction that is not decided: half messages."""
+    """The half messages of an undecided transaction."""
 
     id: str
-    """That of the transaction; for a process that has joined it, with a suffix of its own."""
+    """The gid of the transaction. A process that has joined the transaction appends its own suffix."""
     worker: str
-    """The process that will tell the decision, as long as it lives."""
+    """The process that will report the decision if it stays alive."""
     decider: str
     held_ms: int
     due_ms: int
-    """When others may ask for the decision."""
+    """The time after which the leader may start a status check."""
     messages: tuple[NewMessage, ...]
 
 
 class GroupState(NamedTuple):
     name: str
     position: int
-    """Every message before it is done, or failed, or a dead letter."""
+    """The sequence number before which every message has been acknowledged, has failed or is a dead letter."""
     backlog: int
-    """Messages that it has not done."""
+    """The number of messages that the group has not acknowledged."""
     failed_count: int
-    """Those of them that failed and are delivered again."""
+    """The number of messages in the backlog that have failed and are awaiting redelivery."""
     dead_count: int
     oldest_ms: int
-    """When the oldest of the backlog was published; 0 if there is none."""
+    """The publication time of the oldest message in the backlog, or 0 if the backlog is empty."""
 
 
 class TopicState(NamedTuple):
     name: str
     message_count: int
     size: int
-    """Bytes in memory."""
+    """The memory in use, in bytes."""
     next: int
     """The sequence number of the next message."""
     groups: tuple[GroupState, ...]
 
 
 class Waiting(NamedTuple):
-    """Messages whose transaction is not decided."""
+    """A summary of the held messages of one undecided transaction."""
 
     id: str
     worker: str
     decider: str
-    """The identity of the database that decides; empty for the coordinator."""
+    """The identity of the deciding database, or an empty string if the coordinator decides."""
     held_ms: int
     due_ms: int
     topics: list[str]
 
 
 def gid_of(id: str) -> str:
-    """The transaction whose messages are held under this id."""
+    """Returns the gid of the transaction whose messages are held under this id."""
     return id[:GID_LENGTH]

@@ -1,8 +1,12 @@
-"""What the leader of the topics does: give messages to consumers, and have somebody asked about messages whose transaction is undecided.
+"""The work of the topics' leader: delivers messages to consumers, and starts status checks for messages of undecided transactions.
 
-The rules: a message is with one consumer of a group at a time; when that is gone it goes to another. Of messages with the same key the next
-one is given only when the one before it is done, or a dead letter. All this follows from the log and from who is connected, so the next
-leader begins anew. There is no clock and no I/O here.
+Invariants:
+
+- A message is held by one consumer of a group at a time. If that consumer dies, the message is redelivered to another.
+- A message is delivered only after the previous message with the same key has been acknowledged or has become a dead letter.
+
+All state is derived from the log and from the connected consumers, so a new leader starts from scratch. This module has no clock and does
+no I/O.
 """
 
 from collections import deque
@@ -18,20 +22,20 @@ from quorate.transactions.topics.operations import Fail
 from quorate.transactions.topics.records import GONE, Failure, Held, Message
 
 AHEAD_MAX = 50_000
-"""How far a group is given messages beyond the oldest that is not done."""
+"""The maximum number of messages by which delivery may run ahead of a group's oldest unacknowledged message."""
 FAILED_MAX = 10_000
-"""Of messages that wait to be delivered again; with more, a group gets no new ones."""
+"""The maximum number of messages that await redelivery in one group. At this limit, the group receives no new messages."""
 BATCH_BYTES = 262_144
-"""Bodies that one notification carries, about."""
+"""The approximate maximum size of the bodies in one notification."""
 BATCH_MAX = 100
 ASK_BACKOFF_MS = Backoff(500, 30_000)
-"""The delays between the queries for the outcome of one transaction, which never stop."""
+"""The backoff between status checks for one transaction. The checks are retried indefinitely."""
 ASKED_MAX = 200
-"""Questions of one look."""
+"""The maximum number of coordinator queries that one scan starts."""
 LEFT_MS = 500
-"""Messages wait for their transaction for so long, before somebody asks: as a rule its process tells within milliseconds."""
+"""How long messages are held before the first status check. Their process usually reports the decision within milliseconds."""
 LOOK_MS = 200
-"""How often the leader looks for what only time brings, while there may be something."""
+"""The interval between scans for timeouts and due retries, while any may be pending."""
 
 
 @dataclass(slots=True, eq=False)
@@ -42,26 +46,26 @@ class Consumer:
     topic: str
     group: str
     number: int
-    """Of the subscription, in its process; the same after it has connected anew."""
+    """The number of the subscription within its process. It stays the same after a reconnect."""
     window: int
-    """Messages that it may have and not have answered."""
+    """The maximum number of unacknowledged messages."""
     send: Callable[[int, list[tuple[Message, int]]], None]
-    """Gets the group's generation, and messages with the number of their failures."""
+    """Sends a batch. It receives the group's generation, and each message with its failure count."""
     takes_more: Callable[[], bool] = lambda: True
-    """False while it has not read what was sent before: then it is looked at again later."""
+    """Returns False while the consumer has not read what was already sent. Delivery is then retried at a later scan."""
     has: dict[int, None] = field(default_factory=dict)
-    """Sequence numbers, oldest delivery first."""
+    """The sequence numbers of the unacknowledged messages, in delivery order."""
 
 
 @dataclass(slots=True, eq=False)
 class Process:
-    """One that consumes, or can tell what became of transactions in its databases."""
+    """A connected process that consumes messages or responds to status checks for its databases."""
 
     id: str
     heard_ms: int
     lost_ms: int | None = None
     connection: object = None
-    """The latest one."""
+    """The most recent connection of the process."""
     databases: frozenset[str] = frozenset()
     ask: Callable[[Held], None] | None = None
     consumers: list[Consumer] = field(default_factory=list)
@@ -72,16 +76,16 @@ class Process:
 
 @dataclass(slots=True)
 class Due:
-    """What the service has to do."""
+    """The work that the service must do after a scan."""
 
     charged: list[Fail] = field(default_factory=list)
-    """One operation for each message with which a process died."""
+    """One Fail operation for each message that a process was handling when it died."""
     undecided: list[Held] = field(default_factory=list)
-    """Transactions of which the coordinator has to be asked."""
+    """The held messages whose outcome must be queried from the coordinator."""
 
 
 class Feed:
-    """A group while it has consumers."""
+    """The delivery state of a consumer group, which exists while the group has consumers."""
 
     def __init__(self, topic: Topic, group: Group) -> None:
         self.topic = topic
@@ -90,34 +94,34 @@ class Feed:
         self.consumers: deque[Consumer] = deque()
         self.holders: dict[int, Consumer] = {}
         self._cursor = group.position
-        """Everything from here on was not looked at yet."""
+        """The first sequence number that has not been examined yet."""
         self._ready: deque[int] = deque()
         self._keys: dict[str, deque[int]] = {}
-        """Keys in use, and the messages that wait for each."""
+        """For each ordering key that is in use, the messages that are waiting for it."""
         self._later: list[tuple[int, int]] = []
-        """When to deliver which message again."""
+        """A heap of redeliveries, as pairs of due time and sequence number."""
         self._key_of: dict[int, str] = {}
-        """Of the message that uses a key."""
+        """The ordering key of each message that currently holds one."""
         for sequence in sorted(group.failed):
             if self._take_key(sequence, group.failed[sequence].message.key):
                 heappush(self._later, (group.failed[sequence].due_ms, sequence))
 
     @property
     def is_waiting(self) -> bool:
-        """For a time, or for a consumer to answer or to die."""
+        """True if a redelivery is scheduled or a consumer holds an unacknowledged message."""
         return bool(self._later or self.holders)
 
     def on_settled(self, sequence: int) -> None:
-        """Done, failed, or a dead letter."""
+        """Handles a message that was acknowledged, has failed, or has become a dead letter."""
         if (holder := self.holders.pop(sequence, None)) is not None:
             holder.has.pop(sequence, None)
         if (failed := self.group.failed.get(sequence)) is not None:
-            heappush(self._later, (failed.due_ms, sequence))  # its key stays in use
+            heappush(self._later, (failed.due_ms, sequence))  # The message keeps its ordering key.
         else:
             self._free_key(sequence)
 
     def give_back(self, consumer: Consumer) -> None:
-        """What it has goes to others."""
+        """Requeues a consumer's unacknowledged messages for other consumers."""
         for sequence in sorted(consumer.has, reverse=True):
             if self.holders.pop(sequence, None) is not None:
                 self._redeliver(sequence)
@@ -127,7 +131,7 @@ class Feed:
         self._ready.appendleft(sequence)
 
     def adopt(self, consumer: Consumer, sequence: int) -> None:
-        """A message that it got from another leader, or over another connection."""
+        """Assigns a consumer a message that it received from a previous leader or over an earlier connection."""
         message = self.message(sequence)
         if message is None or sequence in self.holders:
             return
@@ -136,13 +140,13 @@ class Feed:
         self._take_key(sequence, message.key)
 
     def message(self, sequence: int) -> Message | None:
-        """None if the group is done with it."""
+        """Returns a message, or None if the group no longer needs it."""
         if (failed := self.group.failed.get(sequence)) is not None:
             return failed.message
         return None if self.group.has_settled(sequence) else self.topic.messages.get(sequence)
 
     def deliver(self, unix_ms: int) -> None:
-        """As much as the consumers take, in turn."""
+        """Delivers as many messages as the consumers accept, in round-robin order."""
         while self._later and self._later[0][0] <= unix_ms:
             _, sequence = heappop(self._later)
             if sequence in self.group.failed and sequence not in self.holders:
@@ -152,7 +156,7 @@ class Feed:
             self.consumers.rotate(-1)
             while consumer.takes_more() and (batch := self._batch(consumer)):
                 consumer.send(self.generation, batch)
-        self.consumers.rotate(-1)  # the next message is for the next one
+        self.consumers.rotate(-1)  # The next round starts with a different consumer.
 
     def _batch(self, consumer: Consumer) -> list[tuple[Message, int]]:
         batch: list[tuple[Message, int]] = []
@@ -186,7 +190,7 @@ class Feed:
         return self._cursor - self.group.position < AHEAD_MAX and len(self.group.failed) < FAILED_MAX
 
     def _take_key(self, sequence: int, key: str) -> bool:
-        """False if it has to wait for another message with that key."""
+        """Acquires the ordering key for a message. Returns False if the message must wait for another one with that key."""
         if not key:
             return True
         if (waiting := self._keys.get(key)) is not None:
@@ -197,7 +201,7 @@ class Feed:
         return True
 
     def _free_key(self, sequence: int) -> None:
-        """For the next message that waits for it and is not done."""
+        """Passes a message's ordering key to the next waiting message that the group still needs."""
         key = self._key_of.pop(sequence, None)
         if key is None:
             return
@@ -213,26 +217,28 @@ class Feed:
 
 
 class Delivery:
-    """Of one node, for as long as it leads. A Listener of the machine."""
+    """Delivers messages for as long as this node is the leader. It is the state machine's Listener."""
 
     def __init__(self, machine: TopicsMachine, now_ms: int, on_work: Callable[[], None]) -> None:
         self.machine = machine
         self.processes: dict[str, Process] = {}
         self._on_work = on_work
-        """Called when there is something for `look` to do."""
+        """The callback that signals that `scan` has work to do."""
         self._feeds: dict[str, dict[str, Feed]] = {}
-        """By topic and group."""
+        """The feeds, by topic and group."""
         self._changed: dict[str, None] = {}
-        """Topics to be looked at."""
+        """The topics that need to be scanned."""
         self._began_ms = now_ms
         self._looked_ms = 0
-        """When everything was looked at."""
+        """The time of the last full scan."""
         self._charged: dict[tuple[Group, int], Fail] = {}
-        """By group and sequence number, until the log has it. The group may have no consumers by then."""
+        """The failures caused by dead processes that are not in the log yet, by group and sequence number. The group may have no consumers
+        left.
+        """
         self._asked: dict[str, tuple[int, int]] = {}
-        """By id: how often it was asked what became of a transaction, and when next."""
+        """The number of status checks so far and the time of the next one, by the id of the held messages."""
 
-    # What the machine tells while it applies commands
+    # Events from the state machine
 
     def on_published(self, topic: Topic) -> None:
         if topic.name in self._feeds:
@@ -255,13 +261,14 @@ class Delivery:
             if topic.groups.get(name) is group:
                 self._feeds[topic.name][name] = self._renewed(feed)
             else:
-                for consumer in list(feed.consumers):  # all at once: the first that comes again makes a new group of this name
+                # All consumers are removed together, because the first one to return creates a new group with this name.
+                for consumer in list(feed.consumers):
                     self._remove(self.processes[consumer.worker], consumer)
                     consumer.send(GONE, [])
             self._wake(topic.name)
 
     def _renewed(self, old: Feed) -> Feed:
-        """What consumers have, they keep, unless the group was replayed."""
+        """Rebuilds a feed. Consumers keep their unacknowledged messages unless the group was replayed."""
         feed = Feed(old.topic, old.group)
         feed.consumers = old.consumers
         for consumer in feed.consumers:
@@ -283,7 +290,7 @@ class Delivery:
     def on_process(
         self, id: str, now_ms: int, databases: frozenset[str] = frozenset(), ask: Callable[[Held], None] | None = None
     ) -> Process:
-        """It has connected, perhaps again."""
+        """Registers a process that has connected or reconnected."""
         process = self.processes.setdefault(id, Process(id, now_ms))
         process.heard_ms, process.lost_ms = now_ms, None
         if ask is not None:
@@ -294,7 +301,7 @@ class Delivery:
         return process
 
     def on_heard(self, id: str, now_ms: int) -> bool:
-        """The process lives. False if it is not known here, and should connect anew."""
+        """Records a heartbeat. Returns False if the process is unknown and must reconnect."""
         process = self.processes.get(id)
         if process is None or process.lost_ms is not None:
             return False
@@ -302,12 +309,12 @@ class Delivery:
         return True
 
     def on_lost(self, process: Process, now_ms: int) -> None:
-        """Its connection is closed. It may come back."""
+        """Records that the connection of a process has closed. The process may reconnect."""
         process.lost_ms = now_ms
         self._on_work()
 
     def on_consumer(self, process: Process, consumer: Consumer, had: Sequence[int], generation: int) -> None:
-        """`had`: what its program got over an earlier subscription and has not answered."""
+        """Adds a consumer. `had` lists the unacknowledged messages that it received over an earlier subscription."""
         topic = self.machine.topics[consumer.topic]
         group = topic.groups[consumer.group]
         feed = self._feeds.setdefault(topic.name, {}).get(consumer.group)
@@ -323,7 +330,7 @@ class Delivery:
         self._wake(topic.name)
 
     def on_left(self, process: Process, consumer: Consumer) -> None:
-        """It wants no more messages."""
+        """Removes a consumer that has unsubscribed."""
         if consumer in process.consumers:
             self._remove(process, consumer)
 
@@ -340,10 +347,10 @@ class Delivery:
                     del self._feeds[consumer.topic]
             self._wake(consumer.topic)
 
-    # What to do
+    # Scheduling
 
     def wait_ms(self) -> int | None:
-        """Until the next look, if nothing happens before; None if there is nothing to wait for."""
+        """Returns the time until the next scan if no event occurs first, or None if nothing is pending."""
         is_waiting = self.machine.held or self._charged or any(feed.is_waiting for feeds in self._feeds.values() for feed in feeds.values())
         return LOOK_MS if is_waiting or any(process.lost_ms is not None for process in self.processes.values()) else None
 
@@ -363,23 +370,29 @@ class Delivery:
         return due
 
     def _bury(self, process: Process) -> None:
-        """Its messages go to others. The one that each consumer got first is the one that it was probably at: if processes die of it, it
-        becomes a dead letter."""
+        """Removes a dead process and redelivers its messages.
+
+        Each consumer was probably handling its oldest message, so that message is charged with a failure. A message that keeps crashing its
+        consumers therefore becomes a dead letter.
+        """
         del self.processes[process.id]
         for consumer in list(process.consumers):
             feed = self._feeds[consumer.topic][consumer.group]
             first = next(iter(consumer.has), None)
             if first is not None:
-                del consumer.has[first], feed.holders[first]  # nobody gets it before the log has its failure
+                del consumer.has[first], feed.holders[first]  # It is not redelivered until its failure is in the log.
                 failed = feed.group.failed.get(first)
                 count = failed.failure_count if failed is not None else 0
-                failure = Failure(first, count, -1, "the process that had it is gone")
+                failure = Failure(first, count, -1, "the consumer's process died")
                 self._charged[feed.group, first] = Fail(consumer.topic, consumer.group, feed.generation, [failure])
             self._remove(process, consumer)
-            consumer.send(GONE, [])  # if it was only silent, it begins anew
+            consumer.send(GONE, [])  # A process that only missed its heartbeats will resubscribe.
 
     def _ask(self, now_ms: int, unix_ms: int) -> list[Held]:
-        """Those of which the coordinator knows the outcome; about the others a process is asked that has their database."""
+        """Sends the status checks that are due to processes that have the deciding database.
+
+        Returns the held messages that the coordinator decides, so that the caller can query it.
+        """
         held_by_id = self.machine.held
         self._asked = {id: asked for id, asked in self._asked.items() if id in held_by_id}
         undecided: list[Held] = []
@@ -401,10 +414,10 @@ class Delivery:
         return undecided
 
     def _is_left(self, held: Held, now_ms: int, unix_ms: int) -> bool:
-        """Whether its process will probably not tell the decision."""
+        """Returns True if the sending process is unlikely to report the decision."""
         if held.due_ms <= unix_ms:
             return True
-        if not held.decider:  # to ask the coordinator does no harm
+        if not held.decider:  # Querying the coordinator has no side effects.
             return unix_ms - held.held_ms >= LEFT_MS
         had_time = now_ms - self._began_ms >= SILENT_MS and unix_ms - held.held_ms >= LEFT_MS
         return had_time and held.worker not in self.processes

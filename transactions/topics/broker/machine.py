@@ -1,15 +1,18 @@
-"""Topics: a state machine on a replicated log.
+"""The replicated state machine of topics.
 
-The safeguards, each with the method that holds it. A test removes each one and finds what goes wrong:
-- the messages of a transaction are invisible until it is committed (`_hide`);
-- a transaction's messages are published or dropped once, by the first decision that comes (`_earlier_decision`);
-- a message with the same id is published once (`_is_duplicate`);
-- what a group has not consumed is kept (`Topic._is_unconsumed`), and a group that joins again keeps its position (`_is_new_group`);
-- in delivery.py, the messages of a consumer that is gone go to others (`Feed._redeliver`), and those with the same key come one after the
-  other (`Feed._take_key`).
+These are the safeguards and the methods that enforce them. For each one, a test removes it and checks that something breaks.
 
-A command is the time at which the leader took it in, and a msgpack array of operations: see topics/operations.py.
-Deliveries are not in the log: the leader makes them (delivery.py), and what becomes of them comes back as operations.
+- The messages of a transaction are invisible until it commits (`_hide`).
+- The messages of a transaction are published or dropped once, by the first decision to arrive (`_earlier_decision`).
+- A message with a given id is published only once (`_is_duplicate`).
+- A message is retained until every group has consumed it (`Topic._is_unconsumed`).
+- A group that rejoins keeps its position (`_is_new_group`).
+- In delivery.py, the messages of a dead consumer are redelivered to others (`Feed._redeliver`).
+- In delivery.py, messages with the same key are delivered one at a time (`Feed._take_key`).
+
+A command consists of the time at which the leader accepted it and a msgpack array of operations. See topics/operations.py.
+
+Deliveries are not logged. The leader makes them (delivery.py), and their results come back as operations.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -41,25 +44,25 @@ from quorate.transactions.topics.operations import ADDING, AlreadyDecided, AnyOp
 from quorate.transactions.topics.records import BODY_BYTES_MAX, Failure, GroupState, Held, NewMessage, TopicState, Waiting, gid_of
 
 BYTES_MAX = 256 << 20
-"""In memory on every node, for all topics: messages, those that wait for their transaction, and dead letters."""
+"""The memory limit for all topics on each node. It covers published messages, held messages and dead letters."""
 HELD_MAX = 100_000
-"""Transactions whose messages wait for their decision."""
+"""The maximum number of transactions whose messages are waiting for a decision."""
 HELD_ROWS_MAX = 1_000
-"""Messages of one transaction."""
+"""The maximum number of messages in one transaction."""
 LASTS_MS_MAX = 40 * 24 * 3_600_000
-"""Longer than any transaction."""
+"""The maximum delay before the first status check, which is longer than any transaction can last."""
 TOPICS_MAX, GROUPS_MAX = 1_000, 100
-"""Groups of one topic."""
+"""The maximum number of topics, and of consumer groups per topic."""
 NAME_LENGTH_MAX = 100
 IDS_MS, IDS_MAX = 3_600_000, 200_000
-"""How long the id of a message is remembered, and how many are at most: some 40 MB."""
+"""How long message ids are retained for deduplication, and their maximum number, at which they take about 40 MB."""
 TRIMMED_MAX = 4
-"""Old messages that one new message removes: so their number falls again, without a step that takes long."""
+"""The maximum number of old messages that one new message evicts. This shrinks a topic gradually, without any long step."""
 TRIMMED_AT_ONCE_MAX = 20_000
-"""Messages of one topic that one command drops for the storage quota."""
+"""The maximum number of messages per topic that one command drops to meet the storage quota."""
 LISTED_MAX = 1_000
 DEAD_LISTED_MAX = 500
-"""Dead letters in one result, which has their bodies."""
+"""The maximum number of dead letters in one result, which includes their bodies."""
 
 _OPERATIONS: Mapping[int, type[AnyOperation]] = by_tag(AnyOperation)
 _QUERIES: Mapping[int, type[AnyQuery]] = by_tag(AnyQuery)
@@ -68,35 +71,35 @@ _read_failure = row_reader(Failure)
 
 
 class Listener(Protocol):
-    """The leader, which delivers messages: it is told what changes while commands are applied."""
+    """Receives notifications of changes while commands are applied. The leader uses them to deliver messages."""
 
     def on_published(self, topic: Topic) -> None: ...
 
     def on_settled(self, topic: Topic, group: Group, sequences: Sequence[int]) -> None:
-        """Done, failed or dropped."""
+        """Called for messages that were acknowledged, have failed or were dropped."""
 
     def on_reset(self, topic: Topic, group: Group) -> None:
-        """Look at the whole group anew."""
+        """Called when the delivery state of a whole group must be rebuilt."""
 
     def on_held(self) -> None: ...
 
 
 class TopicsMachine(StateMachine):
-    """Topics by name, and the messages that wait for their transactions."""
+    """The topics, and the half messages that are waiting for their transactions."""
 
     def __init__(self) -> None:
         self.topics: dict[str, Topic] = {}
         self.held: dict[str, Held] = {}
-        """By id."""
+        """The messages of undecided transactions, by id."""
         self.outcomes = Outcomes()
-        """Of transactions whose messages were published or dropped."""
+        """The outcomes of the transactions whose messages were published or dropped."""
         self.ids: dict[tuple[str, str], int] = {}
-        """Topic and id of messages, and when they were published."""
+        """The publication time of each recent message, by topic and message id."""
         self.bytes = 0
         self.listener: Listener | None = None
-        """Set by the leader."""
+        """The listener, which is set only on the leader."""
         self.published_count = 0
-        """Since this replica started."""
+        """The number of messages published since this replica started."""
 
     # Commands
 
@@ -115,12 +118,16 @@ class TopicsMachine(StateMachine):
             return True
 
     def memory_use(self) -> MemoryUse:
-        """Outcomes and message ids are left out: their number is bounded, and nobody can delete them to get back under the quota."""
+        """Returns the memory in use. Outcomes and message ids are excluded, because they are bounded and users cannot delete them to free
+        space.
+        """
         consumed = sum(topic.consumed_bytes for topic in self.topics.values())
         return MemoryUse(self.bytes - consumed, consumed)
 
     def trimming(self, keep_bytes: int) -> list[Keep]:
-        """Returns operations that drop the oldest consumed messages, the same fraction of each topic, and leave its retention as it is."""
+        """Returns operations that drop the same fraction of each topic's oldest consumed messages, without changing its
+        retention settings.
+        """
         consumed = self.memory_use().history_bytes
         changes: list[Keep] = []
         for topic in self.topics.values() if consumed > keep_bytes else ():
@@ -176,11 +183,14 @@ class TopicsMachine(StateMachine):
     def _hold(self, now_ms: int, operation: operations.Hold) -> Done | AlreadyDecided:
         _check_id(operation.id)
         if operation.id in self.held:
-            return Done()  # a repetition
+            return Done()  # The operation is a retry.
         if (state := self.outcomes.get(operation.id)) is not None:
             return AlreadyDecided(state)
         if len(self.held) >= HELD_MAX:
-            raise Refusal(f"messages of {HELD_MAX} transactions wait for their decision; `quorate transactions messages` shows for whom")
+            raise Refusal(
+                f"the limit of {HELD_MAX} undecided transactions with messages has been reached; `quorate transactions messages` "
+                "shows what they are waiting for"
+            )
         due_ms = now_ms + min(max(0, operation.lasts_ms), LASTS_MS_MAX)
         self._hide(Held(operation.id, operation.worker, operation.decider, now_ms, due_ms, self._checked_messages(operation.messages)))
         if self.listener is not None:
@@ -192,7 +202,9 @@ class TopicsMachine(StateMachine):
         self.bytes += sum(map(cost, held.messages))
 
     def _decide(self, now_ms: int, operation: operations.Decide) -> Decision | Unknown:
-        """The first decision counts. One to drop messages that are not here yet is remembered, so that they are refused when they come."""
+        """Applies the first decision for a transaction. A rollback that precedes its messages is remembered, so that they are refused
+        later.
+        """
         if (state := self._earlier_decision(operation.id)) is not None:
             return Decision(state)
         held = self.held.pop(operation.id, None)
@@ -221,7 +233,7 @@ class TopicsMachine(StateMachine):
         return Decision(COMMITTED)
 
     def _publish(self, now_ms: int, messages: Iterable[NewMessage]) -> None:
-        """Makes messages visible. They were checked before, so this cannot fail."""
+        """Makes messages visible. They have already been validated, so this cannot fail."""
         for name, id, key, body in messages:
             if self._is_duplicate(name, id):
                 continue
@@ -240,7 +252,7 @@ class TopicsMachine(StateMachine):
         return (topic, id) in self.ids
 
     def _forget_ids(self, now_ms: int) -> None:
-        """Forgets up to two old ids for each publication, so that their number falls again after a busy hour."""
+        """Evicts up to two old ids for each publication, so that the table shrinks after a busy hour."""
         expired: list[tuple[str, str]] = []
         for known, published_ms in self.ids.items():
             if len(expired) == 2 or (len(self.ids) - len(expired) <= IDS_MAX and published_ms > now_ms - IDS_MS):
@@ -258,7 +270,7 @@ class TopicsMachine(StateMachine):
         topic = self.topics.setdefault(operation.topic, Topic(operation.topic))
         if self._is_new_group(topic, operation.group):
             if len(topic.groups) >= GROUPS_MAX:
-                raise Refusal(f"topic {topic.name!r} has {GROUPS_MAX} groups, the most there may be")
+                raise Refusal(f"topic {topic.name!r} has reached the limit of {GROUPS_MAX} groups")
             topic.groups[operation.group] = Group(topic.first)
         return Position(topic.groups[operation.group].position)
 
@@ -313,13 +325,13 @@ class TopicsMachine(StateMachine):
             self._reset(topic, group)
         elif (found := self.topics.get(operation.topic)) is not None:
             if found.groups:
-                raise Refusal(f"topic {found.name!r} has groups: {', '.join(found.groups)}; remove these first")
+                raise Refusal(f"topic {found.name!r} still has groups: {', '.join(found.groups)}; remove them first")
             self.bytes -= self.topics.pop(found.name).bytes
         return Done()
 
     def _keep(self, now_ms: int, operation: Keep) -> Done:
         if min(operation.kept_ms, operation.kept_count, operation.kept_bytes) < 0:
-            raise Refusal("what is kept is not less than nothing")
+            raise Refusal("retention limits must not be negative")
         topic = self._topic(operation.topic)
         topic.kept_ms, topic.kept_count, topic.kept_bytes = operation.kept_ms, operation.kept_count, operation.kept_bytes
         self.bytes -= topic.trim(now_ms, LISTED_MAX)
@@ -334,27 +346,27 @@ class TopicsMachine(StateMachine):
     def _topic(self, name: str) -> Topic:
         topic = self.topics.get(name)
         if topic is None:
-            raise Refusal(f"there is no topic {name!r:.110}; `quorate transactions messages` lists them")
+            raise Refusal(f"topic {name!r:.110} does not exist; `quorate transactions messages` lists the topics")
         return topic
 
     def _group(self, name: str, group_name: str) -> tuple[Topic, Group]:
         topic = self._topic(name)
         group = topic.groups.get(group_name)
         if group is None:
-            raise Refusal(f"topic {name!r} has no group {group_name!r:.110}; there are: {', '.join(topic.groups) or 'none'}")
+            raise Refusal(f"topic {name!r} has no group {group_name!r:.110}; its groups are: {', '.join(topic.groups) or 'none'}")
         return topic, group
 
     def _checked_messages(self, rows: Sequence[Item[NewMessage]]) -> tuple[NewMessage, ...]:
-        """Checks all messages before any is stored, so that an operation stores all or none."""
+        """Validates all messages before any is stored, so that an operation stores either all of them or none."""
         if len(rows) > HELD_ROWS_MAX:
-            raise Refusal(f"more than {HELD_ROWS_MAX} messages at once; send them in parts")
+            raise Refusal(f"at most {HELD_ROWS_MAX} messages can be sent at once; send them in smaller batches")
         messages, size = [], 0
         for row in rows:
             message = _read_message(row)
             _check_name(message.topic, "topic")
             _check_name(message.id, "id")
             if len(message.body) > BODY_BYTES_MAX or len(message.key) > BODY_BYTES_MAX:
-                raise Refusal(f"a message of {len(message.body)} bytes; at most {BODY_BYTES_MAX}. Store the data, and send its key")
+                raise Refusal(f"a message must be at most {BODY_BYTES_MAX} bytes, got {len(message.body)}; store the data and send its key")
             messages.append(message)
             size += cost(message)
         if self.bytes + size > BYTES_MAX:
@@ -365,16 +377,19 @@ class TopicsMachine(StateMachine):
 
     def _check_topics(self, names: set[str]) -> None:
         if len(self.topics) + len(names.difference(self.topics)) > TOPICS_MAX:
-            raise Refusal(f"there are {TOPICS_MAX} topics, the most there may be")
+            raise Refusal(f"the limit of {TOPICS_MAX} topics has been reached")
 
     def _full(self, named: set[str]) -> str:
-        """Names the largest topic only if the request has named it: the sender may have no right to know of others."""
+        """Returns the error message for full topics.
+
+        It names the largest topic only if the request refers to that topic, because the sender may not be permitted to know about others.
+        """
         topic = max(self.topics.values(), key=lambda topic: topic.bytes)
         if topic.name not in named:
-            return f"the topics are full, with {BYTES_MAX >> 20} MiB; `quorate transactions messages` shows the largest. Nothing was sent"
+            return f"the topics are full ({BYTES_MAX >> 20} MiB), so nothing was sent; `quorate transactions messages` shows the largest"
         slowest = min(topic.groups.items(), key=lambda item: item[1].position, default=None)
-        why = f"waits for group {slowest[0]!r}" if slowest is not None else "has no group that consumes it"
-        return f"the topics are full, with {BYTES_MAX >> 20} MiB: most is in {topic.name!r}, which {why}. Nothing was sent"
+        why = f"is waiting for group {slowest[0]!r}" if slowest is not None else "has no consumer group"
+        return f"the topics are full ({BYTES_MAX >> 20} MiB), so nothing was sent; the largest is {topic.name!r}, which {why}"
 
     # Queries
 
@@ -430,9 +445,9 @@ def _summary(topic: Topic) -> TopicState:
 
 def _check_id(id: str) -> None:
     if not is_gid(gid_of(id)) or len(id) > NAME_LENGTH_MAX:
-        raise Refusal(f"not the id of a transaction: {id!r:.110}")
+        raise Refusal(f"invalid transaction id: {id!r:.110}")
 
 
 def _check_name(name: str, what: str) -> None:
     if not 1 <= len(name) <= NAME_LENGTH_MAX:
-        raise Refusal(f"{what}: 1 to {NAME_LENGTH_MAX} characters, not {name!r:.110}")
+        raise Refusal(f"{what} must be 1 to {NAME_LENGTH_MAX} characters long, got {name!r:.110}")

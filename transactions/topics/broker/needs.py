@@ -1,5 +1,8 @@
-"""The rights that operations on topics need. The name of a topic is a key of the group `_topics`: to send is to write it, to consume is to
-read it. What is not recognised needs all rights to the group."""
+"""The permissions that operations on topics require.
+
+The name of a topic is treated as a key in the group `_topics`. Sending requires write permission on that key, and consuming requires read
+permission. An unrecognized operation requires read and write permission on the whole group.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -53,4 +56,4 @@ def _of_operation(operation: object) -> Iterator[Permission]:
             yield of_topic(Verb.READ, topic)
             yield of_topic(Verb.WRITE, topic)
         case _:
-            raise ValueError("no operation")
+            raise ValueError("unknown operation")

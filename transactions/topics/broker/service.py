@@ -1,7 +1,7 @@
-"""Topics at a node: what clients write, and the work of the leader.
+"""The topics service on a node: handles client requests and runs the leader's background work.
 
-A process that consumes, or that has databases whose transactions send messages, keeps a subscription to the leader. Over it come messages,
-and questions about transactions that nobody has decided.
+A process keeps a subscription to the leader if it consumes messages or has databases whose transactions send messages. The subscription
+carries messages, and status checks for undecided transactions.
 """
 
 import asyncio
@@ -39,23 +39,23 @@ if TYPE_CHECKING:
 GROUP = TOPICS
 CALL_S = 5.0
 WINDOW_MAX = 10_000
-"""Messages that a consumer may have and not have answered."""
+"""The upper limit for a consumer's window of unacknowledged messages."""
 SHOWN_MAX = 200
-"""Topics of which the metrics tell."""
+"""The maximum number of topics for which metrics are reported."""
 GAUGES = {
-    "quorate_topics_bytes": "memory that all topics take, of 256 MiB",
-    "quorate_topics_held_transactions": "transactions whose messages wait for the decision",
-    "quorate_topics_oldest_held_seconds": "age of the oldest messages that wait for the decision of their transaction",
-    "quorate_topics_messages": "messages that are kept, by topic",
-    "quorate_topics_backlog": "messages that a group has not done",
-    "quorate_topics_dead_letters": "messages that a group could not consume, and that wait for an operator",
+    "quorate_topics_bytes": "memory used by all topics; the limit is 256 MiB",
+    "quorate_topics_held_transactions": "undecided transactions whose messages are held",
+    "quorate_topics_oldest_held_seconds": "age of the oldest messages that are held for an undecided transaction",
+    "quorate_topics_messages": "retained messages, by topic",
+    "quorate_topics_backlog": "messages that a consumer group has not acknowledged",
+    "quorate_topics_dead_letters": "messages that a consumer group failed to handle and that need an operator's attention",
 }
 PUBLISHED = "quorate_topics_published"
 PUBLISHED_HELP = "messages published since this node started"
 
 
 class TopicsService(Service):
-    """Hosted by every node, in a group of its own."""
+    """The message broker, which every node hosts in a dedicated group."""
 
     name = "topics"
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
@@ -67,7 +67,7 @@ class TopicsService(Service):
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
         self._delivery: Delivery | None = None
-        """While this node leads."""
+        """The delivery state, which exists only while this node is the leader."""
         self._subscriptions: dict[tuple[ServerConnection, int], tuple[Process, Consumer | None]] = {}
 
     def methods(self) -> Mapping[str, Method]:
@@ -90,10 +90,10 @@ class TopicsService(Service):
             if replica.group == GROUP and isinstance(replica.machine, TopicsMachine):
                 yield from _samples(replica.machine, self.node.unix_ms())
 
-    # What clients call
+    # Client requests
 
     def _write(self, connection: ServerConnection, id: int, command: bytes) -> None:
-        """Replicate operations; their answers come behind the status byte of a command outside any session."""
+        """Replicates operations. The response is the status byte of a sessionless command, followed by their results."""
         self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
 
     def _consume(
@@ -109,7 +109,7 @@ class TopicsService(Service):
         generation: int,
         had: bytes,
     ) -> None:
-        """Messages come as notifications."""
+        """Subscribes a consumer, which then receives messages as notifications."""
         delivery = self._leading()
         if topic not in delivery.machine.topics or group not in delivery.machine.topics[topic].groups:
             raise BadRequest(f"topic {topic!r:.110} has no group {group!r:.110}; join it first")
@@ -124,7 +124,7 @@ class TopicsService(Service):
         delivery.on_consumer(process, consumer, unpackb(had), generation)
 
     def _answer(self, connection: ServerConnection, id: int, number: int, worker: str, databases: list[str]) -> None:
-        """A process offers to tell what became of transactions in its databases: questions come as notifications."""
+        """Subscribes a process to status checks for its databases, which it then receives as notifications."""
 
         def ask(held: Held) -> None:
             connection.notify("topics_answer", [number, held.id, held.decider])
@@ -136,7 +136,7 @@ class TopicsService(Service):
     def _keep(self, connection: ServerConnection, number: int, process: Process, consumer: Consumer | None) -> None:
         self._subscriptions[connection, number] = process, consumer
         if process.connection is connection:
-            return  # a program that begins a loop again and again leaves nothing behind
+            return  # The close callback is registered only once, so repeated subscriptions do not leak memory.
         process.connection = connection
 
         def on_lost() -> None:
@@ -157,7 +157,7 @@ class TopicsService(Service):
         connection.reply(id, self._leading().on_heard(worker, self.node.clock.now_ms()))
 
     def _databases(self, connection: ServerConnection, id: int) -> None:
-        """For people: about which somebody can be asked."""
+        """Responds with the databases for which a connected process can handle status checks, for display to operators."""
         connected = [process for process in self._leading().processes.values() if process.lost_ms is None]
         connection.reply(id, sorted({identity for process in connected for identity in process.databases}))
 
@@ -165,11 +165,11 @@ class TopicsService(Service):
         if self._delivery is None:
             replica = self.node.replica(GROUP)
             if replica.is_leader:
-                raise Unavailable(f"{self.node.name} leads the topics since just now; ask again")
+                raise Unavailable(f"{self.node.name} has only just become the leader of the topics; retry the request")
             raise replica.not_leader()
         return self._delivery
 
-    # What the leader does
+    # The leader's background work
 
     async def lead(self, replica: "Replica") -> None:
         machine = replica.machine
@@ -183,7 +183,8 @@ class TopicsService(Service):
                 work.clear()
                 due = delivery.look(self.node.clock.now_ms(), self.node.unix_ms())
                 await self._propose(replica, due.charged)
-                if due.undecided and (deciding is None or deciding.done()):  # beside: while the coordinator has no leader, messages go on
+                # This runs in a separate task, so that delivery continues while the coordinator has no leader.
+                if due.undecided and (deciding is None or deciding.done()):
                     deciding = asyncio.create_task(self._decide(replica, due.undecided))
                 wait_ms = delivery.wait_ms()
                 await wait_until_set(work, None if wait_ms is None else wait_ms / 1000)
@@ -196,7 +197,7 @@ class TopicsService(Service):
 
     async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
         assert isinstance(replica.machine, TopicsMachine), replica.machine
-        # The operations repeat each topic's retention, so they would undo a change of it that is proposed and not yet applied.
+        # The operations restate each topic's retention settings, so they would undo a change that is proposed but not yet applied.
         async for _ in replica.changes():
             if not replica.applier.waiting:
                 break
@@ -205,16 +206,18 @@ class TopicsService(Service):
 
     async def _propose(self, replica: "Replica", operations: Sequence[AnyOperation]) -> None:
         if operations:
-            with suppress(QuorateError):  # they are due again at the next look, here or at the next leader
+            with suppress(QuorateError):  # They are due again at the next scan, on this leader or the next one.
                 await replica.propose(stamped(self.node.unix_ms(), packb([each.row for each in operations])), timeout=CALL_S)
 
     async def _decide(self, replica: "Replica", undecided: list[Held]) -> None:
         await self._propose(replica, await self._decisions(undecided))
 
     async def _decisions(self, undecided: list[Held]) -> list[Decide]:
-        """What the coordinator's log says of them. What it has never heard of, its leader rolls back: see groups.roll_back_unknown."""
+        """Returns the coordinator's decisions for held messages. `groups.roll_back_unknown` rolls back the transactions that it does not
+        know.
+        """
         found = []
-        with suppress(QuorateError):  # they are asked about again
+        with suppress(QuorateError):  # The queries are retried later.
             for held in undecided:
                 query = GetOutcome(gid_of(held.id))
                 result = query.result(unpackb(await self.node.replica(COORDINATOR).query(packb(query.row), timeout=CALL_S)))
@@ -224,7 +227,7 @@ class TopicsService(Service):
 
 
 def _samples(machine: TopicsMachine, unix_ms: int) -> Iterator[Sample]:
-    """Every node has the same metrics, except for its own count of published messages."""
+    """Yields the metrics, which are the same on every node except for the node's own count of published messages."""
     yield _gauge("bytes", machine.bytes)
     yield _gauge("held_transactions", len(machine.held))
     oldest = next(iter(machine.held.values()), None)

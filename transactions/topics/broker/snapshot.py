@@ -1,4 +1,4 @@
-"""The snapshot of topics: a stream of msgpack values, in which each header says how many rows follow it."""
+"""The snapshot format of topics: a stream of msgpack values in which each header gives the number of rows that follow it."""
 
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
@@ -12,12 +12,12 @@ from quorate.transactions.topics.broker.topic import Group, Topic, cost
 from quorate.transactions.topics.records import Failed, Held, Message, NewMessage
 
 SLICE_ITEMS, SLICE_BYTES = 500, 65_536
-"""Rows that one step of a snapshot writes or reads, and about how many bytes it writes."""
+"""The maximum number of rows that one step of a snapshot writes or reads, and the approximate number of bytes that it writes."""
 SNAPSHOT_VERSION = 1
 
 
 class Header(NamedTuple):
-    """The first value. The topics, the held messages, the outcomes and the message ids follow."""
+    """The first value of a snapshot. The topics, the held messages, the outcomes and the message ids follow."""
 
     version: int
     topic_count: int
@@ -75,11 +75,11 @@ class Snapshot(NamedTuple):
 
 
 def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int]]:
-    """Reads a snapshot in steps. Returns it, and the memory that its messages take."""
+    """Reads a snapshot in steps, and returns it together with the memory that its messages use."""
     stream = snapshot_values(chunks, "topics")
     header = Header(*next(stream))
     if header.version != SNAPSHOT_VERSION:
-        raise ValueError(f"a snapshot of topics in format {header.version}; this release reads {SNAPSHOT_VERSION}")
+        raise ValueError(f"cannot read a topics snapshot in format {header.version}; this release reads format {SNAPSHOT_VERSION}")
     topics, held, size = {}, {}, 0
     for _ in range(header.topic_count):
         start = TopicHeader(*next(stream))
@@ -109,7 +109,7 @@ def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int
 
 
 def _sliced(rows: Iterable[object]) -> Iterator[bytes]:
-    """One after the other, for `_rows`."""
+    """Yields the rows as concatenated msgpack values, in slices that `_rows` reads back."""
     some, size = [], 0
     for row in rows:
         packed: bytes = packb(row)

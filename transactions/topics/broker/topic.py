@@ -1,7 +1,9 @@
-"""One topic, and the groups that consume it.
+"""One topic and its consumer groups.
 
-The rules: a group's position only moves forward, unless an operator replays; what a group has not done stays until it has, as a message of
-the topic, or in the group as one to be delivered again, or as a dead letter.
+Invariants:
+
+- A group's position only moves forward, unless an operator replays messages.
+- A message is retained until the group has acknowledged it: in the topic, as a pending redelivery, or as a dead letter.
 """
 
 from bisect import bisect_left
@@ -12,35 +14,35 @@ from quorate.backoff import Backoff
 from quorate.transactions.topics.records import FAILURES_MAX, Failed, Failure, Message, NewMessage
 
 MESSAGE_BYTES = 500
-"""What a message takes in memory beside its texts and its body."""
+"""The memory overhead of a message, excluding its id, key and body."""
 KEPT_MS, KEPT_COUNT, KEPT_BYTES = 24 * 3_600_000, 100_000, 32 << 20
-"""Of what every group is done with, for replays: a day's, as long as the topic holds no more than this."""
+"""The default retention of consumed messages, for replays: one day, as long as the topic stays within this count and size."""
 REDELIVERY_BACKOFF_MS = Backoff(500, 300_000)
-"""The delays between the deliveries of a message that fails. They are part of the replicated state, so all nodes must agree on them."""
+"""The backoff between deliveries of a failing message. It affects the replicated state, so it must be the same on all nodes."""
 DEAD_MAX = 10_000
-"""Dead letters of a group. With more, messages go on being delivered every five minutes."""
+"""The maximum number of dead letters per group. At this limit, failing messages keep being redelivered every five minutes."""
 ERROR_LENGTH_MAX = 500
 
 
 def cost(message: Message | NewMessage) -> int:
-    """In memory, about."""
+    """Returns the approximate memory that a message uses."""
     return MESSAGE_BYTES + len(message.id) + len(message.key) + len(message.body)
 
 
 class Group:
-    """Consumers that share the messages of a topic: each message is for one of them."""
+    """A consumer group. Each message of the topic is delivered to one of its consumers."""
 
     __slots__ = ("dead", "failed", "generation", "position", "settled")
 
     def __init__(self, position: int, generation: int = 0) -> None:
         self.position = position
-        """Every message before it is done, or in `failed` or `dead`."""
+        """The sequence number before which every message is settled: acknowledged, or moved to `failed` or `dead`."""
         self.settled: set[int] = set()
-        """The same of single ones after it."""
+        """The settled messages after `position`."""
         self.failed: dict[int, Failed] = {}
         self.dead: dict[int, Failed] = {}
         self.generation = generation
-        """Rises with each replay: what consumers say of deliveries before it does not count."""
+        """A counter that each replay increments. Acknowledgements and failures from an earlier generation are ignored."""
 
     def copy(self) -> "Group":
         other = Group(self.position, self.generation)
@@ -49,11 +51,11 @@ class Group:
 
     @property
     def letter_bytes(self) -> int:
-        """The memory that its failed messages and dead letters take."""
+        """The memory that the group's failed messages and dead letters use."""
         return sum(cost(letter.message) for letters in (self.failed, self.dead) for letter in letters.values())
 
     def backlog(self, next: int) -> int:
-        """What it has not done of the messages before `next`."""
+        """Returns the number of messages before `next` that the group has not acknowledged, excluding dead letters."""
         return next - self.position - len(self.settled) + len(self.failed)
 
     def has_settled(self, sequence: int) -> bool:
@@ -70,7 +72,7 @@ class Group:
             self.position += 1
 
     def done(self, sequence: int) -> int:
-        """The memory that it frees. Also of a message that has failed meanwhile."""
+        """Acknowledges a message, even one that has failed in the meantime, and returns the memory that this frees."""
         left = self.failed.pop(sequence, None) or self.dead.pop(sequence, None)
         if left is not None:
             return cost(left.message)
@@ -79,27 +81,27 @@ class Group:
 
 
 class Topic:
-    """Its messages have sequence numbers without gaps."""
+    """A topic, whose messages have consecutive sequence numbers."""
 
     def __init__(self, name: str, first: int = 1) -> None:
         self.name = name
         self.messages: dict[int, Message] = {}
         self.first = first
-        """The oldest that is kept, if there is one."""
+        """The sequence number of the oldest retained message, if there is one."""
         self.next = first
-        """The sequence number of the next one."""
+        """The sequence number of the next message."""
         self.bytes = 0
         self.groups: dict[str, Group] = {}
         self.kept_ms, self.kept_count, self.kept_bytes = KEPT_MS, KEPT_COUNT, KEPT_BYTES
 
     @property
     def consumed_count(self) -> int:
-        """The number of old messages that every group is done with. They are kept only for replays."""
+        """The number of old messages that every group has consumed. They are retained only for replays."""
         return min((group.position for group in self.groups.values()), default=self.first) - self.first
 
     @property
     def consumed_bytes(self) -> int:
-        """The memory of the consumed messages, estimated from the average size."""
+        """The memory that the consumed messages use, estimated from the average message size."""
         return self.bytes * self.consumed_count // max(1, len(self.messages))
 
     def copy(self) -> "Topic":
@@ -108,7 +110,7 @@ class Topic:
         return other
 
     def publish(self, now_ms: int, id: str, key: str, body: bytes) -> int:
-        """The memory that it takes."""
+        """Appends a message, and returns the memory that it uses."""
         message = self.messages[self.next] = Message(self.next, now_ms, id, key, body)
         self.next += 1
         size = cost(message)
@@ -116,7 +118,10 @@ class Topic:
         return size
 
     def trim(self, now_ms: int, count_max: int) -> int:
-        """Remove up to `count_max` old messages; the memory that it frees. What no group has asked for yet is kept for its time."""
+        """Removes up to `count_max` old messages, and returns the memory that this frees.
+
+        In a topic without groups, messages are removed only when their retention period has passed.
+        """
         freed, end = 0, self.first + count_max
         while self.first < end:
             oldest = self.messages.get(self.first)
@@ -137,7 +142,7 @@ class Topic:
         return any(group.position <= sequence for group in self.groups.values())
 
     def fail(self, now_ms: int, group: Group, failure: Failure) -> int:
-        """Records a delivery that did not succeed, and returns the memory that this takes."""
+        """Records a failed delivery, and returns the additional memory that this uses."""
         sequence, before, delay_ms, error = failure
         known = group.failed.get(sequence)
         if known is None and group.has_settled(sequence):
@@ -158,24 +163,27 @@ class Topic:
         return cost(message)
 
     def replay(self, group: Group, sequence: int) -> int:
-        """From this message on; the memory that it frees."""
+        """Moves the group's position to `sequence`, and returns the memory that this frees."""
         group.position = min(max(sequence, self.first), self.next)
         group.settled.clear()
         group.generation += 1
         return sum(_removed(letters, [each for each in letters if each >= group.position]) for letters in (group.failed, group.dead))
 
     def revive(self, now_ms: int, group: Group, sequences: Iterable[int]) -> int:
-        """How many dead letters are delivered again, with as many attempts as at first."""
+        """Schedules dead letters for redelivery with a reset failure count, and returns their number."""
         found = [group.dead.pop(sequence) for sequence in list(sequences) or list(group.dead) if sequence in group.dead]
         group.failed.update((letter.message.sequence, letter._replace(failure_count=0, due_ms=now_ms)) for letter in found)
         return len(found)
 
     def drop(self, group: Group, sequences: Iterable[int]) -> int:
-        """The memory that is freed."""
+        """Deletes dead letters, and returns the memory that this frees."""
         return _removed(group.dead, [sequence for sequence in list(sequences) or list(group.dead) if sequence in group.dead])
 
     def find(self, published_ms: int) -> int:
-        """The first message of that time or later. Times rise with sequence numbers, but for a change of leader."""
+        """Returns the sequence number of the first message that was published at or after the given time.
+
+        Publication times increase with sequence numbers, except possibly across a leader change.
+        """
         return self.first + bisect_left(range(self.first, self.next), published_ms, key=lambda each: self.messages[each].published_ms)
 
 

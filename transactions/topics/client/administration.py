@@ -1,4 +1,4 @@
-"""Topics as their operators use them: what waits for whom, and the few things that people may do about it."""
+"""The operator's client of topics: reports backlogs, and manages dead letters, replays and retention."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -11,30 +11,30 @@ from quorate.transactions.topics.records import Failed, TopicState, Waiting
 
 LISTED_MAX = 1_000
 DEAD_MAX = 100
-"""Dead letters of one answer, with their bodies."""
+"""The maximum number of dead letters in one response, which includes their bodies."""
 
 
 class Survey(NamedTuple):
     topics: list[TopicState]
     held_count: int
     held: list[Waiting]
-    """The oldest."""
+    """The oldest transactions whose messages are held."""
     size: int
     databases: list[str]
-    """Identities of those of which a connected process can tell what became of their transactions."""
+    """The identities of the databases for which a connected process can handle status checks."""
 
     def why(self, waiting: Waiting) -> str:
-        """What has to happen before the messages are published or dropped."""
+        """Describes what the held messages are waiting for."""
         if not waiting.decider:
-            return "the decision of the coordinator"
+            return "the coordinator's decision"
         name = waiting.decider.partition(":")[0]
         if waiting.decider in self.databases:
             return f"database {name}"
-        return f"a process that declares database {name}: none is connected"
+        return f"a process that declares database {name} (none is connected)"
 
 
 class TopicsAdministration(Topics):
-    """Beside what every program may do."""
+    """Extends the client of topics with administrative operations."""
 
     async def survey(self, *, limit: int = LISTED_MAX) -> Survey:
         found = await self._ask(operations.GetOverview(limit))
@@ -43,31 +43,36 @@ class TopicsAdministration(Topics):
         return Survey(found.topics, found.held_count, found.held, found.size, databases)
 
     async def dead_letters(self, topic: str, group: str, *, after: int = 0, limit: int = DEAD_MAX) -> list[Failed]:
-        """The first ones after a sequence number."""
+        """Returns the first dead letters after the sequence number `after`."""
         return (await self._ask(operations.ListDead(topic, group, after, limit))).letters
 
     async def resolve(self, id: str, *, publish: bool) -> bool:
-        """Publish or drop messages whose transaction nobody can decide any more. Whether they are published: the first decision counts."""
+        """Publishes or drops held messages whose transaction can no longer be decided.
+
+        Returns whether the messages were published. An earlier decision takes precedence.
+        """
         result = await self.write(operations.Decide(id, publish))
         if not isinstance(result, operations.Decision):
-            raise BadRequest(f"no messages of transaction {id} are waiting")
+            raise BadRequest(f"transaction {id} has no held messages")
         return result.state == State.COMMITTED
 
     async def revive(self, topic: str, group: str, sequences: Sequence[int] = ()) -> int:
-        """Deliver dead letters again; all, if none is named. How many."""
+        """Redelivers the given dead letters, or all of them if none is given, and returns their number."""
         return (await self.write(operations.Revive(topic, group, list(sequences)))).letter_count
 
     async def drop(self, topic: str, group: str, sequences: Sequence[int] = ()) -> int:
-        """Forget dead letters; all, if none is named. How many."""
+        """Deletes the given dead letters, or all of them if none is given, and returns their number."""
         return (await self.write(operations.Drop(topic, group, list(sequences)))).letter_count
 
     async def replay(self, topic: str, group: str, *, sequence: int = 0, since_ms: int | None = None) -> int:
-        """Deliver everything from a sequence number or a time on, as far as it is kept. The first sequence number. A time skips nothing
-        that the group has still to do; a sequence number may."""
+        """Redelivers the retained messages from a sequence number or a time onwards, and returns the first sequence number.
+
+        A replay from a time never skips unconsumed messages, but a replay from a sequence number can.
+        """
         if since_ms is not None:
             found = await self._ask(operations.Find(topic, since_ms))
             if not isinstance(found, operations.Position):
-                raise BadRequest(f"there is no topic {topic!r}")
+                raise BadRequest(f"topic {topic!r} does not exist")
             groups = [each for known in (await self.survey()).topics if known.name == topic for each in known.groups if each.name == group]
             sequence = min([found.sequence, *(each.position for each in groups)])
         return (await self.write(operations.Replay(topic, group, sequence))).sequence
@@ -76,5 +81,5 @@ class TopicsAdministration(Topics):
         await self.write(operations.Forget(topic, group))
 
     async def keep(self, topic: str, *, ms: int, count: int, size: int) -> None:
-        """Of what every group is done with."""
+        """Sets the retention of the messages that every group has consumed."""
         await self.write(operations.Keep(topic, ms, count, size))

@@ -1,9 +1,10 @@
-"""Messages as a branch of a transaction: kept by the process until the end of the block, then held by the log until the decision.
+"""Messages as a branch of a transaction. The process buffers them until the block ends, and the log then holds them until the decision.
 
-Who decides:
-- the coordinator, like for every other branch, or
-- one database with `mode="local"`: its local commit, with a row that proves it (LocalWork in sql/branch.py), or
-- nobody else, if there are only messages: then they are published by one entry of the log.
+The decision comes from one of three sources:
+
+- The coordinator decides, as it does for any other branch.
+- A database with `mode="local"` decides by its local commit, which a row proves. See LocalWork in sql/branch.py.
+- If the transaction contains only messages, a single log entry publishes them.
 """
 
 import asyncio
@@ -21,10 +22,10 @@ FINISHED = {COMMITTED: Finished.COMMITTED, ROLLED_BACK: Finished.ROLLED_BACK}
 
 
 class TopicsResource(ResourceManager):
-    """Of one coordinator, which sets `topics` while it is entered."""
+    """The resource manager for messages. Its coordinator sets `topics` when it is entered."""
 
     name = TOPICS
-    asks_for_decisions = True  # see broker/service.py
+    asks_for_decisions = True  # See broker/service.py.
 
     def __init__(self) -> None:
         self.topics: Topics | None = None
@@ -39,14 +40,14 @@ class TopicsResource(ResourceManager):
         return FINISHED[result.state] if isinstance(result, Decision) else Finished.HEURISTIC
 
     async def prepared(self) -> list[BranchId]:
-        """None that a coordinator would have to look for: the leader of the topics does."""
+        """Returns no branches, because the leader of the topics recovers held messages itself."""
         return []
 
     async def close(self) -> None: ...
 
     def opened(self) -> Topics:
         if self.topics is None:
-            raise Unavailable("the coordinator of these messages is closed")
+            raise Unavailable("cannot send messages because the Coordinator is closed")
         return self.topics
 
 
@@ -56,7 +57,9 @@ class MessagesWork(Work):
     def __init__(self, topics: Topics, branch: BranchId, timeout: float) -> None:
         self.rows: list[NewMessage] = []
         self.decider: str | None = ""
-        """The identity of the database that decides; empty for the coordinator, None if there is nothing else in the transaction."""
+        """The identity of the deciding database. It is empty if the coordinator decides, and None if the transaction contains only
+        messages.
+        """
         self._topics = topics
         self._branch = branch
         self._until = asyncio.get_running_loop().time() + timeout
@@ -78,12 +81,12 @@ class MessagesWork(Work):
         except Unavailable as error:
             raise Uncertain(f"its messages may have been published: {error}") from None
         if decision.state != COMMITTED:
-            raise Refused("somebody asked for its outcome before its messages were published")
+            raise Refused("an outcome query rolled the transaction back before its messages were published")
 
     async def abandon(self) -> None:
-        """Nothing has left this process."""
+        """Does nothing, because the messages have not left this process."""
 
 
 def held_id(branch: BranchId) -> str:
-    """See records.Held."""
+    """Returns the id under which the branch's messages are held. See `records.HeldMessages`."""
     return branch.gid + branch.branch.removeprefix(TOPICS)

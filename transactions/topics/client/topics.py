@@ -1,6 +1,6 @@
-"""A program that sends and consumes messages.
+"""The client that sends and consumes messages.
 
-Operations that are written at the same time share an entry of the log. Each may be repeated, so all are until their time is over.
+Concurrent operations share one log entry. All operations are idempotent and are retried until they time out.
 """
 
 import asyncio
@@ -27,79 +27,100 @@ from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, GO
 
 CALL_S = 5.0
 PAUSE_S = 0.2
-"""Before a subscription is begun anew."""
+"""The delay before resubscribing."""
 ALIVE_S = 1.0
-"""Between two signs of life: several fit into what the leader waits (driver.SILENT_MS)."""
+"""The heartbeat interval. Several heartbeats fit into the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
 COMMAND_BYTES = 1 << 20
-"""Of operations that share an entry; one may be larger."""
+"""The maximum total size of the operations that share a log entry. A single operation may be larger."""
 COMMAND_OPERATIONS = 500
 COMMANDS_MAX = 4
-"""Entries under way at once. While they are, further operations gather for the next."""
+"""The maximum number of log entries in flight. Further operations are batched for the next entry."""
 WINDOW = 100
-"""Messages that a program may have and not have answered. Most of them wait in its memory, so that the next one is at hand."""
+"""The default number of unacknowledged messages that a consumer may hold. Most of them are prefetched and wait in memory."""
 ANSWERS_MAX = 10_000
-"""Answers about messages that are not in the log yet; with more, a program waits."""
+"""The maximum number of acknowledgements and failures that are not in the log yet. At this limit, the consumer waits."""
 LEASE_S = 60.0
 LEAVE_S = 1.0
-"""For answers to be written when a loop is left, before its messages go to others."""
+"""How long a consumer that leaves its loop waits for its acknowledgements to be written, before its messages are redelivered."""
 DELAY_S_MAX = 365 * 24 * 3600.0
 _array_header = Packer().pack_array_header
 
 
 class UndecodableBody(ValueError):
-    """A stored body that cannot be turned back into Python values."""
+    """A stored body cannot be decoded into Python values."""
 
 
 def decode_body(body: bytes) -> object:
     try:
         return unpackb(body, strict_map_key=False)
-    except Exception as error:  # msgpack documents no closed set of errors; a list as a key, for example, is a TypeError.
+    except Exception as error:  # msgpack does not document all of its errors. For example, a list as a key raises TypeError.
         raise UndecodableBody(f"{type(error).__name__}: {error}") from None
 
 
 class TopicMessage:
-    """One delivery. Answer it with `done`, or with `again`."""
+    """One delivery of a message from a topic, as yielded by `Coordinator.messages`.
+
+    Call `ack` after handling the message, or `nack` to have it redelivered.
+
+    Attributes:
+        body: The decoded body.
+        id: The message id, which is the same for every redelivery.
+        key: The ordering key, or an empty string. Messages with the same key are delivered one at a time.
+        sequence: The position of the message in its topic, starting at 1.
+        attempt: The number of this delivery attempt, starting at 1.
+    """
 
     def __init__(self, consuming: "Consuming", row: list[Any], failure_count: int) -> None:
         self.sequence: int
         self.sequence, self._published_ms, self.id, self.key, body = row
-        """`sequence` is its place in the topic; `id` stays the same when it comes again; those with the same `key` come one by one."""
         self.body: Any = decode_body(body)
         self.attempt = failure_count + 1
-        """1 when it comes for the first time."""
         self._failure_count = failure_count
         self._consuming = consuming
         self._generation = consuming.generation
 
     def __repr__(self) -> str:
-        return f"<Message {self.sequence} of {self._consuming.topic} attempt={self.attempt}>"
+        return f"<TopicMessage {self.sequence} of {self._consuming.topic} attempt={self.attempt}>"
 
     @property
     def published(self) -> float:
-        """Unix time in seconds, by the clock of the cluster."""
+        """The publication time in Unix seconds, on the cluster's clock."""
         return float(self._published_ms / 1000)
 
     async def done(self) -> None:
-        """The group has consumed it. Written soon, together with others: a process that is killed right now gets it again."""
+        """Acknowledges the message, so that it is not delivered to this group again.
+
+        Acknowledgements are written in batches in the background. If the process is killed right after this call, the message may be
+        redelivered.
+        """
         await self._answer(self.sequence)
 
     async def again(self, *, delay: float | None = None, reason: str = "") -> None:
-        """Deliver it later once more, to any consumer of the group: after `delay` seconds, or after a time that doubles with each failure.
-        After 16 failures it is a dead letter."""
+        """Reports a failure, so that the message is redelivered later to any consumer in the group.
+
+        After 16 failures, the message becomes a dead letter.
+
+        Args:
+            delay: The time until the redelivery, in seconds. By default, the delay doubles with each failure.
+            reason: A description of the failure for operators. Only the first 500 characters are stored.
+
+        Raises:
+            BadRequest: If `delay` is longer than 365 days.
+        """
         if delay is not None and not delay <= DELAY_S_MAX:
-            raise BadRequest(f"a message comes again after at most {DELAY_S_MAX:.0f} seconds, not {delay!r}")
+            raise BadRequest(f"delay must be at most {DELAY_S_MAX:.0f} seconds, got {delay!r}")
         delay_ms = -1 if delay is None else max(0, int(delay * 1000))
-        storable = reason[:500].encode(errors="backslashreplace").decode()  # names of files in errors may be no UTF-8
+        storable = reason[:500].encode(errors="backslashreplace").decode()  # File names in errors may not be valid UTF-8.
         await self._answer(Failure(self.sequence, self._failure_count, delay_ms, storable))
 
     async def _answer(self, what: int | Failure) -> None:
-        if self._generation == self._consuming.generation:  # else the group was replayed, and the message comes once more
+        if self._generation == self._consuming.generation:  # Otherwise the group was replayed, and the message will be redelivered.
             await self._consuming.topics.answer(self._consuming, what)
-        self._consuming.forget(self)  # not before: a caller that is cancelled while it waits has not answered
+        self._consuming.forget(self)  # This comes last, because a caller that is cancelled while waiting has not settled the message.
 
 
 class Consuming:
-    """One loop over the messages of a group."""
+    """The state of one `async for` loop over a group's messages."""
 
     def __init__(self, topics: "Topics", topic: str, group: str, number: int, lease: float) -> None:
         self.topics = topics
@@ -109,13 +130,13 @@ class Consuming:
         self.generation = 0
         self._lease = lease
         self.unanswered: dict[int, tuple[TopicMessage, asyncio.TimerHandle]] = {}
-        """What the program has got, and when it is taken to have failed."""
+        """The messages that the application has not settled yet, each with the timer that expires its lease."""
 
     def hand_out(self, message: TopicMessage) -> TopicMessage:
         def expire() -> None:
-            self.topics.spawn(message.again(reason=f"no answer within {self._lease:g} s"))
+            self.topics.spawn(message.again(reason=f"not acknowledged within {self._lease:g} s"))
 
-        if (earlier := self.unanswered.get(message.sequence)) is not None:  # this process was taken for dead meanwhile
+        if (earlier := self.unanswered.get(message.sequence)) is not None:  # The leader presumed this process dead in the meantime.
             self.forget(earlier[0])
         self.unanswered[message.sequence] = message, asyncio.get_running_loop().call_later(self._lease, expire)
         return message
@@ -127,26 +148,28 @@ class Consuming:
             del self.unanswered[message.sequence]
 
     async def set_aside(self, sequence: int, failure_count: int, reason: str) -> None:
-        """Makes a message a dead letter at once, by reporting all its remaining failures together."""
-        application_logger().warning("a message is set aside", topic=self.topic, group=self.group, number=sequence, reason=reason)
+        """Turns a message into a dead letter immediately, by reporting all of its remaining failures together."""
+        application_logger().warning(
+            "moving a message to the dead letters", topic=self.topic, group=self.group, number=sequence, reason=reason
+        )
         for before in range(failure_count, max(FAILURES_MAX, failure_count + 1)):
             await self.topics.answer(self, Failure(sequence, before, -1, reason))
 
     def go_on_with(self, generation: int) -> None:
-        """Answers about what came in another one do not count."""
+        """Switches to the group's current generation. Messages from an earlier generation can no longer be settled."""
         if generation != self.generation:
             for message, _ in list(self.unanswered.values()):
                 self.forget(message)
             self.generation = generation
 
     async def leave(self) -> None:
-        """What is not answered when the loop is left has failed: an error in its body would repeat for ever otherwise."""
+        """Reports all unsettled messages as failed. Otherwise a message that makes the loop body raise would be redelivered forever."""
         for message, _ in list(self.unanswered.values()):
-            await message.again(reason="its consumer has left the loop")
+            await message.again(reason="the consumer left the loop without acknowledging the message")
 
 
 class Topics(TaskOwner):
-    """Belongs to one process, named `worker`."""
+    """One process's client of topics. `worker` is the id of that process."""
 
     def __init__(self, client: Client, worker: str, make_id: Callable[[int], str]) -> None:
         super().__init__()
@@ -155,9 +178,9 @@ class Topics(TaskOwner):
         self._make_id = make_id
         self._waiting: deque[tuple[bytes, asyncio.Future[list[Any]]]] = deque()
         self._writing_count = 0
-        """Tasks that write; one ends as soon as nothing waits."""
+        """The number of writer tasks. A writer exits as soon as the queue is empty."""
         self._answers: dict[tuple[str, str, int, type], list[int | Failure]] = {}
-        """The acknowledgements and failures that are not written yet, by topic, group, generation and type."""
+        """The acknowledgements and failures that have not been written yet, by topic, group, generation and type."""
         self._answer_count = 0
         self._answering: asyncio.Task[None] | None = None
         self._numbers = count(1)
@@ -167,11 +190,11 @@ class Topics(TaskOwner):
     # Writing
 
     async def write(self, operation: Request[R]) -> R:
-        """Replicates an operation and returns its result. Raises BadRequest if the machine rejects it."""
+        """Replicates an operation and returns its result. Raises BadRequest if the state machine rejects it."""
         row = operation.row
         done: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        # Checked here, because a refusal by the cluster would fail the other operations of the same batch.
-        check_size(row[1:], "a request to topics")
+        # The size is checked here, because a rejection by the cluster would also fail the other operations in the batch.
+        check_size(row[1:], "a topics request")
         try:
             self._waiting.append((pack(row), done))
         except UNENCODABLE as error:
@@ -188,7 +211,7 @@ class Topics(TaskOwner):
         try:
             while self._waiting:
                 await self._write_some()
-        finally:  # in the same step as the look at what waits: whatever comes later begins another task
+        finally:  # There is no await between the queue check and this point, so a later operation starts a new task.
             self._writing_count -= 1
 
     async def _write_some(self) -> None:
@@ -209,7 +232,7 @@ class Topics(TaskOwner):
         except BaseException as error:
             for done in waiters:
                 if not done.done():
-                    done.set_exception(error if isinstance(error, QuorateError) else Uncertain(f"it was interrupted: {error!r}"))
+                    done.set_exception(error if isinstance(error, QuorateError) else Uncertain(f"the request was interrupted: {error!r}"))
             if not isinstance(error, QuorateError):
                 raise
         else:
@@ -222,7 +245,7 @@ class Topics(TaskOwner):
                     done.set_result(answer)
 
     async def _send_allowed(self, operations: list[bytes]) -> list[Any]:
-        """An answer or an error for each: one that is forbidden, or refused for lack of space, says nothing about the others."""
+        """Returns a result or an error for each operation. An operation that is forbidden or exceeds the quota does not fail the others."""
         try:
             return await self._send(operations)
         except Overloaded as error:
@@ -241,39 +264,43 @@ class Topics(TaskOwner):
         command = _array_header(len(operations)) + b"".join(operations)
         reply = await self._client.call("topics_write", command, timeout=CALL_S, repeatable=True)
         if type(reply) is not bytes or reply[:1] != bytes((Status.DONE,)):
-            raise BadRequest(f"not an answer of topics: {reply!r:.100}")
+            raise BadRequest(f"invalid response from the topics service: {reply!r:.100}")
         answers: list[Any] = unpackb(reply[1:])
         return answers
 
     def row(self, topic: str, body: object, key: str, id: str) -> NewMessage:
         """Encodes a message for an operation. Raises BadRequest if its body is too large or cannot be encoded."""
         if exceeds(body, BODY_BYTES_MAX):
-            raise BadRequest(f"a message is too large: at most {BODY_BYTES_MAX} bytes. Store the data, and send its key")
+            raise BadRequest(f"a message must be at most {BODY_BYTES_MAX} bytes; store the data and send its key")
         try:
             packed: bytes = packb(body)
         except (TypeError, ValueError, OverflowError) as error:
-            raise BadRequest(f"a message has texts, numbers, bytes, lists and dictionaries of these: {error}") from None
+            raise BadRequest(f"body must consist of strings, numbers, bytes, lists and dictionaries: {error}") from None
         if len(packed) > BODY_BYTES_MAX:
-            raise BadRequest(f"a message of {len(packed)} bytes; at most {BODY_BYTES_MAX}. Store the data, and send its key")
+            raise BadRequest(f"a message must be at most {BODY_BYTES_MAX} bytes, got {len(packed)}; store the data and send its key")
         try:
             decode_body(packed)
         except UndecodableBody as error:
-            raise BadRequest(f"consumers could not decode this body ({error}); use strings or numbers as dictionary keys") from None
+            raise BadRequest(
+                f"consumers would not be able to decode this body ({error}); use strings or numbers as dictionary keys"
+            ) from None
         return NewMessage(topic, id or self._make_id(12), key, packed)
 
     async def outcome(self, gid: str) -> State:
-        """Of a transaction that the coordinator does not know. If nothing is known here either, it is rolled back from now on."""
+        """Returns the outcome of a transaction that the coordinator does not know. If the broker has no record either, it records a
+        rollback.
+        """
         result = await self._ask(GetOutcome(gid))
         if isinstance(result, Forgotten):
-            raise BadRequest(f"transaction {gid}: it is longer ago than outcomes are remembered")
+            raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
         if not isinstance(result, Decision):
             result = await self.write(Decide(gid, False))
         return result.state if isinstance(result, Decision) else State.ROLLED_BACK
 
-    # Answers about messages
+    # Acknowledgements
 
     async def answer(self, consuming: Consuming, what: int | Failure) -> None:
-        """Acknowledges a sequence number or reports a failure, in the background. Waits only while too many answers are unwritten."""
+        """Queues an acknowledgement or a failure for writing in the background. It waits only while the queue is full."""
         while self._answer_count >= ANSWERS_MAX and self._answering is not None:
             await asyncio.wait([self._answering])
         self._answers.setdefault((consuming.topic, consuming.group, consuming.generation, type(what)), []).append(what)
@@ -282,7 +309,9 @@ class Topics(TaskOwner):
             self._answering = asyncio.create_task(self._write_answers())
 
     async def _write_answers(self) -> None:
-        """Until they are written: the leader would wait for them as long as this process lives."""
+        """Writes the queued acknowledgements, with retries. The leader would otherwise wait for them for as long as this
+        process is alive.
+        """
         try:
             while self._answers:
                 answers, self._answers, self._answer_count = self._answers, {}, 0
@@ -290,7 +319,7 @@ class Topics(TaskOwner):
                 results = await asyncio.gather(*works, return_exceptions=True)
                 left = {key: rows for (key, rows), result in zip(answers.items(), results) if _may_be_repeated(result)}
                 if left and self.is_closed:
-                    return  # these messages come again, to another process
+                    return  # These messages will be redelivered to another process.
                 for key, rows in left.items():
                     self._answers.setdefault(key, []).extend(rows)
                     self._answer_count += len(rows)
@@ -314,14 +343,14 @@ class Topics(TaskOwner):
                     async with aclosing(self._subscribed(consuming, window)) as messages:
                         async for message in messages:
                             yield message
-                except (Overloaded, Unavailable, Uncertain):  # another leader, or none
+                except (Overloaded, Unavailable, Uncertain):  # The leader has changed, or there is none.
                     await asyncio.sleep(PAUSE_S)
-            raise Unavailable(f"the messages of {topic!r} end here: the Coordinator is closed")
+            raise Unavailable(f"cannot consume topic {topic!r} any further because the Coordinator is closed")
         finally:
             await consuming.leave()
 
     async def _subscribed(self, consuming: Consuming, window: int) -> AsyncGenerator[TopicMessage, None]:
-        """Until the subscription ends."""
+        """Yields messages until the subscription ends."""
         await self._flush()
         await self.write(Join(consuming.topic, consuming.group))
         subscription = self._client.subscribe(
@@ -352,7 +381,8 @@ class Topics(TaskOwner):
                         else:
                             yield consuming.hand_out(message)
             except (GeneratorExit, asyncio.CancelledError):
-                # With the end of the subscription others get what is not answered by then: they would work on it at the same time.
+                # Unsettled messages are redelivered when the subscription ends, so their results must be written first. Otherwise other
+                # consumers would handle them concurrently.
                 await consuming.leave()
                 if self._answering is not None:
                     await asyncio.wait([self._answering], timeout=LEAVE_S)
@@ -365,17 +395,17 @@ class Topics(TaskOwner):
                 await self.is_known()
 
     async def is_known(self) -> bool:
-        """Tell the leader that this process lives. False if it has to subscribe anew."""
+        """Sends a heartbeat to the leader. Returns False if this process must subscribe again."""
         return bool(await self._client.call("topics_alive", self.worker, timeout=CALL_S, repeatable=True))
 
     def questions(self, databases: Iterable[str]) -> Subscription:
-        """Offer to tell what became of transactions in these databases. Each notification is [id, database]."""
+        """Subscribes to status checks for transactions in these databases. Each notification is [id, database]."""
         return self._client.subscribe("topics_answer", self.worker, sorted(databases), end="topics_leave", timeout=CALL_S)
 
-    # Its end
+    # Shutdown
 
     async def close(self) -> None:
-        """Once everything that was said is written, if the cluster can be reached."""
+        """Closes the client after writing all pending operations, if the cluster is reachable."""
         self.is_closed = True
         if self._alive is not None:
             self._alive.cancel()
@@ -385,12 +415,12 @@ class Topics(TaskOwner):
 
 
 def _report(topic: str, group: str, generation: int, answers: list[int | Failure]) -> Acknowledge | Fail:
-    """Returns the operation for answers that are all of one type."""
+    """Returns the operation for a list that contains either only acknowledgements or only failures."""
     if isinstance(answers[0], Failure):
         return Fail(topic, group, generation, cast("list[Failure]", answers))
     return Acknowledge(topic, group, generation, cast("list[int]", answers))
 
 
 def _may_be_repeated(result: object) -> bool:
-    """Not what the machine refuses: its group was removed meanwhile. Nor what this user may no longer do."""
+    """Returns True for a transient error. A rejection because the group was removed or a permission was revoked is permanent."""
     return isinstance(result, QuorateError) and not isinstance(result, BadRequest | Forbidden)
