@@ -53,7 +53,7 @@ class Watchdog(BlockCancellation):
 
 @asynccontextmanager
 async def inactivity_timeout(timing: Timing, response_count: Callable[[], int]) -> AsyncIterator[None]:
-    """Raises TimeoutError after SILENCE_S without a response. It is for calls that must not wait, such as `timeout=0` and a release."""
+    """Raises TimeoutError after INACTIVITY_S without a response. It is for calls that must not wait, such as `timeout=0` and a release."""
     watchdog = Watchdog(timing, to_ms(INACTIVITY_S / CHECK_COUNT), response_count)
     try:
         yield

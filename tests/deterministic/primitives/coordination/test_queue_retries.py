@@ -281,7 +281,7 @@ async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: InMemoryB
 async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here)
     await asyncio.gather(queue.put("1"), queue.put("2"))
-    await here.enter(LockRequest("queue-get", "mail" + POLLING_SUFFIX, 60, None, is_idle=True))
+    await here.acquire(LockRequest("queue-get", "mail" + POLLING_SUFFIX, 60, None, is_idle=True))
     racing = asyncio.gather(*(queue.get(timeout=0) for _ in range(3)), return_exceptions=True)
     for _ in range(3):
         await spin()

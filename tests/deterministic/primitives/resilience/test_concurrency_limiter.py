@@ -80,7 +80,7 @@ def test_more_than_the_limit_is_refused() -> None:
         pass
 
 
-@pytest.mark.parametrize("settings", [{"algorithm": "reno"}, {"initial": 0, "least": 0}, {"initial": 5, "most": 4}])
+@pytest.mark.parametrize("settings", [{"algorithm": "reno"}, {"initial": 0, "minimum": 0}, {"initial": 5, "maximum": 4}])
 def test_settings_that_make_no_sense_are_refused(settings: dict[str, object]) -> None:
     with pytest.raises(BadRequest):
         ConcurrencyLimiter("server", **settings)

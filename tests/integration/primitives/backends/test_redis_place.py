@@ -58,7 +58,7 @@ async def test_a_request_to_join_that_arrives_after_the_one_to_leave_is_refused(
     entry = RedisEntry(place, lock(name))
     await place.run(LEAVE, keys_of("lock", name), entry.id, 1, entry.ttl_ms, "unsure")
 
-    assert "gone" == (await entry.stand("join", "")).state
+    assert "gone" == (await entry.join_or_renew("join", "")).state
     assert [] == list(await place.contenders("lock", name))
 
 
