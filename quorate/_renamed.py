@@ -105,9 +105,10 @@ class RenamedMembers:
         for base in cls.__mro__:
             for old, new in MEMBERS.get(base.__name__, {}).items() if RenamedMembers in base.__bases__ else ():
                 # A method is copied rather than forwarded, so that an override can call `super()` under either name.
+                # So is an abstract property, so that a subclass can implement it under either name.
                 if old in defined:
                     setattr(cls, new, defined.get(new, defined[old]))
-                elif inspect.isfunction(defined.get(new)):
+                elif new in defined and (inspect.isfunction(defined[new]) or getattr(vars(base).get(new), "__isabstractmethod__", False)):
                     setattr(cls, old, defined[new])
                 elif base is cls:
                     setattr(cls, old, _forwarding_property(new))

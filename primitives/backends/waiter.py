@@ -159,9 +159,9 @@ def busy_error(wanted: LockRequest, first: Contender | None, ahead_count: int) -
     if first is None and not ahead_count:
         return Busy(f"{wanted}: timed out after {wanted.timeout or 0:g} s without a response")
     waiting_count = ahead_count - wanted.permits
-    holder = "" if first is None else f" by {first.who} (for {max(0, unix_ms() - first.since_ms) / 1000:.0f} s)"
+    state = "is held" if first is None else f"has been held by {first.who} for {max(0, unix_ms() - first.since_ms) / 1000:.0f} s"
     others = f"; {waiting_count} {'waiter is' if waiting_count == 1 else 'waiters are'} ahead" if waiting_count > 0 else ""
-    return Busy(f"{wanted} is held{holder}{others}")
+    return Busy(f"{wanted} {state}{others}")
 
 
 def reject_cluster_only_features(wanted: LockRequest, backend: str) -> None:

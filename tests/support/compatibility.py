@@ -173,7 +173,7 @@ def _assigned_by_constructor(kind: type) -> Iterator[str]:
     """Yields the public attributes that `__init__` assigns to `self`."""
     if inspect.isfunction(constructor := vars(kind).get("__init__")):
         previous: Any = None
-        for instruction in dis.get_instructions(constructor):
+        for instruction in dis.get_instructions(inspect.unwrap(constructor)):
             # From Python 3.13 on, one instruction may load two variables.
             target = previous[-1] if isinstance(previous, tuple) and previous else previous
             if instruction.opname == "STORE_ATTR" and target == "self" and not instruction.argval.startswith("_"):

@@ -12,6 +12,17 @@ from tests.support.compatibility import Promise, breaking_changes, describe_inst
 
 RELEASES = sorted(Path(__file__).with_name("releases").glob("*.txt"))
 ACCEPTED = {
+    # These base classes were never exported. They are now called Policy and KeyBackend.
+    "29d1e7e": [
+        "quorate.Breaker: lost the base class Protection",
+        "quorate.Bulkhead: lost the base class Protection",
+        "quorate.Guard: lost the base class Protection",
+        "quorate.Here: lost the base class KeyPlace",
+        "quorate.Limiter: lost the base class Protection",
+        "quorate.Retry: lost the base class Protection",
+        "quorate.SharedLimiter: lost the base class Protection",
+        "quorate.Throttle: lost the base class Protection",
+    ],
     # The manual of this release describes none of these, and 29d1e7e was released without them.
     "799a95c": [
         "quorate.Lease.__init__: no longer takes the parameter calls",

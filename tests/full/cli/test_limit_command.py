@@ -31,13 +31,13 @@ async def main():
             asked = time.monotonic()
             with suppress(QuorateError):
                 if (await limiter.take()).allowed:
-                    os.write(1, b"%d %f %f %d\\n" % (os.getpid(), asked, time.monotonic(), limiter.most))
+                    os.write(1, b"%d %f %f %d\\n" % (os.getpid(), asked, time.monotonic(), limiter.max_per_period))
                     continue
             await asyncio.sleep(0.002)
 
 asyncio.run(main())
 """
-"""Prints a Use in one write, which no other process can split. No fallback: `most` does not cover what a process allows by itself."""
+"""Prints a Use in one write, which no other process can split. No fallback: the bound does not cover what a process allows by itself."""
 
 
 class Use(NamedTuple):

@@ -17,7 +17,7 @@ def test_the_exit_code_is_the_command_s_or_tells_why_it_did_not_run(shell: Termi
     holder = Holder(shell, "lock", "codes")
     assert holder.child
 
-    assert (124, "", True) == ((busy := shell("lock", "codes", "-t", "0", "--", "true")).code, busy.out, "is held by" in busy.err)
+    assert (124, "", True) == ((busy := shell("lock", "codes", "-t", "0", "--", "true")).code, busy.out, "has been held by" in busy.err)
     assert 124 == shell("lock", "codes", "--timeout", "0.1", "--", "true").code
     assert 7 == shell("lock", "free", "--", "sh", "-c", "exit 7").code
     assert 127 == shell("lock", "free", "--", str(tmp_path / "nothing")).code

@@ -185,7 +185,7 @@ def test_who_waits_too_long_is_told_how_many_are_before_it():
     with queue_of_three() as (cluster, *_):
         late = contend(cluster, "late", lambda client: lock(client, timeout=2))
 
-        with pytest.raises(Busy, match=r"held by .*for .* s.; 2 waiters are ahead"):
+        with pytest.raises(Busy, match=r"held by .* for .* s; 2 waiters are ahead"):
             cluster.run(late.grant)
 
 

@@ -212,7 +212,7 @@ async def test_who_waits_too_long_says_who_holds_it(here: InMemoryBackend) -> No
         await turns()
         assert not waiting.done()
         clock.advance(0.2)
-        with pytest.raises(TimeoutError, match=r"lock x is held by .* \(for 0 s\)"):
+        with pytest.raises(TimeoutError, match=r"lock x has been held by .* for 0 s"):
             await waiting
 
 
