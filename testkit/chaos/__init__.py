@@ -1,13 +1,17 @@
-"""Chaos testing: faults injected into a live cluster, and runs that judge what its clients were told. docs/testing/chaos-runs.md is the
-manual.
+"""Chaos testing: injects faults into a live cluster and checks the responses that its clients receive.
 
-    from quorate.testkit.chaos import FaultInjector, parse
+See docs/testing/chaos-runs.md for the manual.
+
+Example:
+    ```python
     from quorate.cluster.local import LocalCluster
+    from quorate.testkit.chaos import FaultInjector, parse
 
     async with FaultInjector(LocalCluster.open("./cluster", attached=False)) as injector:
         injection = await injector.begin(parse("isolate leader"), ttl_s=20)
+    ```
 
-A name is imported when it is first used: the command line and the watchdogs need few of them, and have to start fast.
+Names are imported on first use, because the command line and the watchdogs need only a few of them and must start quickly.
 """
 
 import lazy_loader

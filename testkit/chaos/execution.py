@@ -1,6 +1,7 @@
-"""Executes a chaos run and writes its files: for the command line, and for programs that do many runs.
+"""Executes a chaos run and writes its files. It is used by the command line and by programs that execute many runs.
 
-On Ctrl-C, SIGTERM and a closed terminal the run first heals the cluster, then writes the record of what it observed."""
+On Ctrl-C, SIGTERM or SIGHUP, the run first heals the cluster and then writes a record of what it has observed.
+"""
 
 import asyncio
 import signal
@@ -22,9 +23,10 @@ ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def execute(options: RunOptions, report_progress: Callable[[str], None], *, data: Path | None = None) -> RunRecord:
-    """Execute a run, on a new cluster or on the local one of `data`; record and report are written to the directory of the options.
+    """Executes a run on a new cluster, or on the local cluster in `data`, and writes the record and report to `options.directory`.
 
-    QuorateError if no cluster is available, CancelledError if it was interrupted before anything was injected."""
+    Raises QuorateError if no cluster is available, and CancelledError if the run is interrupted before any fault is injected.
+    """
     scenario = replace(options.scenario, settings=merged(named(options.workload).settings, options.scenario.settings))
     if data is not None:
         cluster = ClusterUnderTest.running(scenario, options.engine, data)
@@ -37,7 +39,7 @@ def execute(options: RunOptions, report_progress: Callable[[str], None], *, data
     async def running() -> RunRecord:
         run = ChaosRun(options, cluster, report_progress)
         for number in ENDING:
-            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # with nohup, SIGHUP stays ignored
+            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # Under nohup, SIGHUP stays ignored.
                 asyncio.get_running_loop().add_signal_handler(number, run.interrupt)
         return await run.run()
 

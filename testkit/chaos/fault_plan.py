@@ -1,11 +1,10 @@
-"""The faults of a run as they are carried out: begins and ends each at its time, and records its effect as a band.
+"""Executes the fault schedule of a run. Each fault starts and ends at its planned time, and its effect is recorded as a band.
 
-The rules:
-- A fault of a node lasts until the node is ready again: a node that is still starting is not healthy.
-- Faults that follow one another in the plan never overlap: on a slow machine the later one waits for the end of the earlier.
-- A fault that lasts to the end of the plan is not ended here: the load stops before it does, and healing everything ends it.
-- It is never skipped, and neither is a step of the scenario: if they had to wait, the plan ends later. Random faults and repetitions of
-  steps are skipped when their time is over, and reported.
+- A node fault lasts until the node is ready again, because a node that is still starting is not healthy.
+- Faults that are consecutive in the plan never overlap. On a slow machine, the later one waits for the earlier one to end.
+- A fault that lasts until the end of the plan is not ended here. The load stops first, and the final healing ends the fault.
+- Such a fault is never skipped, and neither is a step of the scenario. If they have to wait, the plan ends late. Random faults and
+  repetitions of steps are skipped and reported once the planned time is over.
 """
 
 import asyncio
@@ -19,21 +18,20 @@ from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.schedule import PlannedFault
 
 TTL_SPARE_S = 60.0
-"""If the run dies, its faults last this much longer; then the proxy and the nodes end them by themselves."""
+"""The time added to each fault's TTL. If the run dies, the proxy and the nodes end its faults after this extra time."""
 END_S = 30.0
-"""How long to retry the end of a fault: a lost disk is replaced only while the others form a quorum, and another fault may have hit
-them."""
+"""How long to retry ending a fault. A lost disk is replaced only while the other nodes form a quorum, which another fault may prevent."""
 RETRY_S = 0.5
 READY_S = 20.0
-"""A Python process on a busy machine, and a log to read; while another fault leaves no majority, no node becomes ready."""
+"""How long to wait for a node to start on a busy machine and read its log. No node becomes ready while another fault leaves no majority."""
 
 
 EXACT_S = 0.002
-"""Plans are rounded to a millisecond."""
+"""The tolerance for comparing times, because plans are rounded to milliseconds."""
 
 
 class Acting(Protocol):
-    """What is needed of FaultInjector."""
+    """The part of FaultInjector that a plan uses."""
 
     async def begin(self, fault: Fault, *, ttl_s: float, seed: int) -> Injection: ...
 
@@ -43,13 +41,13 @@ class Acting(Protocol):
 
 
 class Watching(Protocol):
-    """What is needed of an Observer."""
+    """The part of ClusterMonitor that a plan uses."""
 
     async def wait_ready(self, name: str, within_s: float) -> None: ...
 
 
 class FaultPlan:
-    """Carries out a plan, and records its bands."""
+    """Executes a fault plan and records its bands."""
 
     def __init__(
         self,
@@ -67,19 +65,20 @@ class FaultPlan:
         self._begun: dict[int, tuple[PlannedFault, Injection, float]] = {}
         self._bands: dict[int, FaultBand] = {}
         self.troubles: list[str] = []
-        """Sentences about faults that could not be begun or ended."""
+        """Sentences that describe the faults that could not be started or ended."""
         self.left_out: list[str] = []
-        """Sentences about optional faults that were skipped: because it was too late, or because a random fault was impossible at its time,
-        without a leader for instance."""
+        """Sentences that describe the optional faults that were skipped, either for lack of time or because they were impossible at the
+        time.
+        """
         self.drawn: set[str] = set()
-        """The ids of bands that the seed chose."""
+        """The IDs of the randomly chosen faults."""
         self.severing: set[str] = set()
-        """The ids of bands on whose links nothing got through."""
+        """The IDs of the faults that blocked their links completely."""
         self.idle: set[str] = set()
-        """The ids of bands that had no effect, or whose mix has a part without effect."""
+        """The IDs of the faults that had no effect, including mixes in which one part had no effect."""
 
     async def carry_out(self, plan: Sequence[PlannedFault], duration_s: float) -> None:
-        """Run the plan from now on, for this duration."""
+        """Executes the plan, starting now and lasting for `duration_s`."""
         until_s = asyncio.get_running_loop().time() + duration_s
         done = {planned.number: asyncio.Event() for planned in plan}
         async with asyncio.TaskGroup() as tasks:
@@ -97,7 +96,7 @@ class FaultPlan:
         is_last = began_s + planned.until_s > until_s - EXACT_S
         has_time = asyncio.get_running_loop().time() < until_s
         if not (planned.is_needed or is_last or has_time):
-            self.left_out.append(f"`{planned.text}` was planned for {planned.at_s:g} s, and earlier faults took until the end.")
+            self.left_out.append(f"`{planned.text}` was planned for {planned.at_s:g} s, but earlier faults used up the remaining time.")
         elif await self._begin(planned):
             await asyncio.sleep(planned.for_s)
             if not is_last:
@@ -112,17 +111,17 @@ class FaultPlan:
             self._report_progress(f"{planned.text}: {error.message}")
             if not error.definite:
                 self._note_attempt(planned, start_ms)
-            (self.left_out if planned.drawn else self.troubles).append(f"`{planned.text}` could not begin: {error.message}.")
+            (self.left_out if planned.drawn else self.troubles).append(f"`{planned.text}` could not be injected: {error.message}.")
             return False
         self._begun[planned.number] = planned, injection, start_ms
         self._report_progress(f"{injection.text}, for {planned.for_s:g} s")
         return True
 
     def _note_attempt(self, planned: PlannedFault, start_ms: float) -> None:
-        """It may have had an effect before it was undone, on unknown nodes: until now no node counts as healthy."""
+        """Records a failed injection. It may have affected any node before it was undone, so no node counts as healthy in that period."""
         if planned.drawn:
             self.drawn.add(str(planned.number))
-        text = f"{planned.text}, which failed half-way"
+        text = f"{planned.text} (failed partway)"
         self._bands[planned.number] = FaultBand(
             str(planned.number), planned.fault.verb, text, self._names, (), start_ms, self._now_ms(), {"attempts": 1}
         )
@@ -160,13 +159,13 @@ class FaultPlan:
         )
 
     def close(self) -> None:
-        """Everything is healed: close the bands that were still open."""
+        """Closes the bands that are still open, once the cluster has been healed."""
         for number in list(self._begun):
             self._close(number)
 
     @property
     def bands(self) -> tuple[FaultBand, ...]:
-        """In the order of the plan."""
+        """The recorded bands, in plan order."""
         return tuple(self._bands[number] for number in sorted(self._bands))
 
 

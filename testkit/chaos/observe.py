@@ -1,6 +1,8 @@
-"""Observes a running cluster from outside: each node's role and progress, each link's state, and whether the proxy runs.
+"""Monitors a running cluster from outside: each node's role and progress, each link's state, and whether the proxy is running.
 
-Nothing is guessed. A node that does not answer is `unreachable`, `paused` or `down`, depending on its process."""
+The monitor records only what it observes. A node that does not respond is `unreachable`, `paused` or `down`, depending on the state of its
+process.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -21,17 +23,17 @@ from quorate.testkit.chaos.record import Held, LinkState, Progress, Reachability
 from quorate.testkit.chaos.source_facts import held
 
 POLL_S = 0.1
-"""Between two requests to a node: a tenth of the default election timeout."""
+"""The interval between status requests to a node, which is a tenth of the default election timeout."""
 ANSWER_MS = 300
-"""A node on this machine that takes longer counts as unreachable."""
+"""The response timeout. A local node that takes longer counts as unreachable."""
 NO_DEADLINE_MS = 1 << 62
-"""For the connection: callers set their own deadlines."""
+"""The deadline passed to the connection. It never expires, because callers apply their own timeouts."""
 READY_POLL_S = 0.02
 LINKS_POLL_S = 0.2
-"""The report shows it beside the matrix of links."""
+"""The interval between polls of the links. The report states it next to the reachability matrix."""
 HELD_POLL_S = 1.0
 PROXY_S = 2.0
-"""The proxy is a busy process: only after this time it counts as dead."""
+"""The timeout for requests to the proxy. It is generous because the proxy is a busy process."""
 COUNTERS = ("delivered", "dropped", "duplicated", "inverted", "corrupted", "torn", "carried_over", "resets")
 ROLES: Mapping[str, Role] = {"leader": "leader", "follower": "follower", "learner": "learner", "observer": "learner", "failed": "down"}
 CUTS = ("cut", "black_hole", "half_open", "refuse")
@@ -40,8 +42,10 @@ NO_EFFECTS = {"mode", "only", "first"}
 
 
 class NodeConnection:
-    """A connection to one node, opened when it is needed. Over TLS it is the user of the certificate in `credentials`, which are those
-    of the environment if left out."""
+    """A connection to one node that is opened on demand.
+
+    Over TLS, it authenticates with the certificate in `credentials`, which default to the credentials in the environment.
+    """
 
     def __init__(self, address: str, credentials: Credentials | None = None) -> None:
         self._address = address
@@ -50,7 +54,7 @@ class NodeConnection:
         self._opening = asyncio.Lock()
 
     async def ask(self, method: str, *params: object, within_ms: int = ANSWER_MS) -> object:
-        """Its answer. QuorateError, also if there is none in time."""
+        """Calls a method and returns the response. Raises QuorateError if the call fails or times out."""
         try:
             async with asyncio.timeout(within_ms / 1_000):
                 async with self._opening:
@@ -58,7 +62,7 @@ class NodeConnection:
                         self._connection = await self._open()
                 return await self._connection.call(method, params, NO_DEADLINE_MS)
         except (OSError, TimeoutError) as error:
-            raise Unavailable(f"{self._address} gave no answer: {error or 'too slow'}") from None
+            raise Unavailable(f"{self._address} did not respond: {error or 'timed out'}") from None
 
     async def _open(self) -> Connection:
         made = Connection(on_notification=lambda *_: None, on_closed=lambda *_: None)
@@ -69,12 +73,12 @@ class NodeConnection:
 
     def close(self) -> None:
         if self._connection is not None:
-            self._connection.abort("seen enough")
+            self._connection.abort("monitoring stopped")
 
 
 @dataclass(slots=True)
 class NodeTimeline:
-    """One node over time."""
+    """The roles and progress of one node over time."""
 
     spans: list[Span] = field(default_factory=list)
     progress: list[Progress] = field(default_factory=list)
@@ -84,7 +88,7 @@ class NodeTimeline:
         return bool(self.spans) and self.spans[-1].state not in ("down", "unreachable")
 
     def see(self, at_ms: float, state: Role, term: int) -> None:
-        """Spans are joined while nothing changes; an unreachable node keeps its last known term."""
+        """Records an observation, extending the last span if nothing changed. An unreachable node keeps its last known term."""
         last = self.spans[-1] if self.spans else None
         term = term or (last.term if last is not None else 0)
         if last is None:
@@ -96,7 +100,7 @@ class NodeTimeline:
 
 
 class Observer:
-    """Observes the cluster from `start` to `stop`."""
+    """Monitors the cluster between calls to `start` and `stop`."""
 
     def __init__(self, cluster: LocalCluster, now_ms: Callable[[], float]) -> None:
         self._cluster = cluster
@@ -106,10 +110,10 @@ class Observer:
         self._control = record.proxy.control if record.proxy is not None else ""
         self.timelines = {name: NodeTimeline() for name in record.nodes}
         self.held: dict[str, list[Held]] = {}
-        """By process, the proxy and the clients too."""
+        """The resource samples of each process, including the proxy and the clients."""
         self.reachability: list[Reachability] = []
         self.links: dict[str, Mapping[str, object]] = {}
-        """The last state of each link that the proxy reported."""
+        """The last reported state of each link."""
         self.modes: dict[str, str] = {}
         self.proxy_died_ms: float | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -132,13 +136,13 @@ class Observer:
         self._cluster.endings.check_all(self._cluster.record.nodes)
 
     def check(self) -> None:
-        """Raises the error that ended the observation, if there was one."""
+        """Raises the error that stopped a monitoring task, if there was one."""
         for task in self._tasks:
             if task.done() and not task.cancelled():
                 task.result()
 
     async def status(self, name: str) -> NodeStatus | None:
-        """A node's status now; None if it does not answer."""
+        """Returns a node's current status, or None if it does not respond."""
         try:
             return decode_status(await self._connections[name].ask("status"))
         except QuorateError:
@@ -149,9 +153,11 @@ class Observer:
         return None if status is None else status.groups.get(DEFAULT_GROUP)
 
     async def wait_ready(self, name: str, within_s: float) -> None:
-        """Until that node is ready and has applied what the others had committed when it came back, or until the timeout. Its own status is
-        not enough: it reports itself ready as soon as it has all entries that it knows of. Entries of nodes in older terms are not waited
-        for: a primary that was replaced by hand may hold entries that no other node will ever have."""
+        """Waits until a node is ready and has applied everything that the others had committed when it returned, or until the timeout.
+
+        The node's own status is not enough, because it reports ready as soon as it has all the entries that it knows about. Nodes in older
+        terms are ignored, because a primary that was replaced manually may hold entries that no other node will ever have.
+        """
         goal = 0
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
@@ -188,8 +194,9 @@ class Observer:
             await asyncio.sleep(POLL_S)
 
     async def _check_stopped(self, name: str) -> None:
-        """Ask a node again that has just reported a stopped replica. Another process may have replaced it by now, so read its identity
-        first."""
+        """Confirms that a replica has stopped. The identity is read first, because a new process may have replaced the one that reported
+        it.
+        """
         identity = self._cluster.record.nodes[name].identity
         status = await self.status(name)
         if status is not None and has_stopped(status):
@@ -203,7 +210,7 @@ class Observer:
         while True:
             for name, each in held(self._cluster, self._now_ms()).items():
                 if name in self.timelines and not self.timelines[name].answers:
-                    continue  # a process that is still starting is not representative
+                    continue  # A process that is still starting is not representative.
                 self.held.setdefault(name, []).append(each)
             await asyncio.sleep(HELD_POLL_S)
 
@@ -234,7 +241,7 @@ class Observer:
 
 
 def link_state(link: Mapping[str, object]) -> LinkState:
-    """What a link does to frames, by its view (see faults.views)."""
+    """Classifies a link by its effect on frames, based on the state that the proxy reports."""
     fault = link.get("fault")
     if link.get("state") != "faulty" or not isinstance(fault, Mapping):
         return "open"

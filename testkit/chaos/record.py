@@ -1,7 +1,8 @@
-"""The record of a chaos run: all that its report shows, as one JSON file that can be read again.
+"""Defines the record of a chaos run: one JSON file that holds everything the report shows and that can be read back.
 
-All times are in ms since the run's start (operations of findings are in ns since then). A file that is no record, or contradicts itself, is
-refused with the field that does. What was left out of a record is said in `truncations`."""
+All times are in ms since the start of the run, except that the operations in findings use ns. An invalid or inconsistent file is rejected
+with the name of the offending field. `truncations` describes anything that was omitted from a record.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -22,13 +23,13 @@ from quorate.testkit.reports.serialization import verdict_from_json, verdict_to_
 FORMAT = "quorate chaos run"
 VERSION = 1
 BUCKET_MS = 100
-"""Operations are counted in stretches of this length."""
+"""The length of the time buckets in which operations are counted."""
 CLIENT = "client"
-"""The name of all clients together in the names of links, as the fault proxy has it."""
+"""The name that the fault proxy uses for all clients in link names."""
 PROXY, CLIENTS = "proxy", "clients"
-"""Processes beside the nodes; the clients are in that of the run itself."""
+"""The names of the processes other than nodes. The clients run in the process of the run itself."""
 PROBLEMS_MAX = 5
-"""The maximum number of a file's errors in one message."""
+"""The maximum number of problems listed in one error message."""
 
 Ms = float
 Fact = str | int | float
@@ -40,21 +41,21 @@ _STRICT = ConfigDict(strict=True, extra="forbid", allow_inf_nan=False)
 
 
 class BadRecord(QuorateError):
-    """The file is no record of a chaos run, or of a version that this program does not know."""
+    """The file is not a valid chaos run record, or its version is not supported."""
 
     def __init__(self, source: str, problem: str) -> None:
         super().__init__(f"{source or 'record'}: {problem}")
 
 
 class RunVerdict(Enum):
-    """How a run ended. Only PASSED is a pass."""
+    """The result of a run. Only PASSED counts as a pass."""
 
     PASSED = "passed"
     VIOLATED = "violated"
     UNKNOWN = "unknown"
-    """A checker ran out of its budget, or something needed for the verdict could not be learnt."""
+    """A checker ran out of budget, or information needed for the verdict was unavailable."""
     INCONCLUSIVE = "inconclusive"
-    """The run does not test what it should: a fault had no effect, or too few operations were acknowledged."""
+    """The run did not test what it was meant to test, because a fault had no effect or too few operations were acknowledged."""
 
     @property
     def exit_code(self) -> int:
@@ -63,7 +64,7 @@ class RunVerdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """Load, faults, heal, convergence, final reads ..."""
+    """One phase of a run, such as the faults, healing, convergence or the final reads."""
 
     name: str
     start_ms: Ms
@@ -72,26 +73,26 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class FaultBand:
-    """One fault from its beginning to its end."""
+    """One fault from its start to its end."""
 
     id: str
-    """Unique in a run."""
+    """An identifier that is unique within the run."""
     kind: str
-    """By the one vocabulary: partition, kill, pause, jitter, ..."""
+    """The verb of the fault, such as partition, kill, pause or jitter."""
     text: str
-    """As one would type it, the nodes resolved: "isolate leader (n2)"."""
+    """The fault in command-line syntax with its nodes resolved, such as "isolate leader (n2)"."""
     nodes: tuple[str, ...]
     links: tuple[str, ...]
     start_ms: Ms
     end_ms: Ms | None
-    """None: it lasted to the end of the run."""
+    """The end time, or None if the fault lasted until the end of the run."""
     touched: Mapping[str, int] = field(default_factory=dict)
-    """What it did: {"frames dropped": 812}, {"processes": 1}. All zero makes a run inconclusive."""
+    """Counts of the fault's effects, such as {"frames dropped": 812} or {"processes": 1}. If all are zero, the run is inconclusive."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """The operations that returned within BUCKET_MS from `at_ms` on; the latencies are those of the acknowledged ones."""
+    """The operations that returned within BUCKET_MS after `at_ms`. The latencies cover only acknowledged operations."""
 
     at_ms: Ms
     acknowledged: int
@@ -104,7 +105,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """What a node was, and in which term, from one observation to the next that differs."""
+    """A period in which a node's observed role and term did not change."""
 
     start_ms: Ms
     end_ms: Ms
@@ -114,7 +115,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a node had come."""
+    """A node's commit index and applied index at one time."""
 
     at_ms: Ms
     commit: int
@@ -123,18 +124,18 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """What a process held at a moment: resident memory and open files."""
+    """The resident memory and the number of open files of a process at one time."""
 
     at_ms: Ms
     memory_mib: float
     files: int
     pid: int = 0
-    """The process id: a restarted node is another process. 0 in records without it: then a node counts as one process."""
+    """The process ID, which changes when a node restarts. It is 0 in records that lack it, and then a node counts as one process."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reachability:
-    """What each directed link did from this moment on; links that are not named were open."""
+    """The state of each directed link from this time onward. Links that are not listed were open."""
 
     at_ms: Ms
     links: Mapping[str, LinkState]
@@ -142,37 +143,37 @@ class Reachability:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """The unavailability caused by one fault. None: it did not happen, or could not be observed."""
+    """The unavailability caused by one fault. A value is None if the event did not happen or could not be observed."""
 
     fault: str
-    """The id of its band."""
+    """The ID of the fault's band."""
     first_error_ms: Ms | None
-    """From its beginning to the first operation that was not acknowledged."""
+    """The time from the start of the fault to the first operation that was not acknowledged."""
     heal_to_first_success_ms: Ms | None
-    """From its end to the first acknowledgement of an operation that was called afterwards."""
+    """The time from the end of the fault to the first acknowledgement of an operation that was invoked afterwards."""
     election_ms: Ms | None
-    """From its beginning until another leader was seen."""
+    """The time from the start of the fault until a new leader was seen."""
     unavailable_ms: Ms | None
-    """The longest stretch without any acknowledgement, from its beginning to the first success after its end."""
+    """The longest period without an acknowledgement between the start of the fault and the first success after its end."""
 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """Of the whole run."""
+    """The totals for the whole run."""
 
     operations: int
     acknowledged: int
     failed: int
     unknown: int
     faults: Mapping[str, int]
-    """By kind."""
+    """The number of faults of each kind."""
     frames: Mapping[str, int]
-    """As the proxy counted: delivered, dropped, duplicated, inverted, corrupted, torn, ..."""
+    """The proxy's frame counters, such as delivered, dropped, duplicated, inverted, corrupted and torn."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A node's state at the end: equal indexes must have equal digests."""
+    """A node's final state. Nodes at the same index must have the same digest."""
 
     index: int
     digest: str
@@ -180,31 +181,31 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """A node that stopped although the run had not told it to."""
+    """A node that stopped although the run did not stop it."""
 
     node: str
     at_ms: Ms
     what: str
-    """"its process ended", "its replica stopped: ..."."""
+    """A description of the exit, which says whether the process exited or only its replica stopped."""
     explained_by: str
-    """The fault that it came from; empty: none of this run, and that is a violation."""
+    """The fault that caused the exit. It is empty if no fault of this run explains the exit, which is a violation."""
     log: tuple[str, ...]
     """The last lines of the node's log."""
 
 
 @dataclass(frozen=True, slots=True)
 class Flight:
-    """One copy of one frame on its way. A copy beyond the first has the same number and the fate "duplicated"."""
+    """One transmitted copy of a frame. Additional copies have the same number and the fate "duplicated"."""
 
     link: str
     type: str
     term: int
     number: int
-    """Counts the frames of its link."""
+    """The sequence number of the frame on its link."""
     sent_ms: Ms
     arrived_ms: Ms | None
     fate: Fate
-    """"held": it waited behind a cut, whether or not it arrived later."""
+    """What happened to the frame. "held" means that it waited on a cut link, whether or not it arrived later."""
 
 
 CheckVerdict = Annotated[Verdict, PlainSerializer(verdict_to_json, return_type=dict[str, object]), PlainValidator(verdict_from_json)]
@@ -212,66 +213,66 @@ CheckVerdict = Annotated[Verdict, PlainSerializer(verdict_to_json, return_type=d
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRecord:
-    """Everything about one run."""
+    """The complete record of one run."""
 
     __pydantic_config__ = _STRICT
 
     format: Literal["quorate chaos run"] = "quorate chaos run"
     version: Literal[1] = 1
     name: str
-    """Of the scenario."""
+    """The name of the scenario."""
     engine: str
     seed: int
     commit: str
-    """Of the source, or the version, as far as it is known."""
+    """The source commit or, if that is unknown, the package version."""
     command: str
-    """Repeats the run."""
+    """The command that repeats the run."""
     started: str
-    """ISO 8601, UTC."""
+    """The start time in ISO 8601 format, in UTC."""
     duration_ms: Ms
     nodes: tuple[str, ...]
     election_timeout_ms: Ms
     modes: Mapping[str, Mode]
-    """By class of links: {"peers": "message", "clients": "stream"}."""
+    """The proxy mode of each class of links, such as {"peers": "message", "clients": "stream"}."""
     calibration: Mapping[str, Fact] = field(default_factory=dict)
-    """What an idle link of the proxy costs here; empty where there is no proxy."""
+    """The measured overhead of an idle proxy link. It is empty if there is no proxy."""
     verdict: RunVerdict
     reasons: tuple[str, ...]
-    """Sentences, the most important first."""
+    """The reasons for the verdict, most important first."""
     phases: tuple[Phase, ...] = ()
     faults: tuple[FaultBand, ...] = ()
     left_out: tuple[str, ...] = ()
-    """Whole sentences: which planned faults were not done, and why."""
+    """Sentences that state which planned faults were skipped and why."""
     buckets: tuple[Bucket, ...] = ()
-    """In order; a stretch without operations may be left out."""
+    """The time buckets in order. Buckets without operations may be omitted."""
     roles: Mapping[str, tuple[Span, ...]] = field(default_factory=dict)
     progress: Mapping[str, tuple[Progress, ...]] = field(default_factory=dict)
     held: Mapping[str, tuple[Held, ...]] = field(default_factory=dict)
-    """By process: the nodes, the proxy, the clients. Nothing for the time in which a node did not answer."""
+    """The resource samples of the nodes, the proxy and the clients. There are no samples while a node is not responding."""
     reachability: tuple[Reachability, ...] = ()
     gaps: tuple[Gap, ...] = ()
     counts: Counts
     endings: tuple[Ending, ...] = ()
     convergence: Mapping[str, Replica] = field(default_factory=dict)
     checks: tuple[CheckVerdict, ...] = ()
-    """What each checker said; operations are in ns since the run's start."""
+    """The verdict of each checker. Operation times are in ns since the start of the run."""
     names: Mapping[int, str] = field(default_factory=dict)
-    """T1, T2, ... by the position of its call: how the sentences of findings name a transaction (report.formatting)."""
+    """The names (T1, T2, ...) that findings use for transactions, keyed by invocation position. See `reports.formatting`."""
     violation_ms: Ms | None = None
-    """When the first violation showed, if one did: where the diagram of frames looks."""
+    """The time of the first violation, if there was one. The frame diagram is centred on it."""
     frames: tuple[Flight, ...] = ()
-    """Those around the first violation."""
+    """The frames around the first violation."""
     facts: Mapping[str, Fact] = field(default_factory=dict)
-    """Other facts: workload, clients."""
+    """Other facts about the run, such as the parameters of the load."""
     truncations: tuple[str, ...] = ()
-    """Whole sentences about what was left out of this record."""
+    """Sentences that describe what was omitted from this record."""
 
     def to_json(self) -> str:
         return _adapter().dump_json(self).decode()
 
     @classmethod
     def from_json(cls, text: str | bytes, source: str = "") -> "RunRecord":
-        """BadRecord, which names `source` and the fields that are wrong."""
+        """Parses a record. Raises BadRecord, naming `source` and the invalid fields."""
         _check_header(text, source)
         try:
             record = _adapter().validate_json(text)
@@ -284,7 +285,7 @@ class RunRecord:
 
 
 RECORD_BYTES_MAX = 256 << 20
-"""Bounds the memory that a wrong file takes."""
+"""The maximum size of a record file. It bounds the memory used when the wrong file is opened."""
 
 
 def write(record: RunRecord, path: str | Path) -> None:
@@ -292,7 +293,7 @@ def write(record: RunRecord, path: str | Path) -> None:
 
 
 def read(path: str | Path) -> RunRecord:
-    """BadRecord; OSError."""
+    """Reads a record from a file. Raises BadRecord if it is invalid and OSError if it cannot be read."""
     try:
         text = read_text(path, bytes_max=RECORD_BYTES_MAX)
     except ValueError as error:
@@ -306,22 +307,22 @@ def _adapter() -> TypeAdapter[RunRecord]:
 
 
 def _check_header(text: str | bytes, source: str) -> None:
-    """A file of another kind gets one sentence, not a list of all the fields that it has not."""
+    """Rejects a file of a different kind with one short message, instead of a list of all the fields that it lacks."""
     expected = f'expected the JSON record of a chaos run, {{"format": "{FORMAT}", "version": {VERSION}, ...}}'
     try:
         fields = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise BadRecord(source, f"{expected}, but this is no JSON: {error}") from None
+        raise BadRecord(source, f"{expected}, but the file is not valid JSON: {error}") from None
     if not isinstance(fields, dict) or fields.get("format") != FORMAT:
-        raise BadRecord(source, f"{expected}; `quorate chaos run` writes one")
+        raise BadRecord(source, f"{expected}, as written by `quorate chaos run`")
     if fields.get("version") != VERSION:
-        raise BadRecord(source, f"version {fields.get('version')!r:.40} of the format; this quorate reads version {VERSION}")
+        raise BadRecord(source, f"unsupported format version {fields.get('version')!r:.40}; this release reads version {VERSION}")
 
 
 def _explain(problem: ValidationError) -> str:
     problems = []
     for error in problem.errors(include_url=False):
-        message = "no such field" if error["type"] == "unexpected_keyword_argument" else error["msg"].removeprefix("Value error, ")
+        message = "unknown field" if error["type"] == "unexpected_keyword_argument" else error["msg"].removeprefix("Value error, ")
         came = "" if error["type"] in ("missing", "value_error", "unexpected_keyword_argument") else f" (got {error['input']!r:.60})"
         problems.append(f"{'.'.join(map(str, error['loc']))}: {message}{came}")
     return _first(problems)
@@ -333,33 +334,33 @@ def _first(problems: list[str]) -> str:
 
 
 def _contradictions(record: RunRecord) -> Iterator[str]:
-    """Checks beyond types: names that are no node's, stretches that end before they begin, times that go back."""
+    """Yields the problems that type validation misses, such as unknown nodes, reversed intervals and out-of-order times."""
     nodes = set(record.nodes)
     if not nodes or len(nodes) < len(record.nodes):
-        yield f"nodes: at least one, each once, not {list(record.nodes)!r:.80}"
+        yield f"nodes: must be a non-empty list of distinct names, got {list(record.nodes)!r:.80}"
     if record.duration_ms <= 0:
-        yield f"duration_ms: more than 0, not {record.duration_ms}"
+        yield f"duration_ms: must be greater than 0, got {record.duration_ms}"
     for where, per_node in (("roles", record.roles), ("progress", record.progress), ("convergence", record.convergence)):
         for name in per_node:
             if name not in nodes:
-                yield f"{where}.{name}: no node of this run; there are {', '.join(record.nodes)}"
+                yield f"{where}.{name}: unknown node; the nodes of this run are {', '.join(record.nodes)}"
     for name in record.held:
         if name not in (*nodes, PROXY, CLIENTS):
-            yield f"held.{name}: no process of this run; there are {', '.join((*record.nodes, PROXY, CLIENTS))}"
+            yield f"held.{name}: unknown process; the processes of this run are {', '.join((*record.nodes, PROXY, CLIENTS))}"
     for at, ending in enumerate(record.endings):
         if ending.node not in nodes:
-            yield f"endings.{at}.node: no node {ending.node!r:.60} in this run; there are {', '.join(record.nodes)}"
+            yield f"endings.{at}.node: unknown node {ending.node!r:.60}; the nodes of this run are {', '.join(record.nodes)}"
     links = {f"{one}>{two}" for one in (*nodes, CLIENT) for two in (*nodes, CLIENT) if one != two}
     for where, link in _named_links(record):
         if link not in links:
-            yield f"{where}: no link {link!r:.60} between nodes of this run"
+            yield f"{where}: {link!r:.60} is not a link between nodes of this run"
     yield from _reversed(record)
     bands = {band.id for band in record.faults}
     if len(bands) < len(record.faults):
-        yield "faults: two have the same id"
+        yield "faults: two faults have the same id"
     for at, gap in enumerate(record.gaps):
         if gap.fault not in bands:
-            yield f"gaps.{at}.fault: no fault {gap.fault!r:.60} in this run"
+            yield f"gaps.{at}.fault: unknown fault {gap.fault!r:.60}"
 
 
 def _named_links(record: RunRecord) -> Iterator[tuple[str, str]]:
@@ -371,7 +372,7 @@ def _named_links(record: RunRecord) -> Iterator[tuple[str, str]]:
 
 
 def _reversed(record: RunRecord) -> Iterator[str]:
-    """Stretches that end before they begin, and series that go back in time."""
+    """Yields a problem for each interval that ends before it begins and each series entry that goes back in time."""
     stretches: list[tuple[str, Ms, Ms | None]] = []
     stretches += [(f"phases.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.phases)]
     stretches += [(f"faults.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.faults)]
@@ -387,4 +388,4 @@ def _reversed(record: RunRecord) -> Iterator[str]:
     for where, times in series:
         for at, (earlier, later) in enumerate(pairwise(times), 1):
             if later < earlier:
-                yield f"{where}.{at}: at {later} ms, before the one ahead of it at {earlier} ms"
+                yield f"{where}.{at}: its time of {later} ms is earlier than the previous entry's time of {earlier} ms"

@@ -1,6 +1,7 @@
-"""Converts the observations of a run to its record.
+"""Converts the observations of a run into its record.
 
-All times are in ms since the run's start; numbers that were not measured are left out."""
+All times are in ms since the start of the run. Values that were not measured are omitted.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -16,9 +17,9 @@ from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.verdict import Verdict
 
 PROGRESS_MAX = 600
-"""Points of a node's curve: more than a screen can show."""
+"""The maximum number of points in a node's progress curve. This is more than a screen can show."""
 HELD_MAX = 3_600
-"""Samples of a process: one hour."""
+"""The maximum number of resource samples per process, which covers one hour."""
 
 
 def counts(meter: Meter, bands: Sequence[FaultBand], observer: Observer) -> Counts:
@@ -32,7 +33,7 @@ def costs(meter: Meter, bands: Sequence[FaultBand], observer: Observer, end_ms: 
 
 
 def endings(unexpected: Sequence[local.Ending], tried: Sequence[Injection], began_ns: int) -> tuple[Ending, ...]:
-    """Which nodes stopped by themselves, each with the fault that explains it, if one does."""
+    """Returns the nodes that stopped unexpectedly, each with the fault that explains it, if any."""
     return tuple(
         Ending(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explained(each, tried), each.log) for each in unexpected
     )
@@ -43,25 +44,25 @@ def roles(observer: Observer) -> dict[str, tuple[Span, ...]]:
 
 
 def progress(observer: Observer) -> tuple[dict[str, tuple[Progress, ...]], tuple[str, ...]]:
-    """The curves, with fewer points if they are long; and a sentence if points were dropped."""
+    """Returns the progress curves, downsampled if they are long, and a note if points were dropped."""
     found: dict[str, tuple[Progress, ...]] = {}
     longest = 1
     for name, timeline in observer.timelines.items():
         step = -(-len(timeline.progress) // PROGRESS_MAX) or 1
         longest = max(longest, step)
         found[name] = tuple(timeline.progress[::step])
-    return found, (f"Of each node's progress every {longest}th point is kept.",) if longest > 1 else ()
+    return found, (f"Node progress was downsampled to one point in {longest}.",) if longest > 1 else ()
 
 
 def held(observer: Observer) -> tuple[dict[str, tuple[Held, ...]], tuple[str, ...]]:
-    """The memory and files of each process over time, with fewer samples if there are many; and a sentence if samples were dropped."""
+    """Returns the resource samples of each process, downsampled if there are many, and a note if samples were dropped."""
     step = -(-max(map(len, observer.held.values()), default=0) // HELD_MAX) or 1
     found = {name: tuple(series[::step]) for name, series in observer.held.items()}
-    return found, (f"Of what each process held every {step}th look is kept.",) if step > 1 else ()
+    return found, (f"Resource usage was downsampled to one sample in {step}.",) if step > 1 else ()
 
 
 def violation_ms(checks: Sequence[Verdict]) -> float | None:
-    """When the first violation appeared: the answer that fits no order, otherwise that of the last of its operations."""
+    """Returns the time of the first violation: the return of the first stuck operation, or else of the finding's last operation."""
     for check in checks:
         for finding in check.findings:
             shown = [finding.operations[at] for at in finding.stuck] or list(finding.operations[-1:])
@@ -71,14 +72,16 @@ def violation_ms(checks: Sequence[Verdict]) -> float | None:
 
 
 def away(costs: Sequence[Gap], single: Collection[str], election_timeout_ms: float) -> list[float]:
-    """The unavailability after each single fault from which the service recovered under load, in election timeouts, the shortest first. The
-    last faults of a run are healed without load, so they do not count."""
+    """Returns the sorted unavailability, in election timeouts, of each isolated fault from which the service recovered under load.
+
+    The last faults of a run are healed without load, so they do not count.
+    """
     known = [gap for gap in costs if gap.fault in single and gap.heal_to_first_success_ms is not None]
     return sorted(gap.unavailable_ms / election_timeout_ms for gap in known if gap.unavailable_ms is not None)
 
 
 def recoveries(costs: Sequence[Gap], single: Collection[str], election_timeout_ms: float) -> dict[str, Fact]:
-    """The unavailability in election timeouts: the median, the 90th percentile and the longest."""
+    """Returns the median, 90th percentile and maximum of the unavailability, in election timeouts."""
     values = away(costs, single, election_timeout_ms)
     if not values:
         return {}

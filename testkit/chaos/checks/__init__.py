@@ -1,1 +1,1 @@
-"""The checks of a chaos run, and the verdict that follows from them."""
+"""The checks of a chaos run and the verdict derived from them."""

@@ -1,6 +1,7 @@
-"""Runs each checker in its own process, so that its memory and time are bounded and it does not block the run.
+"""Runs each checker in a separate process, so that its memory and time are bounded and it does not block the run.
 
-A checker that ends without a verdict counts as UNKNOWN, with the reason."""
+If a checker exits without a verdict, the result is UNKNOWN and includes the reason.
+"""
 
 import asyncio
 import json
@@ -14,11 +15,11 @@ from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 from quorate.testkit.reports import serialization
 
 GRACE_S = 20.0
-"""To start, read the history and print the verdict, in addition to the budget of the search."""
+"""The time allowed, in addition to the search budget, to start the process, read the history and print the verdict."""
 
 
 async def checked(history: Path, models: Iterable[str], budget: Budget) -> tuple[Verdict, ...]:
-    """The verdict of each checker. They run one after another, because together they would slow each other and the cluster down."""
+    """Returns the verdict of each checker. They run sequentially, because in parallel they would slow down each other and the cluster."""
     return tuple([await _check(history, model, budget) for model in models])
 
 
@@ -30,10 +31,10 @@ async def _check(history: Path, model: str, budget: Budget) -> Verdict:
             written, problem = await child.communicate()
         return serialization.verdict_from_json(json.loads(written))
     except TimeoutError:
-        return Verdict(model, Answer.UNKNOWN, f"the checker did not end within {budget.seconds + GRACE_S:g} s")
+        return Verdict(model, Answer.UNKNOWN, f"the checker timed out after {budget.seconds + GRACE_S:g} s")
     except ValueError:
         last = problem.decode("utf-8", "replace").strip().rpartition("\n")[2]
-        return Verdict(model, Answer.UNKNOWN, f"the checker ended with {child.returncode} and no verdict: {last[:300]}")
+        return Verdict(model, Answer.UNKNOWN, f"the checker exited with status {child.returncode} and no verdict: {last[:300]}")
     finally:
         if child.returncode is None:
             child.kill()
@@ -42,7 +43,7 @@ async def _check(history: Path, model: str, budget: Budget) -> Verdict:
 
 def _main(history: str, model: str, seconds: str, states_max: str) -> None:
     verdict = check(read(history), model, Budget(float(seconds), int(states_max)))
-    print(json.dumps(serialization.verdict_to_json(verdict)), flush=True)  # noqa: T201  # this process speaks with its parent so
+    print(json.dumps(serialization.verdict_to_json(verdict)), flush=True)  # noqa: T201  # The parent reads the verdict from stdout.
 
 
 if __name__ == "__main__":

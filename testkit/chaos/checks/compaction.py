@@ -1,10 +1,10 @@
-"""Compacts the history of the service during a run, as its operators do, and checks the guarantees of a compaction.
+"""Compacts the store's history during a run, as an operator would, and checks the guarantees of compaction.
 
-The rules:
-- It compacts up to the revision of one round ago: later revisions stay for watches that resume and for reads of the past.
-- A compaction changes no key, so it is no operation of the recorded history. Its guarantees are checked here by single reads: a revision
-  that can be read always gives the same result, and below an acknowledged compaction nothing can be read.
-- A compaction without an answer is uncertain: nothing is concluded from it, and the next one tells where the history begins.
+- Each round compacts up to the revision of the previous round. Later revisions remain for resuming watches and historical reads.
+- A compaction changes no key, so it is not part of the recorded history. Its guarantees are checked here with individual reads: a readable
+  revision always gives the same result, and nothing below an acknowledged compaction can be read.
+- A compaction without a response has an unknown outcome. Nothing is concluded from it, and the next compaction reveals where the history
+  begins.
 """
 
 import asyncio
@@ -20,12 +20,12 @@ from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
 
 MODEL = "compaction"
 PERIOD_S = 5.0
-"""A short run has several of them, and at the usual rate the history stays below 5,000 changes."""
+"""The interval between compactions. A short run has several, and at the default rate the history stays below 5,000 changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """The value of one key at that revision."""
+    """The value of one key at a given revision."""
 
     revision: int
     key: str
@@ -33,7 +33,7 @@ class Mark:
 
 
 class Compactor:
-    """`key` returns the name of a key that is written all the time."""
+    """Compacts the store periodically and checks the results. `key` returns the name of a key that is written constantly."""
 
     def __init__(self, client: Client, key: Callable[[], str]) -> None:
         self._client = client
@@ -50,63 +50,73 @@ class Compactor:
                     await stopping.wait()
 
     async def once(self) -> None:
-        """Compact up to the last mark, check the result, and mark the present revision."""
+        """Compacts up to the last checkpoint, checks the result, and takes a checkpoint at the current revision."""
         mark, self._mark = self._mark, None
         if mark is not None:
             await self._compact(mark)
         key = self._key()
         with suppress(QuorateError):
             now = await self._client.range(key, f"{key}\0")
-            if now.revision:  # revision 0 would mean the present state
+            if now.revision:  # A read at revision 0 would return the current state.
                 self._mark = Mark(now.revision, key, now.items[0] if now.items else None)
 
     async def _compact(self, mark: Mark) -> None:
         try:
             compacted = (await self._client.compact(mark.revision)).compacted
         except FutureRevision as error:
-            self._find("went back", f"The store had stood at revision {mark.revision}, and then: {error.message}.", mark.key)
+            self._find("went back", f"The store had reached revision {mark.revision}, but later reported: {error.message}.", mark.key)
             return
         except QuorateError as error:
             self._counts["refused" if error.definite else "of unknown outcome"] += 1
             return
         self._counts["acknowledged"] += 1
         if compacted < mark.revision:
-            self._find("not compacted", f"Compacted up to {mark.revision}, it says that it keeps what is after {compacted}.", mark.key)
+            self._find(
+                "not compacted",
+                f"After compacting up to revision {mark.revision}, the store reports that it has compacted only up to {compacted}.",
+                mark.key,
+            )
         await self._read(mark, compacted)
         if mark.revision > 1:
             await self._read(Mark(mark.revision - 1, mark.key, None), compacted)
 
     async def _read(self, mark: Mark, compacted: int) -> None:
-        """One read of the past, whose result is known."""
+        """Reads a past revision and compares the result with the expected one."""
         try:
             item = await self._client.get(mark.key, revision=mark.revision)
         except Compacted as error:
             if mark.revision >= error.revision:
-                self._find("gone", f"Revision {mark.revision} cannot be read, though all from {error.revision} on is kept.", mark.key)
+                self._find(
+                    "gone",
+                    f"Revision {mark.revision} cannot be read, although all revisions from {error.revision} onward are retained.",
+                    mark.key,
+                )
             return
         except FutureRevision as error:
-            self._find("went back", f"The store had stood at revision {mark.revision}, and then: {error.message}.", mark.key)
+            self._find("went back", f"The store had reached revision {mark.revision}, but later reported: {error.message}.", mark.key)
             return
         except QuorateError:
-            return  # a fault prevented it: a read without an answer proves nothing
+            return  # A fault prevented the read, and a read without a response proves nothing.
         if mark.revision < compacted:
-            why = f"It was read at revision {mark.revision}, though a compaction up to {compacted} had been acknowledged."
+            why = f"The key was read at revision {mark.revision}, although a compaction up to {compacted} had been acknowledged."
             self._find("read below a compaction", why, mark.key)
         elif item != mark.item:
-            self._find("another past", f"At revision {mark.revision} it was {mark.item}, and later it had been {item}.", mark.key)
+            self._find(
+                "another past",
+                f"At revision {mark.revision} the key held {mark.item}, but a later read of that revision returned {item}.",
+                mark.key,
+            )
 
     def _find(self, name: str, why: str, key: str) -> None:
         self._findings.append(Finding(name, why, key))
 
     @property
     def verdict(self) -> Verdict | None:
-        """None if nothing was compacted."""
+        """The verdict on the compactions, or None if none was acknowledged and nothing was found."""
         facts: dict[str, int | float | str] = dict(self._counts)
         if self._findings:
             names = ", ".join(dict.fromkeys(finding.name for finding in self._findings))
-            return Verdict(
-                MODEL, Answer.INVALID, f"The compacted history was not what it should be: {names}.", tuple(self._findings), facts
-            )
+            return Verdict(MODEL, Answer.INVALID, f"Compaction guarantees were violated: {names}.", tuple(self._findings), facts)
         if not self._counts["acknowledged"]:
             return None
-        return Verdict(MODEL, Answer.VALID, "The past was as it had been, and what was compacted could not be read.", (), facts)
+        return Verdict(MODEL, Answer.VALID, "Past revisions were unchanged, and compacted revisions could not be read.", (), facts)

@@ -1,8 +1,9 @@
-"""Checks that the service answered when it had to: the unavailability caused by each fault, and periods in which the service should have
-worked and did not.
+"""Checks liveness: measures the unavailability caused by each fault, and finds periods in which the service stalled without cause.
 
-Liveness is asserted only while a majority of healthy nodes reach one another and clients reach them. The deadline counts from the beginning
-of that state, and a fault that leaves such a majority does not restart it: frequent faults excuse no service that never answers."""
+Liveness is required only while a majority of healthy nodes can reach each other and clients can reach them. The deadline counts from the
+start of that state. A fault that leaves such a majority does not reset the deadline, so frequent faults do not excuse a service that never
+responds.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -14,19 +15,21 @@ from quorate.testkit.chaos.workloads.meter import MeasuredOperation
 from quorate.testkit.checkers.histories.history import Outcome
 
 Stretch = tuple[float, float]
-"""From, to: ms since the run's start."""
+"""The start and end of a period, in ms since the start of the run."""
 
 
 def has_sound_majority(nodes: Sequence[str], faulty: Iterable[str], impaired: Iterable[str]) -> bool:
-    """Whether a majority of the nodes is not faulty and has no impaired link among its members."""
+    """Returns True if some majority of the nodes is not faulty and has no impaired link between its members."""
     sound = [name for name in nodes if name not in set(faulty)]
     cut = {frozenset(link.split(">")) for link in impaired}
     return any(not any(frozenset(pair) in cut for pair in combinations(chosen, 2)) for chosen in combinations(sound, len(nodes) // 2 + 1))
 
 
 def stretches(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch) -> Iterator[tuple[Stretch, bool, bool]]:
-    """The period `within`, split at every beginning and end of a fault: (from, to), whether a fault is active, whether a majority is
-    healthy and reachable."""
+    """Splits the period `within` at the start and end of every fault.
+
+    Yields each interval, whether a fault is active in it, and whether a majority is healthy and reachable in it.
+    """
     start, end = within
     ends = {band.id: end if band.end_ms is None else band.end_ms for band in bands}
     edges = sorted({start, end} | {edge for band in bands for edge in (band.start_ms, ends[band.id]) if start < edge < end})
@@ -39,7 +42,7 @@ def stretches(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch)
 
 
 def sound(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch) -> list[Stretch]:
-    """All periods in which a majority was healthy; adjacent ones are joined."""
+    """Returns the periods in which a majority was healthy, with adjacent periods merged."""
     found: list[Stretch] = []
     for (low, high), _, is_sound in stretches(nodes, bands, within):
         if is_sound and found and found[-1][1] == low:
@@ -50,22 +53,28 @@ def sound(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch) -> 
 
 
 def asserted(nodes: Sequence[str], bands: Sequence[FaultBand], phases: Mapping[str, Stretch]) -> list[Stretch]:
-    """When writes had to be acknowledged: while there was load, from the first on through the faults as long as a majority was sound, and
-    all the time after the healing."""
+    """Returns the periods in which writes had to be acknowledged.
+
+    These are the periods with a healthy majority from the start of the load to the end of the faults, and the whole load phase after
+    healing.
+    """
     nothing = (0.0, 0.0)
     before, faults, after = (phases.get(name, nothing) for name in ("before", "faults", "after"))
     return [*sound(nodes, bands, (before[0], max(before[1], faults[1]))), after]
 
 
 def trying(nodes: Sequence[str], bands: Sequence[FaultBand], severing: Collection[str], within: Stretch) -> list[Stretch]:
-    """The time in which a fault was on and a majority could answer, if perhaps slowly: of links, only the faults named by `severing` keep
-    everything back. Otherwise nothing would be required while frames are late, lost or damaged on all links."""
+    """Returns the periods in which a fault was active and a majority could respond, however slowly.
+
+    Only the link faults in `severing` count as blocking. Otherwise nothing would be required while frames are delayed, lost or corrupted on
+    all links.
+    """
     passing = [band if band.id in severing else replace(band, links=()) for band in bands]
     return [stretch for stretch, is_faulty, is_sound in stretches(nodes, passing, within) if is_faulty and is_sound]
 
 
 def single(nodes: Sequence[str], bands: Sequence[FaultBand], costs: Sequence[Gap], within: Stretch) -> set[str]:
-    """The ids of the faults that left a sound majority, and that no other fault overlapped before the service had recovered."""
+    """Returns the IDs of the faults that left a healthy majority and that no other fault overlapped before the service recovered."""
     until = {gap.fault: gap.heal_to_first_success_ms or 0.0 for gap in costs}
     spans = {band.id: (band.start_ms, (within[1] if band.end_ms is None else band.end_ms) + until.get(band.id, 0.0)) for band in bands}
     unsound = [stretch for stretch, _, is_sound in stretches(nodes, bands, within) if not is_sound]
@@ -74,8 +83,11 @@ def single(nodes: Sequence[str], bands: Sequence[FaultBand], costs: Sequence[Gap
 
 
 def stalls(asked_ms: Sequence[float], acknowledged_ms: Sequence[float], expecting: Iterable[Stretch], deadline_ms: float) -> list[Stretch]:
-    """The stretches, each within one of `expecting`, without an acknowledged write for longer than the deadline. They begin with the first
-    request for a write: idle clients do not count. Both series of times are sorted."""
+    """Returns the intervals within `expecting` in which no write was acknowledged for longer than the deadline.
+
+    An interval starts with the first write request, so the time in which clients were idle does not count. Both series of times must be
+    sorted.
+    """
     found: list[Stretch] = []
     for low, high in expecting:
         times = acknowledged_ms[bisect_left(acknowledged_ms, low) : bisect_right(acknowledged_ms, high)]
@@ -89,8 +101,11 @@ def stalls(asked_ms: Sequence[float], acknowledged_ms: Sequence[float], expectin
 def gaps(
     bands: Sequence[FaultBand], seen: Sequence[MeasuredOperation], timelines: Mapping[str, Sequence[Span]], end_ms: float
 ) -> tuple[Gap, ...]:
-    """The unavailability caused by each fault. `seen` is in the order of returns. `end_ms`: when the load during the faults stopped; for a
-    fault that lasted longer, the unavailability is known until then, and the recovery time is not."""
+    """Returns the unavailability caused by each fault.
+
+    `seen` must be sorted by return time. `end_ms` is the time at which the load stopped in the fault phase. For a fault that lasted longer,
+    the unavailability is measured up to that time and the recovery time is unknown.
+    """
     answered = [each for each in seen if each.outcome is Outcome.OK]
     answers = [each.returned_ms for each in answered]
     errors = [each.returned_ms for each in seen if each.outcome is not Outcome.OK]
@@ -120,6 +135,6 @@ def _since(start: float, time: float | None) -> float | None:
 
 
 def _elected(leading: Sequence[tuple[float, int]], start: float, end: float) -> float | None:
-    """When a leader of a higher term than any before the fault was seen."""
+    """Returns the time at which a leader was first seen in a higher term than any leader before the fault."""
     before = max((term for at, term in leading if at <= start), default=0)
     return next((at for at, term in leading if start < at <= end and term > before), None)

@@ -1,8 +1,9 @@
-"""Finds the fault that explains why a node stopped by itself. If there is none, the run has found a bug.
+"""Finds the fault that explains why a node stopped unexpectedly. If there is none, the run has found a bug.
 
-Only a faulty disk is an explanation. A node must tolerate dead peers, lossy links, jumping clocks, a power cut on a disk that keeps synced
-data, and an empty disk. Nodes that the run itself ended (kill, stop) are not considered; and if a restarted node finds its address in use,
-another program of the machine is the reason, not a bug."""
+Only a disk fault is a valid explanation. A node must tolerate dead peers, lossy links, clock jumps, an empty disk, and a power failure that
+preserves synced data. Nodes that the run itself killed or stopped are not considered. If a restarted node finds its address in use, the
+cause is another program on the machine and not a bug.
+"""
 
 from collections.abc import Iterable
 
@@ -11,19 +12,19 @@ from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.kinds import FailDisk, FlipBit, FullDisk, LyingDisk
 
 BROKEN = (FullDisk, FailDisk)
-"""A replica stops while these last."""
+"""The faults that stop a replica while they are active."""
 DAMAGED = (FlipBit, LyingDisk)
-"""The damage stays in the log, and may be detected by a restart much later."""
+"""The faults whose damage stays in the log and may be detected by a much later restart."""
 SIGHT_NS = 1_000_000_000
-"""A stopped replica is noticed after this time at most: nodes are asked ten times a second, and a stopped one answers at once."""
+"""The maximum delay until a stopped replica is noticed. Nodes are polled ten times a second, and a stopped one responds immediately."""
 ADDRESS_TAKEN = "address already in use"
-"""The last error of a node whose address another program took while it was down."""
+"""The last error of a node whose address was taken by another program while the node was down."""
 
 
 def explained(ending: Ending, tried: Iterable[Injection]) -> str:
-    """The fault that caused it, as text; empty if there is none. `tried`: all faults that were begun, even if only partly."""
+    """Describes the cause of an exit, or returns an empty string. `tried` holds all faults that were started, even if only partly."""
     if ending.log and ADDRESS_TAKEN in ending.log[-1]:
-        return "another program, which listens at its address now"
+        return "another program that now listens on its address"
     return next((injection.text for injection in tried if _explains(injection, ending)), "")
 
 

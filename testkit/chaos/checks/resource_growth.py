@@ -1,14 +1,16 @@
-"""Checks that the memory and the open files of a run's processes do not grow.
+"""Checks that the memory and open files of a run's processes do not grow.
 
-Only comparable processes are compared. A restarted node is another process: it begins small, and grows while its caches, pools and ring
-buffers fill, which is no leak. So there are two comparisons, and the one that shows more growth counts:
-- within each life, without its first WARM_UP_MS: the last third with the first. It shows what a process never gives back.
-- from life to life, at the same age: those in the last third of the run with those in the first. It shows what outlives a process, as a log
-  that is never cut. Where nobody lives for long, this decides whether the run holds steady; a leak that ends with its process after a
-  minute it cannot show, and the sentence says so.
+Only comparable samples are compared. A restarted node is a new process. It starts small and grows while its caches, pools and ring buffers
+fill, which is not a leak. There are therefore two comparisons, and the one that shows more growth counts:
 
-What was held is the 90th percentile, for a moment is no growth. The process of the clients is told and not judged: it keeps what the
-record is made from.
+- Within each process lifetime, excluding the first WARM_UP_MS, the last third is compared with the first. This reveals resources that a
+  process never releases.
+- Across restarts, processes in the last third of the run are compared with processes of the same age in the first third. This reveals
+  growth that outlives a process, such as a log that is never truncated. If no process lives long, this comparison decides the result. It
+  cannot reveal a leak in a process that exits after a minute, and the summary says so.
+
+Usage is measured as the 90th percentile, so that a brief spike does not count as growth. The client process is reported but not checked,
+because it accumulates the data for the run record.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -19,32 +21,33 @@ from quorate.testkit.chaos.record import CLIENTS, Held, Ms
 
 WARM_UP_MS = 60_000.0
 JUDGED_MS_MIN = 120_000.0
-"""Of a shorter time a third holds one snapshot or two, and says nothing about growth."""
+"""The shortest period that is checked. A third of a shorter period has only one or two snapshots and says nothing about growth."""
 AGES_MS: tuple[tuple[Ms, Ms], ...] = ((10_000.0, 20_000.0), (20_000.0, 40_000.0), (40_000.0, 80_000.0))
-"""A node has caught up then, and many come to these ages even where one is killed every few seconds."""
+"""The process ages that are compared. A node has caught up by then, and many reach these ages even if one is killed every few seconds."""
 SAMPLES_MIN = 5
-"""One or two may be of an odd moment."""
+"""The minimum number of samples on each side of a comparison, because one or two may be outliers."""
 GROWTH_MAX = 0.1
 MEMORY_MIB = 8.0
-"""By so much a node's memory goes up and down with its role and its snapshots; an allocator gives back late."""
+"""The normal variation of a node's memory, caused by role changes, snapshots, and an allocator that releases memory late."""
 FILES = 4
-"""Connections that are being made again while faults last."""
+"""The normal variation in open files, caused by connections that are re-established during faults."""
 MINUTES_MIN = f"{(WARM_UP_MS + JUDGED_MS_MIN) / 60_000:g} minutes"
 RUN_MINUTES_MIN = f"{3 * JUDGED_MS_MIN / 60_000:g} minutes"
 RULE = (
-    f"Compared are, of each process that lived for {MINUTES_MIN}, the first and the last third of its life after its first minute; "
-    f"in a run of {RUN_MINUTES_MIN} also what lives in its first third and in its last held when they were as old as each other, "
-    f"from {AGES_MS[0][0] / 1_000:g} to {AGES_MS[-1][1] / 1_000:g} s. Shown is where most was added, by 90th percentiles. "
-    f"A process grew if that is more than {GROWTH_MAX:.0%}, and more than {MEMORY_MIB:g} MiB or {FILES} files."
+    f"For each process that ran for {MINUTES_MIN}, the first and last thirds of its lifetime are compared, excluding the first "
+    f"minute. In a run of at least {RUN_MINUTES_MIN}, processes in the first and last thirds of the run are also compared at "
+    f"equal ages, from {AGES_MS[0][0] / 1_000:g} to {AGES_MS[-1][1] / 1_000:g} s. The table shows the 90th percentiles of the "
+    f"comparison with the largest increase. An increase counts as growth if it exceeds both {GROWTH_MAX:.0%} and {MEMORY_MIB:g} "
+    f"MiB (or {FILES} files)."
 )
 
 Pair = tuple[Sequence[Held], Sequence[Held]]
-"""What is compared: earlier and later."""
+"""The earlier and later samples of one comparison."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """What was held earlier and later, by the pair that shows the most growth; and the most at any time."""
+    """The earlier and later usage in the comparison that shows the most growth, and the peak usage."""
 
     first: float
     last: float
@@ -56,13 +59,13 @@ class Stretch:
 
 @dataclass(frozen=True, slots=True)
 class Growth:
-    """Of one process."""
+    """The change in the resource usage of one process."""
 
     process: str
     memory_mib: Stretch
     files: Stretch
     is_long_lived: bool
-    """Otherwise only its successive processes were compared with one another."""
+    """True if one process ran long enough to be checked. Otherwise only successive processes were compared with each other."""
 
     @property
     def is_judged(self) -> bool:
@@ -70,13 +73,13 @@ class Growth:
 
     @property
     def grown(self) -> tuple[str, ...]:
-        """What of it grew."""
+        """The names of the resources whose usage grew."""
         found = (("memory", self.memory_mib.grew(MEMORY_MIB)), ("open files", self.files.grew(FILES)))
         return tuple(what for what, grew in found if grew)
 
 
 def growths(held: Mapping[str, Sequence[Held]]) -> list[Growth]:
-    """Of every process of which there is anything to compare."""
+    """Returns the growth of every process that has enough samples for a comparison."""
     found = []
     for process, series in held.items():
         lives = [list(samples) for _, samples in groupby(series, key=lambda each: each.pid)]
@@ -88,7 +91,7 @@ def growths(held: Mapping[str, Sequence[Held]]) -> list[Growth]:
 
 
 def _thirds(life: Sequence[Held]) -> list[Pair]:
-    """The first and the last after the warm-up; nothing if the life was too short."""
+    """Returns the first and last thirds of a process lifetime after the warm-up, or an empty list if the lifetime was too short."""
     start_ms, end_ms = life[0].at_ms + WARM_UP_MS, life[-1].at_ms
     third_ms = (end_ms - start_ms) / 3
     if 3 * third_ms < JUDGED_MS_MIN:
@@ -98,7 +101,7 @@ def _thirds(life: Sequence[Held]) -> list[Pair]:
 
 
 def _as_old_as_each_other(lives: Sequence[Sequence[Held]]) -> list[Pair]:
-    """What was held at each age in the first and in the last third of the run; nothing if these are too close to each other."""
+    """Pairs samples of equal process age from the first and last thirds of the run. Returns an empty list if the run was too short."""
     start_ms, end_ms = lives[0][0].at_ms, lives[-1][-1].at_ms
     third_ms = (end_ms - start_ms) / 3
     if third_ms < JUDGED_MS_MIN:
@@ -115,7 +118,7 @@ def _as_old_as_each_other(lives: Sequence[Sequence[Held]]) -> list[Pair]:
 
 
 def _known(first: Sequence[Held], last: Sequence[Held]) -> list[Pair]:
-    """Nothing if one side is empty, as that of a node which did not answer then."""
+    """Returns the pair, or an empty list if one side has no samples, for example because the node was not responding."""
     return [(first, last)] if first and last else []
 
 
@@ -125,26 +128,31 @@ def _stretch(pairs: Iterable[Pair], series: Iterable[Held], of: Callable[[Held],
 
 
 def sentence(held: Mapping[str, Sequence[Held]]) -> str:
-    """For people."""
+    """Returns a human-readable summary of the resource usage."""
     known = {each.process: each for each in growths(held) if each.is_judged}
     if not known:
-        return f"Too short to say whether memory and open files are steady: that takes {MINUTES_MIN}, or {RUN_MINUTES_MIN} with restarts."
-    sentences = [complaint(held) or f"Memory and open files of {', '.join(known)} were steady."]
+        return (
+            f"The run was too short to check memory and open files for growth. The check needs {MINUTES_MIN}, or {RUN_MINUTES_MIN} "
+            "with restarts."
+        )
+    sentences = [complaint(held) or f"Memory and open files were stable on {', '.join(known)}."]
     if short := [process for process, each in known.items() if not each.is_long_lived and not each.grown]:
-        sentences.append(f"Of {', '.join(short)} no life took {MINUTES_MIN}: late ones held as much as early ones of the same age.")
+        sentences.append(
+            f"No process of {', '.join(short)} ran for {MINUTES_MIN}, but late processes used as much as early ones of the same age."
+        )
     if unknown := [process for process in held if process != CLIENTS and process not in known]:
-        sentences.append(f"Not known of {', '.join(unknown)}.")
+        sentences.append(f"There is not enough data for {', '.join(unknown)}.")
     return " ".join(sentences)
 
 
 def complaint(held: Mapping[str, Sequence[Held]]) -> str:
-    """The processes that grew, as a sentence; empty if none did."""
+    """Returns a sentence that names the processes whose usage grew, or an empty string if there are none."""
     grown = [f"{each.process} ({' and '.join(each.grown)})" for each in growths(held) if each.is_judged and each.grown]
-    return f"Not steady: {', '.join(grown)}." if grown else ""
+    return f"Resource usage grew: {', '.join(grown)}." if grown else ""
 
 
 def figures(found: Sequence[Growth]) -> str:
-    """One line: "n1 70 to 71 MiB, 40 to 40 files; n2 ..."."""
+    """Formats the growth as one line, such as "n1 70 to 71 MiB, 40 to 40 files; n2 ..."."""
     parts = [(each.process, each.memory_mib, each.files) for each in found]
     return "; ".join(
         f"{process} {memory.first:.0f} to {memory.last:.0f} MiB, {files.first:.0f} to {files.last:.0f} files"
@@ -153,7 +161,6 @@ def figures(found: Sequence[Growth]) -> str:
 
 
 def _high(values: Iterable[float]) -> float:
-    """The 90th percentile."""
     ranked = sorted(values)
     return ranked[len(ranked) * 9 // 10]
 

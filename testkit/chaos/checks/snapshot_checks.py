@@ -1,7 +1,8 @@
-"""Checks that nodes that were down or cut off caught up by another's snapshot, which a scenario may expect (`expect: {snapshots: true}`).
+"""Checks that nodes that were down or partitioned caught up from a snapshot, if the scenario has `expect: {snapshots: true}`.
 
-The evidence is the node's own log: it contains RESTORED when the node has restored a snapshot that it received, not one that it took itself
-or loaded at its start. Every absence of a node is checked separately: an earlier snapshot proves nothing."""
+The evidence is the node's own log. It contains RESTORED when the node restores a snapshot that it received, but not when it takes a
+snapshot itself or loads one at startup. Each outage of a node is checked separately, because an earlier snapshot proves nothing.
+"""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,7 +17,7 @@ RESTORED = "snapshot restored"
 
 
 def restored_ms(log: Path, began: datetime) -> list[Ms]:
-    """When the node with this log restored received snapshots, in ms since `began`; nothing if there is no log."""
+    """Returns the times, in ms since `began`, at which the node restored a received snapshot. The list is empty if there is no log."""
     try:
         with log.open(encoding="utf-8", errors="replace") as lines:
             times = [_time(line) for line in lines if RESTORED in line]
@@ -29,18 +30,18 @@ def _time(line: str) -> datetime | None:
     try:
         fields = json.loads(line)
     except ValueError:
-        return None  # an incomplete line: the node was killed while it wrote
+        return None  # The line is incomplete because the node was killed while writing it.
     if (fields.get("event"), fields.get("group")) != (RESTORED, DEFAULT_GROUP):
         return None
     return datetime.fromisoformat(fields["timestamp"])
 
 
 def missing(bands: Sequence[FaultBand], restored: Mapping[str, Sequence[Ms]]) -> Iterator[str]:
-    """A sentence for each node that restored no snapshot between a fault that hit it and the next fault of the same node."""
+    """Yields a message for each node that restored no snapshot between one fault and the next fault on that node."""
     hits = [(band, name) for band in bands for name in band.nodes]
     if not hits:
-        yield "No fault took a node away that a snapshot could have reached afterwards."
+        yield "No fault took a node down, so no node could catch up from a snapshot."
     for band, name in hits:
         until_ms = min((other.start_ms for other, hit in hits if hit == name and other.start_ms > band.start_ms), default=inf)
         if not any(band.start_ms <= at_ms < until_ms for at_ms in restored.get(name, ())):
-            yield f"No snapshot reached {name} after `{band.text}`, so the run does not show that it can catch up by one."
+            yield f"No snapshot reached {name} after `{band.text}`, so the run does not show that the node can catch up from one."

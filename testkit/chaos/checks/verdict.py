@@ -1,7 +1,8 @@
-"""The verdict of a run from its evidence. A pure function from the observations to the verdict and its reasons.
+"""Derives the verdict of a run and its reasons from the evidence, as a pure function.
 
-A violation always counts, whatever else happened. UNKNOWN is no pass. A run that does not test what it should is inconclusive: a fault had
-no effect, a phase had too few operations, the proxy died, or the run was interrupted."""
+A violation always counts, regardless of what else happened. UNKNOWN is not a pass. A run is inconclusive if it did not test what it was
+meant to test: a fault had no effect, a phase had too few operations, the proxy died, or the run was interrupted.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -10,7 +11,7 @@ from quorate.testkit.chaos.record import Ending, FaultBand, Replica, RunVerdict
 from quorate.testkit.checkers.verdict import Answer, Verdict
 
 ACKNOWLEDGED_MIN = 1_000
-"""Operations before, during and after the faults, if the workload says nothing else: with fewer, a faulty service might pass by chance."""
+"""The default minimum number of operations before, during and after the faults. With fewer, a faulty service might pass by chance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,38 +21,38 @@ class Evidence:
     checks: tuple[Verdict, ...] = ()
     bands: tuple[FaultBand, ...] = ()
     drawn: frozenset[str] = frozenset()
-    """The ids of those that the seed chose: single ones may have no effect, as a torn frame on an idle link, but not all."""
+    """The IDs of the randomly chosen faults. Some may have no effect, such as a torn frame on an idle link, but not all of them."""
     idle: frozenset[str] = frozenset()
-    """The ids of those of which a part had no effect."""
+    """The IDs of the faults of which some part had no effect."""
     acknowledged_min: int = ACKNOWLEDGED_MIN
     acknowledged_before: int = 0
     acknowledged_during: int = 0
-    """While a fault was active and a majority could answer, even if slowly."""
+    """The number of operations acknowledged while a fault was active and a majority could respond, however slowly."""
     majority_ms: float = 0.0
-    """How long that was; 0: the faults never left a majority, so no operations are required then."""
+    """The total length of those periods. If it is 0, the faults never left a majority, and no operations are required during them."""
     acknowledged_after: int = 0
     hot_key: bool = True
     endings: tuple[Ending, ...] = ()
-    """Nodes that stopped although the run had not told them to."""
+    """The nodes that stopped unexpectedly."""
     stalls: tuple[tuple[float, float], ...] = ()
-    """No write was acknowledged for so long although a majority was sound: from, to in ms."""
+    """The (start, end) in ms of each period in which no write was acknowledged despite a healthy majority."""
     deadline_ms: float = 0.0
     converged: Mapping[str, Replica] = field(default_factory=dict)
     unconverged: str = ""
-    """Why the nodes did not reach the same index in time."""
+    """The reason why the nodes did not reach the same index in time."""
     unhealed: str = ""
-    """Faults that could not be undone."""
+    """A description of the faults that could not be healed."""
     troubles: tuple[str, ...] = ()
-    """Whole sentences: the proxy died, the run was interrupted, a fault could not begin."""
+    """Sentences that describe problems with the run itself, such as a dead proxy, an interruption, or a fault that could not start."""
     left_out: int = 0
-    """Optional faults that were planned and skipped."""
+    """The number of optional faults that were planned but skipped."""
     planned: int = 0
     growth: str = ""
-    """The processes whose memory or open files grew, as a sentence."""
+    """A sentence that names the processes whose memory or open files grew."""
 
 
 def judge(evidence: Evidence) -> tuple[RunVerdict, tuple[str, ...]]:
-    """The verdict, and its reasons as sentences, the most important first."""
+    """Returns the verdict and its reasons, most important first."""
     violated, unknown, inconclusive = (tuple(rule(evidence)) for rule in (_violations, _unknowns, _inconclusive))
     notes = tuple(_notes(evidence))
     reasons = violated + unknown + inconclusive + notes
@@ -61,13 +62,13 @@ def judge(evidence: Evidence) -> tuple[RunVerdict, tuple[str, ...]]:
         return RunVerdict.UNKNOWN, reasons
     if inconclusive:
         return RunVerdict.INCONCLUSIVE, reasons
-    return RunVerdict.PASSED, ("Every history has an explanation, and all nodes hold the same state.", *notes)
+    return RunVerdict.PASSED, ("Every history is valid, and all nodes have the same state.", *notes)
 
 
 def _notes(evidence: Evidence) -> Iterator[str]:
-    """Notes that do not change the verdict."""
+    """Yields notes that do not affect the verdict."""
     if evidence.left_out:
-        yield f"Planned and not done: {evidence.left_out} of {evidence.planned} faults; the record says which, and why."
+        yield f"Skipped {evidence.left_out} of {evidence.planned} planned faults. The run record lists them with the reasons."
     if evidence.growth:
         yield evidence.growth
 
@@ -78,21 +79,21 @@ def _violations(evidence: Evidence) -> Iterator[str]:
             yield f"{check.model}: {check.reason}"
     for ending in evidence.endings:
         if not ending.explained_by:
-            words = f" Its log ends: {ending.log[-1]}" if ending.log else ""
-            yield f"{ending.node} stopped by itself at {ending.at_ms / 1_000:.1f} s, and no fault explains it: {ending.what}.{words}"
+            words = f" Last log line: {ending.log[-1]}" if ending.log else ""
+            yield f"{ending.node} stopped unexpectedly at {ending.at_ms / 1_000:.1f} s, and no fault explains it: {ending.what}.{words}"
     by_index: dict[int, dict[str, list[str]]] = {}
     for name, replica in evidence.converged.items():
         by_index.setdefault(replica.index, {}).setdefault(replica.digest, []).append(name)
     for index, digests in by_index.items():
         if len(digests) > 1:
             sides = " and ".join(", ".join(names) for names in digests.values())
-            yield f"The states differ at one index, {index}: those of {sides}."
+            yield f"The replica states differ at index {index}, between {sides}."
     if evidence.unconverged:
         yield f"The cluster did not converge: {evidence.unconverged}."
     for start, end in evidence.stalls:
         yield (
-            f"No write was acknowledged for {(end - start) / 1_000:.1f} s, from {start / 1_000:.1f} s on, although a majority was sound "
-            f"and connected; {evidence.deadline_ms / 1_000:.1f} s are allowed."
+            f"No write was acknowledged for {(end - start) / 1_000:.1f} s starting at {start / 1_000:.1f} s, although a "
+            f"majority was healthy and connected. The limit is {evidence.deadline_ms / 1_000:.1f} s."
         )
 
 
@@ -109,23 +110,23 @@ def _unknowns(evidence: Evidence) -> Iterator[str]:
 def _inconclusive(evidence: Evidence) -> Iterator[str]:
     yield from evidence.troubles
     if evidence.unhealed:
-        yield f"Not everything healed: {evidence.unhealed}."
+        yield f"The cluster was not fully healed: {evidence.unhealed}."
     untouched = [band for band in evidence.bands if band.id in evidence.idle or not any(band.touched.values())]
     if not evidence.bands:
         yield "No fault was injected."
     elif len(untouched) == len(evidence.bands):
-        yield "No fault touched a frame or a process."
+        yield "No fault affected any frame or process."
     else:
         yield from (
-            f"A fault, or a part of it, touched no frame and no process: {band.text}."
-            for band in untouched
-            if band.id not in evidence.drawn
+            f"A fault, or a part of it, affected no frame or process: {band.text}." for band in untouched if band.id not in evidence.drawn
         )
     counts = [("before", evidence.acknowledged_before), ("after", evidence.acknowledged_after)]
     if evidence.majority_ms:
         counts.insert(1, ("during", evidence.acknowledged_during))
     for when, count in counts:
         if count < evidence.acknowledged_min:
-            yield f"Only {count:,} operations were acknowledged {when} the faults; fewer than {evidence.acknowledged_min:,} show nothing."
+            yield (
+                f"Only {count:,} operations were acknowledged {when} the faults, but at least {evidence.acknowledged_min:,} are required."
+            )
     if not evidence.hot_key:
-        yield "No key was hot: clients that never meet cannot contradict one another."
+        yield "The load had no hot key, and clients that never contend cannot reveal an inconsistency."

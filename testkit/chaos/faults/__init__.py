@@ -1,1 +1,1 @@
-"""The faults of a live cluster: their syntax, their injection and their repair."""
+"""Parses faults, injects them into a live cluster, and heals them."""

@@ -1,4 +1,4 @@
-"""The arguments behind a fault's verb: values in their order, and --options anywhere. What is not used is an error."""
+"""Parses the arguments after a fault's verb: positional values in order, and --options anywhere. Unused arguments are an error."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -8,16 +8,16 @@ from quorate.testkit.chaos.faults.kinds import ALL_LINKS, Names, NotAFault
 
 T = TypeVar("T")
 Parser = Callable[[str, str], T]
-"""(field, text) -> value, or NotAFault."""
+"""A function that converts (field, text) to a value or raises NotAFault."""
 FLAGS = ("lose-unsynced", "torn-tail")
-"""Options without a value."""
+"""The options that take no value."""
 ALL = ("all", "*")
 
 
 class Arguments:
     def __init__(self, verb: str, usage: str, example: str, words: Sequence[str]) -> None:
         self._verb = verb
-        self._usage = f"usage: `{verb} {usage}`, for instance `{example}`"
+        self._usage = f"usage: `{verb} {usage}`, for example `{example}`"
         self._values: list[str] = []
         self._options: dict[str, list[str]] = {}
         remaining = deque(words)
@@ -37,7 +37,7 @@ class Arguments:
         return NotAFault(f"{self._verb}: {problem}; {self._usage}")
 
     def value(self, field: str, parse: Parser[T], default: T | None = None) -> T:
-        """The next value. With a default it may be missing, also in front of a link."""
+        """Consumes the next value. If a default is given, the value may be omitted, even before a link."""
         if default is not None and (not self._values or _is_link(self._values[0])):
             return default
         if not self._values:
@@ -45,31 +45,31 @@ class Arguments:
         return parse(f"{self._verb}: {field}", self._values.pop(0))
 
     def keyword(self, word: str) -> bool:
-        """Whether the next value is this word, which is then used."""
+        """Consumes the next value and returns True if it equals `word`. Otherwise returns False."""
         found = self._values[:1] == [word]
         del self._values[: int(found)]
         return found
 
     def text(self) -> str:
-        """All remaining values as one text."""
+        """Consumes all remaining values and returns them as one string."""
         values, self._values = self._values, []
         return " ".join(values)
 
     def option(self, name: str, parse: Parser[T], default: T) -> T:
         values = self._options.pop(name, [])
         if len(values) > 1:
-            raise self._error(f"--{name} is given twice")
+            raise self._error(f"--{name} is given more than once")
         return parse(f"{self._verb}: --{name}", values[0]) if values else default
 
     def options(self, name: str) -> Names:
-        """An option that may be repeated, or hold several values separated by commas."""
+        """Consumes an option that may be repeated or may hold several comma-separated values."""
         return tuple(each.strip() for value in self._options.pop(name, []) for each in value.split(",") if each.strip())
 
     def flag(self, name: str) -> bool:
         return bool(self._options.pop(name, []))
 
     def nodes(self, default: Names | None = None) -> Names:
-        """The next value, as nodes separated by commas."""
+        """Consumes the next value as a comma-separated list of nodes."""
         if not self._values and default is not None:
             return default
         return self.value("nodes", lambda field, text: self.names("nodes", text))
@@ -77,19 +77,19 @@ class Arguments:
     def node(self, default: str | None = None) -> str:
         found = self.nodes(None if default is None else ())
         if len(found) > 1:
-            raise self._error(f"one node, not {','.join(found)}")
+            raise self._error(f"expected one node, got {','.join(found)}")
         return found[0] if found else ""
 
     def names(self, field: str, text: str) -> Names:
-        """The nodes in a text that separates them by commas."""
+        """Parses a comma-separated list of nodes."""
         names = tuple(name.strip() for name in text.split(","))
         for name in names:
             if name not in ALL and (not name or not all(letter.isalnum() or letter in "-_." for letter in name)):
-                raise self._error(f"{field}: names of nodes separated by commas, for instance n1,n2, not {text!r}")
+                raise self._error(f"{field} must be comma-separated node names such as n1,n2, got {text!r}")
         return tuple("*" if name in ALL else name for name in names)
 
     def links(self) -> Names:
-        """Every --link, and the links among the values; without any, all links between nodes."""
+        """Consumes every --link option and every positional link. The default is all links between nodes."""
         texts = self._options.pop("link", []) + [value for value in self._values if _is_link(value)]
         self._values = [value for value in self._values if not _is_link(value)]
         return tuple(dict.fromkeys(self._link(text) for text in texts)) or ALL_LINKS
@@ -99,17 +99,20 @@ class Arguments:
             return "*"
         source, arrow, destination = text.replace("->", ">").replace(":", ">").partition(">")
         if not arrow:
-            raise self._error(f"--link is written source>destination, not {text!r}; a shell redirects at >: quote it, or write n1:n2")
+            raise self._error(
+                f"--link must have the form source>destination, got {text!r}; a shell treats > as a redirection, so quote the link "
+                "or write n1:n2"
+            )
         if ">" in destination or not source.strip() or not destination.strip():
-            raise self._error(f"--link is written source>destination, for instance n1>n2, leader>* or n1:n2, not {text!r}")
+            raise self._error(f"--link must have the form source>destination, such as n1>n2, leader>* or n1:n2, got {text!r}")
         return ">".join(",".join(self.names("--link", end)) for end in (source, destination))
 
     def check_all_used(self) -> None:
-        """NotAFault if a value or an option is left over."""
+        """Raises NotAFault if any value or option was not consumed."""
         if self._values:
-            raise self._error(f"unexpected {' '.join(self._values)!r}")
+            raise self._error(f"unexpected argument {' '.join(self._values)!r}")
         if self._options:
-            raise self._error(f"no option --{next(iter(self._options))}")
+            raise self._error(f"unknown option --{next(iter(self._options))}")
 
 
 def _is_link(value: str) -> bool:

@@ -1,8 +1,8 @@
-"""Disks and clocks of live nodes: a client of the nodes' own fault settings, the injector of such faults, and damage to a log on disk.
+"""Injects disk and clock faults into live nodes through their fault API, and corrupts logs on disk.
 
-A node that runs with `faults.files` and `faults.admin` sets the faults of its devices itself and ends them in time. On one node only the
-newest fault of the disk, and the newest of the clock, has an effect, whoever set it: the node knows its id, and the end of an older one
-changes nothing. A node that stopped taking part because its disk failed (it says why) is started again at the end.
+A node that runs with `faults.files` and `faults.admin` applies device faults itself and ends them when they expire. On each node, only the
+newest disk fault and the newest clock fault are in effect, regardless of who set them. The node knows their IDs, so ending an older fault
+changes nothing. A node that reports that it stopped because of a disk failure is restarted when the fault ends.
 """
 
 from collections.abc import Mapping
@@ -22,11 +22,11 @@ from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_i
 from quorate.testkit.chaos.faults.kinds import Clock, FailDisk, Fault, FullDisk, LyingDisk, NotAFault, SlowDisk, StallDisk
 
 CALL_S = 5.0
-"""A node answers in milliseconds, unless it is paused or its machine is busy."""
+"""The request timeout. A node responds within milliseconds unless it is paused or its machine is busy."""
 DISK_COUNTERS = {"slowed": "fsyncs slowed", "failed": "writes refused", "skipped": "fsyncs skipped"}
-"""What a node counts of its disk's faults, by the names that `Injection.touched` has for them."""
+"""Maps a node's disk fault counters to their names in `Injection.touched`."""
 STOPPING = {"fail_write", "fail_sync"}
-"""Settings of a disk with which a replica stops."""
+"""The disk fault settings that stop a replica."""
 BITS = 8
 
 
@@ -36,15 +36,15 @@ class FaultsDisabled(BadRequest):
 
 @dataclass(frozen=True, slots=True)
 class DeviceState:
-    """What a node reports of its disk and its clock."""
+    """The state of a node's disk and clock, as reported by the node."""
 
     files: bool
-    """Its files can fail."""
+    """True if disk faults are enabled on the node."""
     disk: Mapping[str, object] = field(default_factory=dict)
-    """The active faults, by the field names of cluster.storage.faulty.Faults."""
+    """The active disk faults, keyed by the field names of the fault settings in `cluster.storage.faulty`."""
     disk_ends_in_ms: int = 0
     suffered: Mapping[str, int] = field(default_factory=dict)
-    """How often each fault of the disk had an effect."""
+    """The number of times that each disk fault took effect."""
     unsynced_bytes: int = 0
     clock_offset_ms: int = 0
     clock_drift_ppm: int = 0
@@ -56,7 +56,7 @@ class DeviceState:
 
 
 class NodeFaults:
-    """The fault settings of all nodes of a cluster, over their client ports."""
+    """A client for the fault API of all nodes in a cluster, reached through their client ports."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -64,22 +64,22 @@ class NodeFaults:
     async def state(self, name: str) -> DeviceState:
         answer = await self._call(name, "fault_status")
         if not isinstance(answer, dict):
-            raise Unavailable(f"{name} reports {answer!r:.80} of its disk and its clock")
+            raise Unavailable(f"{name} returned an invalid disk and clock status: {answer!r:.80}")
         return DeviceState(**answer)
 
     async def set_disk(self, name: str, faults: Mapping[str, object], *, ttl_s: float, by: str) -> None:
-        """Replaces all earlier faults of the disk. `by`: the id of the fault."""
+        """Replaces all current disk faults of a node. `by` is the ID of the new fault."""
         await self._call(name, "fault_disk", dict(faults), round(ttl_s * 1000), by)
 
     async def set_clock(self, name: str, *, offset_ms: int, drift_ppm: int, ttl_s: float, by: str) -> None:
         await self._call(name, "fault_clock", offset_ms, drift_ppm, round(ttl_s * 1000), by)
 
     async def heal(self, name: str, *, disk: bool = True, clock: bool = True, by: str = "") -> None:
-        """`by`: only what the fault of this id set, if nothing was set since."""
+        """Ends a node's device faults. If `by` is given, ends only that fault, and only if no newer fault has replaced it."""
         await self._call(name, "fault_heal", disk, clock, by)
 
     async def crash(self, name: str, *, torn: bool, seed: int, stall_ms: int) -> int:
-        """About how many bytes were not synced."""
+        """Crashes a node and returns the approximate number of unsynced bytes."""
         answer = await self._call(name, "fault_crash", torn, seed, stall_ms)
         return int(answer["unsynced_bytes"]) if isinstance(answer, dict) else 0
 
@@ -91,8 +91,8 @@ class NodeFaults:
         except BadRequest as error:
             if "unknown method" in error.message or "faults.files" in error.message:
                 raise FaultsDisabled(
-                    f"{name} was started without the settings faults.files and faults.admin: start the cluster with "
-                    "`quorate up --faults`; a running one takes them after `quorate down`"
+                    f"{name} was started without the settings faults.files and faults.admin; stop the cluster with `quorate "
+                    "down` and start it with `quorate up --faults`"
                 ) from None
             raise
 
@@ -102,12 +102,12 @@ class DeviceInjector(Injector):
         self._cluster = cluster
         self._node_faults = node_faults
         self._before: dict[tuple[str, str], tuple[DeviceState, Identity | None]] = {}
-        """By the id of a fault and a node: the state of its devices, and which process it was."""
+        """The device state and process identity before each fault, keyed by (fault ID, node name)."""
 
     async def begin(self, injection: Injection) -> None:
         fault = injection.fault
         for name in injection.nodes:
-            # First, because `end` restores only nodes that are noted here.
+            # This comes first, because `end` restores only the nodes that are recorded here.
             await self._note_state(injection, name)
             if isinstance(fault, Clock):
                 offset_ms, drift_ppm = fault.offset_ms, fault.drift_ppm
@@ -116,7 +116,7 @@ class DeviceInjector(Injector):
                 await self._node_faults.set_disk(name, _disk_settings(fault), ttl_s=injection.ttl_s, by=injection.id)
 
     async def take_over(self, injection: Injection) -> None:
-        """What the fault did until now is not counted."""
+        """Prepares to end a fault that another process started. Its effects until now are not counted."""
         for name in injection.nodes:
             with suppress(Unavailable):
                 await self._note_state(injection, name)
@@ -132,9 +132,9 @@ class DeviceInjector(Injector):
             before, identity = self._before.pop((injection.id, name), (None, None))
             if before is None:
                 continue
-            if identity != self._identity(name):  # the counts of the old process are lost
+            if identity != self._identity(name):  # The counters of the old process are lost.
                 injection.add("nodes that died with it", 1)
-            with suppress(Unavailable):  # a node that is down starts with healthy devices
+            with suppress(Unavailable):  # A node that is down restarts with healthy devices.
                 await self._end(injection, name, before)
 
     async def _end(self, injection: Injection, name: str, before: DeviceState) -> None:
@@ -146,9 +146,9 @@ class DeviceInjector(Injector):
         after = await self._node_faults.state(name)
         for counter, what in DISK_COUNTERS.items():
             now, then = after.suffered.get(counter, 0), before.suffered.get(counter, 0)
-            if grown := now - then if now >= then else now:  # a node that was restarted counts from 0
+            if grown := now - then if now >= then else now:  # The counters of a restarted node start at 0.
                 injection.add(what, grown)
-        # If a newer fault stops the replica too, the end of that one restarts it.
+        # If a newer fault also stops the replica, the node is restarted when that fault ends.
         if not injection.ends_itself and not STOPPING & after.disk.keys():
             await restart_if_stopped(self._cluster, name)
 
@@ -169,7 +169,7 @@ def _disk_settings(fault: Fault) -> dict[str, object]:
 
 
 async def restart_if_stopped(cluster: LocalCluster, name: str) -> bool:
-    """Restart a node that runs and does not take part, because its disk failed. Whether that was so."""
+    """Restarts a node whose process is running but whose replica stopped after a disk failure. Returns True if it was restarted."""
     identity = cluster.record.nodes[name].identity
     try:
         status = await finish_in_thread(cluster.status, name)
@@ -184,13 +184,14 @@ async def restart_if_stopped(cluster: LocalCluster, name: str) -> bool:
 
 
 def flip_bit(data: Path, rng: Random) -> str:
-    """Flip one bit in the log under the data directory of a node that does not run. Where: "FILE at byte N".
+    """Flips one bit in the log of a stopped node, and returns the location as "FILE at byte N".
 
-    The last batch is never hit: recovery cannot tell a flipped bit there from a torn write, and truncates it. Any other damage it must
-    detect, because a valid batch follows."""
+    The last batch is never chosen, because recovery cannot distinguish a flipped bit there from a torn write and truncates it. Recovery
+    must detect corruption anywhere else, because a valid batch follows it.
+    """
     bodies = [(path, start, length) for path in sorted((data / "wal").glob(f"{PREFIX}*{SUFFIX}")) for start, length in _batch_bodies(path)]
     if len(bodies) < 2:
-        raise NotAFault(f"{data}: the log has too few batches for one in its middle; write something first")
+        raise NotAFault(f"{data}: the log has too few batches to corrupt one in the middle; write some data first")
     path, start, length = rng.choice(bodies[:-1])
     position = start + rng.randrange(length)
     with path.open("r+b") as file:
@@ -202,7 +203,7 @@ def flip_bit(data: Path, rng: Random) -> str:
 
 
 def _batch_bodies(path: Path) -> list[tuple[int, int]]:
-    """(start, length) of each batch body in a segment."""
+    """Returns the (start, length) of each batch body in a segment."""
     content = path.read_bytes()
     sequence = SegmentHeader.decode(content[:HEADER_BYTES], str(path)).first
     found: list[tuple[int, int]] = []
@@ -210,7 +211,7 @@ def _batch_bodies(path: Path) -> list[tuple[int, int]]:
     while offset + BATCH_HEADER.size <= len(content):
         marker, length, number, _, _ = BATCH_HEADER.unpack_from(content, offset)
         start = offset + BATCH_HEADER.size
-        # Old batches in a recycled segment have lower numbers.
+        # Stale batches in a recycled segment have lower sequence numbers.
         if marker != MARKER or number != sequence or start + length > len(content):
             break
         if length:

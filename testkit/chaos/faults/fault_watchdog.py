@@ -1,7 +1,7 @@
-"""A child process that ends a fault if the process that began it is killed.
+"""A child process that ends a fault if the process that injected it is killed.
 
-It guards the faults that need an action at their end, such as a start or a membership change. It reads its standard input, which ends
-with its parent.
+It guards the faults that need an action to end them, such as a restart or a membership change. It detects the death of its parent when its
+standard input is closed.
 """
 
 import asyncio
@@ -22,32 +22,32 @@ if TYPE_CHECKING:
     from quorate.cluster.local import LocalCluster
 
 RELEASED = b"over"
-"""Tells a FaultWatchdog that nothing is left to do."""
+"""The message that tells a FaultWatchdog that there is nothing left to do."""
 SETTLE_S = 1.0
-"""What the killed command had asked of a node in its last moment, a membership change for instance, is done by then."""
+"""The time allowed for the killed command's last requests, such as a membership change, to complete."""
 GIVE_UP_S, RETRY_S = 600.0, 1.0
-"""Other faults may prevent the end of this one for a while."""
+"""Ending the fault is retried, because other faults may prevent it for a while."""
 
 
 class FaultWatchdog:
-    """Guards one fault, if it needs something done at its end."""
+    """Guards one fault that needs an action to end it."""
 
     def __init__(self, cluster: "LocalCluster") -> None:
         self._cluster = cluster
         self._process: subprocess.Popen[bytes] | None = None
 
     def watch(self, injection: Injection) -> None:
-        """To be called before the fault has any effect: from here on it is ended whatever happens to this process."""
+        """Starts the watchdog. Call this before the fault takes effect, so that the fault ends no matter what happens to this process."""
         fault = injection.fault
         if injection.ends_itself and not isinstance(fault, Restart):
             return
-        # A restart that is cut short leaves a stopped node.
+        # An interrupted restart leaves a stopped node.
         owed = Stop(fault.nodes) if isinstance(fault, Restart) else fault
         directory, nodes = str(self._cluster.directory.path), ",".join(injection.nodes)
         self._process = spawn(__name__, directory, injection.id, str(owed), str(injection.seed), nodes)
 
     def release(self) -> None:
-        """The fault has ended, or never began."""
+        """Dismisses the watchdog after the fault has ended or has failed to start."""
         if self._process is not None:
             self._process.communicate(RELEASED)
 
@@ -60,14 +60,14 @@ def _watch(directory: str, id: str, text: str, seed: str, joined_nodes: str) -> 
 
 
 async def _end_fault(directory: Path, injection: Injection) -> None:
-    # Most watchdogs are released, and the command waits for them, so these slow imports are deferred.
+    # These slow imports are deferred, because most watchdogs are released without acting and the command waits for them.
     from quorate.cluster.local import LocalCluster
     from quorate.testkit.chaos.faults.injector import FaultInjector
 
     await asyncio.sleep(SETTLE_S)
     cluster = LocalCluster.open(directory, attached=False)
     if isinstance(injection.fault, Kill | Stop | FlipBit | WipeDisk):
-        # A process that was told to end in the command's last moment still runs for a while, and a running one would not be started.
+        # A process that was signalled just before the command died may still be running, in which case it would not be restarted.
         await finish_in_thread(cluster.stop, *injection.nodes)
     deadline = monotonic() + GIVE_UP_S
     async with FaultInjector(cluster) as injector:

@@ -1,7 +1,8 @@
-"""Repairs a live cluster, whatever is broken and whoever broke it.
+"""Repairs a live cluster, regardless of what is broken and who broke it.
 
-It looks at the present state, not at what was done, so it may be repeated, and repairs what a killed run left. It ends when every link
-passes a probe and every node runs, is ready, and votes in every group with the disk that it has; what it could not repair is in `problems`.
+Healing examines the current state instead of a list of injected faults. It is therefore safe to repeat, and it also repairs what a killed
+run left behind. It finishes when every link passes a probe and every node is running, is ready, and votes in every group with its current
+disk. Anything that it cannot repair is listed in `problems`.
 """
 
 import asyncio
@@ -21,37 +22,37 @@ from quorate.testkit.chaos.faults.members import MemberInjector
 from quorate.testkit.chaos.faults.processes import ProcessInjector
 
 HEAL_S = 60.0
-"""For nodes to start and elect, and for a replaced one to catch up, on a busy machine with two cores."""
+"""The time allowed for nodes to start and elect a leader, and for a replaced node to catch up, on a busy two-core machine."""
 POLL_S = 0.1
 IN_GROUP = " in group "
-"""Before the name of any group but the default one. A membership is repaired in all groups at once."""
+"""The text that precedes the name of a non-default group in a problem. Membership is repaired in all groups at once."""
 
 
 @dataclass(slots=True)
 class Healed:
-    """What was broken, by the names of nodes, and whether all is well now."""
+    """The outcome of healing: what was repaired, mostly as node names, and whether the cluster is now healthy."""
 
     healed: bool = False
     links: list[str] = field(default_factory=list)
-    """Transactions of the proxy that were ended."""
+    """The IDs of the proxy's fault transactions that were ended."""
     probed: int = 0
-    """Links that passed a probe."""
+    """The number of links that passed a probe."""
     resumed: list[str] = field(default_factory=list)
     started: list[str] = field(default_factory=list)
     revived: list[str] = field(default_factory=list)
-    """Restarted, because they had stopped taking part when their disk failed."""
+    """The nodes that were restarted because a disk failure had stopped their replica."""
     disks: list[str] = field(default_factory=list)
     clocks: list[str] = field(default_factory=list)
     replaced: list[str] = field(default_factory=list)
-    """Their damaged disk is set aside, and they are members with an empty one."""
+    """The nodes that rejoined with an empty disk after their corrupt disk was moved aside."""
     rejoined: list[str] = field(default_factory=list)
-    """Members again, or voters again."""
+    """The nodes that were restored as members or voters."""
     problems: list[str] = field(default_factory=list)
     took_ms: int = 0
 
 
 class Healing:
-    """One healing."""
+    """Heals a cluster once."""
 
     def __init__(
         self,
@@ -71,7 +72,7 @@ class Healing:
     async def run(self) -> Healed:
         result, began = self._result, monotonic()
         result.resumed += await self._processes.heal()
-        # This starts the proxy too, if it does not run.
+        # This also starts the proxy if it is not running.
         result.started += await finish_in_thread(self._cluster.start)
         await self._heal_links()
         for name in self._cluster.names:
@@ -97,7 +98,7 @@ class Healing:
             except QuorateError:
                 if monotonic() >= deadline:
                     raise
-                await asyncio.sleep(POLL_S)  # the proxy may have just been started
+                await asyncio.sleep(POLL_S)  # The proxy may still be starting.
                 continue
             self._result.links += list(ended) if isinstance(ended, dict) else []
             return
@@ -111,14 +112,14 @@ class Healing:
             if probe["open"] and probe["destination_up"]:
                 self._result.probed += 1
             else:
-                self._result.problems.append(f"link {probe['link']}: {probe['problem'] or 'its destination does not answer'}")
+                self._result.problems.append(f"link {probe['link']}: {probe['problem'] or 'its destination is not responding'}")
         faulty = answer.get("still_faulty")
         self._result.problems += (
             [f"link {link}: still has the fault {by}" for link, by in faulty.items()] if isinstance(faulty, dict) else []
         )
 
     async def _heal_devices(self, name: str) -> None:
-        # A node that is still starting has healthy devices, and so has one whose devices cannot fail.
+        # Errors are ignored, because a node has healthy devices if it is still starting or has faults disabled.
         with suppress(QuorateError, FaultsDisabled):
             state = await self._node_faults.state(name)
             if state.disk:
@@ -129,16 +130,16 @@ class Healing:
                 await self._node_faults.heal(name)
 
     async def _problems(self) -> dict[str, str]:
-        """By node; nothing for a node that is well."""
+        """Returns the problem of each unhealthy node."""
         statuses = await finish_in_thread(self._cluster.statuses)
         return {name: problem for name in self._cluster.names if (problem := self._problem(name, statuses))}
 
     def _problem(self, name: str, statuses: dict[str, NodeStatus | None]) -> str:
         status = statuses[name]
         if not self._cluster.is_running(name):
-            return "does not run"
+            return "is not running"
         if status is None:
-            return "does not answer"
+            return "is not responding"
         for group in (DEFAULT_GROUP, *sorted(set(status.groups) - {DEFAULT_GROUP})):
             hosted = [each.groups[group] for each in statuses.values() if each is not None and group in each.groups]
             if problem := self._membership_problem(name, status, hosted):
@@ -146,7 +147,7 @@ class Healing:
         return "" if status.ready else status.ready_detail or "is not ready"
 
     def _membership_problem(self, name: str, status: NodeStatus, hosted: Sequence[GroupStatus]) -> str:
-        """Of that node in one group. `hosted`: the group's status on every node that hosts it."""
+        """Returns the node's membership problem in one group, if any. `hosted` is the group's status on every node that hosts it."""
         leader = max((group for group in hosted if group.role == "leader"), key=lambda group: group.term, default=None)
         if leader is None:
             return "has no leader"
@@ -156,18 +157,18 @@ class Healing:
         if member is None:
             return "is not a member"
         if member.storage != status.storage:
-            return "has another disk than the cluster knows"
+            return "has a disk that the cluster does not recognize"
         if not member.voter:
-            return "does not vote yet" if member.promote else "is a learner"
+            return "is not a voter yet" if member.promote else "is a learner"
         return ""
 
     async def _repair(self, name: str, problem: str) -> None:
-        """One step; if it fails, the next look at the cluster finds the problem again."""
+        """Attempts one repair step. If it fails, the next poll finds the problem again."""
         with suppress(QuorateError):
             match problem.partition(IN_GROUP)[0]:
-                case "does not run":
+                case "is not running":
                     (self._result.replaced if await self._members.start(name) else self._result.started).append(name)
-                case "is not a member" | "has another disk than the cluster knows":
+                case "is not a member" | "has a disk that the cluster does not recognize":
                     await self._members.make_member(name)
                     self._result.rejoined.append(name)
                 case "is a learner":
@@ -179,22 +180,22 @@ class Healing:
 
 
 def sentences(result: Healed) -> Sequence[str]:
-    """The result for people."""
+    """Describes the result in human-readable sentences."""
     found = [
         f"{what}: {', '.join(dict.fromkeys(names))}."
         for what, names in (
-            ("Faults of links ended", result.links),
+            ("Ended link faults", result.links),
             ("Resumed", result.resumed),
             ("Started", result.started),
-            ("Restarted after their disk had failed", result.revived),
-            ("Disks healed", result.disks),
-            ("Clocks set right", result.clocks),
-            ("Members with an empty disk; the damaged one is set aside in data.damaged.N", result.replaced),
-            ("Members or voters again", result.rejoined),
+            ("Restarted after a disk failure", result.revived),
+            ("Healed disks", result.disks),
+            ("Corrected clocks", result.clocks),
+            ("Rejoined with an empty disk (the corrupt one was moved to data.damaged.N)", result.replaced),
+            ("Restored as members or voters", result.rejoined),
         )
         if names
     ]
     found += [f"Not healed: {problem}" for problem in result.problems]
-    probed = f"{result.probed} links answered a probe, " if result.probed else ""
-    end = f"All well: {probed}every node is ready ({result.took_ms / 1000:.1f} s)." if result.healed else "Not everything is healed."
+    probed = f"{result.probed} links passed a probe, and " if result.probed else ""
+    end = f"Healthy: {probed}every node is ready ({result.took_ms / 1000:.1f} s)." if result.healed else "The cluster is not fully healed."
     return [*(found or ["Nothing was broken."]), end]

@@ -1,4 +1,4 @@
-"""One fault injected into a live cluster, from its beginning to its end, and the base of what injects each category of faults."""
+"""Defines the record of one injected fault and the base class of the injectors for each fault category."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
@@ -23,33 +23,44 @@ PROXY_COUNTERS = {
     "closes": "connections closed",
     "resets": "connections reset",
 }
-"""The counters of the proxy, by the names that `Injection.touched` has for them."""
+"""Maps the proxy's counters to their names in `Injection.touched`."""
 
 
 @dataclass(slots=True, eq=False)
 class Injection:
-    """One fault on a live cluster. Times are those of BootClock, in ns."""
+    """One fault that was injected into a live cluster, as returned by `FaultInjector.begin`.
+
+    Times are in nanoseconds on the monotonic boot clock.
+    """
 
     id: str
+    """The unique ID of the injection."""
     fault: Fault
+    """The fault that was injected."""
     seed: int
+    """The seed that resolved the node selectors and drives the fault's random choices."""
     ttl_s: float
+    """The time in seconds after which the fault expires, if `ends_itself` is true."""
     nodes: tuple[str, ...]
-    """The nodes that it hits. Of a fault of links: the nodes at an end of every link, or all ends if there is no such node."""
+    """The affected nodes. For a link fault, these are the nodes common to all of its links, or all endpoints if there are none."""
     began_ns: int
-    """When it was in effect everywhere."""
+    """The time at which the fault was in effect on all of its nodes and links."""
     links: tuple[str, ...] = ()
+    """The affected links, such as `n1>n2`. It is empty for a node fault."""
     took_over: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """By the id of an older fault: the links on which this one acts in its place."""
+    """The links on which this fault replaced an older one, keyed by the ID of the older fault."""
     ended_ns: int | None = None
+    """The time at which `FaultInjector.end` finished with the fault, or None until then."""
     touched: dict[str, int] = field(default_factory=dict)
-    """What it did, complete after its end: {"frames dropped": 812}, {"processes": 1}."""
+    """Counts of the fault's effects, such as `{"frames dropped": 812}` or `{"processes": 1}`. They are complete once the fault
+    has ended.
+    """
     restore: list[str] = field(default_factory=list)
-    """The nodes on which it began or tried to begin, and which its end restores."""
+    """The nodes on which the fault was started or attempted, and which must be restored when it ends."""
     notes: list[str] = field(default_factory=list)
-    """What else was observed, as sentences."""
+    """Additional observations, as human-readable messages."""
     attempted_ns: int = field(init=False)
-    """From here on it may have had an effect."""
+    """The earliest time at which the fault may have had an effect."""
 
     def __post_init__(self) -> None:
         self.attempted_ns = self.began_ns
@@ -59,28 +70,32 @@ class Injection:
 
     @property
     def text(self) -> str:
-        """The fault as typed, with the nodes that a selector stood for: "isolate leader (n2)"."""
+        """The fault in command-line syntax, followed by the nodes that its selectors resolved to, such as `isolate leader (n2)`."""
         is_explicit = all(name not in NODE_SELECTORS or name == "*" for name in nodes_in(self.fault))
         return str(self.fault) if is_explicit else f"{self.fault} ({', '.join(self.nodes)})"
 
     @property
     def had_no_effect(self) -> bool:
-        """After its end: it, or one part of a mix, did nothing."""
+        """True if the fault, or one part of a mix, had no effect. The value is meaningful only after the fault has ended."""
         if isinstance(self.fault, Mix):
             return any(not any(self.touched.get(PROXY_COUNTERS[name], 0) for name in part.counters) for part in self.fault.parts)
         return not any(self.touched.values())
 
     def add(self, what: str, count: int) -> None:
+        """Adds `count` to the entry `what` of `touched`.
+
+        :meta private:
+        """
         self.touched[what] = self.touched.get(what, 0) + count
 
     @property
     def ends_itself(self) -> bool:
-        """The proxy or the node ends it when its time is over."""
+        """True if the proxy or the node ends the fault automatically when its TTL expires."""
         return self.fault.ends_itself if isinstance(self.fault, NodeFault) else True
 
 
 class Injector:
-    """Base of what injects one category of faults. `end` also restores what a failed or cancelled `begin` had changed."""
+    """The base class of the injectors for each fault category. `end` also undoes the changes of a failed or cancelled `begin`."""
 
     async def begin(self, injection: Injection) -> None:
         raise NotImplementedError
@@ -89,11 +104,11 @@ class Injector:
         raise NotImplementedError
 
     async def take_over(self, injection: Injection) -> None:
-        """Prepare to end a fault that another process began."""
+        """Prepares to end a fault that another process started."""
 
 
 async def finish(work: Coroutine[object, object, T]) -> T:
-    """Await work to its end even if this task is cancelled meanwhile: only then it is known what has to be undone."""
+    """Awaits `work` to completion even if this task is cancelled, because only then is it known what must be undone."""
     task = asyncio.ensure_future(work)
     try:
         return await asyncio.shield(task)
@@ -103,5 +118,5 @@ async def finish(work: Coroutine[object, object, T]) -> T:
 
 
 async def finish_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """The same for blocking work."""
+    """Runs a blocking function in a thread, and waits for it to complete even if this task is cancelled."""
     return await finish(asyncio.to_thread(work, *args, **kwargs))

@@ -1,17 +1,4 @@
-"""Injects faults into a live local cluster, ends them, and heals the cluster.
-
-    async with FaultInjector(cluster) as injector:
-        injection = await injector.begin(parse("isolate leader"), ttl_s=20, seed=7)   # injection.nodes: which node that was
-        ...
-        await injector.end(injection)                                                 # injection.touched: {"frames dropped": 812}
-        healed = await injector.heal()                                                # healed.healed, healed.problems
-
-- Words such as leader, minority or random are resolved once, when the fault begins, and by its seed.
-- A fault that cannot begin on all its nodes is taken back where it had begun, and raises.
-- Every fault ends by itself when its time is over, except one that needs something done at its end, such as kill, full-disk or remove
-  (`injection.ends_itself` is false): only `end` or `heal` ends it.
-- `end` may be repeated. Leaving the `async with` block does not heal.
-"""
+"""Injects faults into a live local cluster, ends them, and heals the cluster."""
 
 import secrets
 from collections.abc import Callable
@@ -47,38 +34,62 @@ from quorate.testkit.proxy.selectors import Selection
 
 TTL_S = 30.0
 LEADER_S = 10.0
-"""For a leader to be elected. After that, none can be."""
+"""How long to wait for a leader. If none is elected in this time, the cluster is assumed to be unable to elect one."""
 LEADER_SELECTORS = ("leader", "follower", "one-follower")
-"""Words that can be resolved only while a node leads."""
+"""The selectors that can be resolved only while there is a leader."""
 
 
 @dataclass(slots=True)
 class NodeView:
-    """One node now."""
+    """The current state of one node."""
 
     process: str
-    """running, paused or down."""
+    """The state of the process: running, paused or down."""
     status: NodeStatus | None
-    """None: it does not answer."""
+    """The node's status, or None if it is not responding."""
     devices: DeviceState | None
-    """None: it does not answer, or its devices cannot fail."""
+    """The state of the disk and clock, or None if the node is not responding or has faults disabled."""
 
 
 @dataclass(slots=True)
 class ClusterView:
-    """The whole cluster now."""
+    """The current state of the whole cluster."""
 
     nodes: dict[str, NodeView]
     links: dict[str, LinkView] = field(default_factory=dict)
-    """Empty without a proxy."""
+    """The state of each link. It is empty if there is no proxy."""
     transactions: dict[str, float] = field(default_factory=dict)
-    """The active faults of links, by id: seconds until they end."""
+    """The seconds remaining for each active link fault, keyed by its ID."""
     has_proxy: bool = False
     proxy_error: str = ""
-    """Why nothing is known of the links."""
+    """The error that prevented reading the state of the links."""
 
 
 class FaultInjector:
+    """Injects faults into a running local cluster, ends them, and heals the cluster.
+
+    Use it as an async context manager. Leaving the block closes the connection to the proxy but does not heal the cluster.
+
+    Selectors such as `leader`, `minority` and `random` are resolved once, when the fault begins. Most faults expire after their TTL. Faults
+    that need an action to end them, such as `kill`, `full-disk` and `remove`, last until `end` or `heal` is called. For those faults,
+    `Injection.ends_itself` is false.
+
+    Args:
+        cluster: The cluster to inject faults into. Link faults need a cluster with a fault proxy. Disk and clock faults need the settings
+            `faults.files` and `faults.admin`.
+
+    Example:
+        ```python
+        async with FaultInjector(cluster) as injector:
+            injection = await injector.begin(parse("isolate leader"), ttl_s=20, seed=7)
+            print(injection.nodes)  # ("n2",)
+            await injector.end(injection)
+            print(injection.touched)  # {"frames dropped": 812, "frames held": 0}
+            result = await injector.heal()
+            assert result.healed, result.problems
+        ```
+    """
+
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
         record = cluster.record
@@ -92,11 +103,11 @@ class FaultInjector:
         self._numbers = count(1)
         self._clock = BootClock()
         self.ongoing: dict[str, Injection] = {}
-        """Begun here and not ended here, by id, the oldest first."""
+        """The faults that this injector has started and not yet ended, keyed by ID, oldest first."""
         self.attempted: list[Injection] = []
-        """All that were begun here, even if only on some of their nodes."""
+        """All faults that this injector has started, including those that reached only some of their nodes."""
         self.unended: list[Injection] = []
-        """Those whose end failed: something may still be broken."""
+        """The faults that could not be ended. They may have left something broken."""
 
     async def __aenter__(self) -> "FaultInjector":
         return self
@@ -106,7 +117,14 @@ class FaultInjector:
             await self._proxy.__aexit__(kind, error, trace)
 
     async def check(self, fault: Fault) -> None:
-        """BadRequest if this cluster can never have this fault: it names an unknown node, or there is no proxy."""
+        """Checks that a fault is possible on this cluster, without injecting it.
+
+        Args:
+            fault: The fault, as returned by `parse`.
+
+        Raises:
+            BadRequest: The fault names an unknown node, or it is a link fault and the cluster has no fault proxy.
+        """
         check_nodes(fault, self._cluster.names)
         if isinstance(fault, LinkFault):
             control_address(self._cluster.record)
@@ -114,15 +132,32 @@ class FaultInjector:
     async def begin(
         self, fault: Fault, *, ttl_s: float = TTL_S, seed: int = 0, before: Callable[[Injection], None] = lambda injection: None
     ) -> Injection:
-        """BadRequest or Unavailable: nothing is broken by it. `before` is called with the nodes resolved, before anything happens."""
+        """Injects a fault and returns once it is in effect.
+
+        If the fault cannot be started on all of its nodes, it is undone on the others and the error is raised. The faults `restart`,
+        `transfer` and `promote-by-hand` have already ended when this method returns.
+
+        Args:
+            fault: The fault, as returned by `parse`.
+            ttl_s: The time in seconds after which the fault expires, if it is one that ends automatically.
+            seed: The seed for resolving selectors such as `random` and for the fault's own random choices.
+            before: A function that is called with the injection before anything is changed. The nodes of a node fault are resolved by then.
+
+        Returns:
+            The injection, which can be passed to `end`.
+
+        Raises:
+            BadRequest: The fault or its TTL is invalid, or the fault is impossible on this cluster.
+            Unavailable: A node or the proxy is not responding, or the fault needs a leader and none was elected in time.
+        """
         await self.check(fault)
         if not 0 < ttl_s <= TTL_S_MAX:
-            raise NotAFault(f"{fault.verb}: a time to live of more than 0 s, at most {TTL_S_MAX:g} s, not {ttl_s:g} s")
+            raise NotAFault(f"{fault.verb}: the TTL must be more than 0 s and at most {TTL_S_MAX:g} s, got {ttl_s:g} s")
         injection = Injection(f"{fault.verb}-{self._token}-{next(self._numbers)}", fault, seed, ttl_s, (), self._clock.now_ns())
         if isinstance(fault, NodeFault):
             injection.nodes = await self._resolve(fault.nodes, seed)
             if fault.nodes and not injection.nodes:
-                raise NotAFault(f"{fault.verb}: {', '.join(fault.nodes)} selects no node of this cluster")
+                raise NotAFault(f"{fault.verb}: {', '.join(fault.nodes)} matches no node in this cluster")
         elif any(name in LEADER_SELECTORS for name in nodes_in(fault)):
             await self._leader()
         self.ongoing[injection.id] = injection
@@ -150,15 +185,29 @@ class FaultInjector:
         try:
             await self.end(injection)
         except QuorateError as error:
-            injection.notes.append(f"could not be taken back: {error.message}")
+            injection.notes.append(f"could not be undone: {error.message}")
 
     async def take_over(self, injection: Injection) -> None:
-        """Let `end` end a fault that another injector began and will not end."""
+        """Adopts a fault that another injector started and will not end, so that `end` can end it.
+
+        Args:
+            injection: The fault to adopt.
+        """
         self.ongoing[injection.id] = injection
         await self._injector_of(injection.fault).take_over(injection)
 
     async def end(self, injection: Injection) -> Injection:
-        """End it and restore what it changed; `injection.touched` is complete then."""
+        """Ends a fault and restores what it changed. Calling this method again for the same fault has no effect.
+
+        Args:
+            injection: An injection that was returned by `begin` or passed to `take_over`.
+
+        Returns:
+            The same injection, whose `touched` counts are now complete.
+
+        Raises:
+            QuorateError: The fault could not be ended. It is added to `unended`.
+        """
         if self.ongoing.pop(injection.id, None) is None:
             return injection
         try:
@@ -171,7 +220,15 @@ class FaultInjector:
         return injection
 
     async def heal(self) -> Healed:
-        """Repair everything that is broken, whoever broke it, and verify that. What was begun here is ended first."""
+        """Ends this injector's faults, repairs everything else that is broken, and verifies that the cluster is healthy.
+
+        Returns:
+            A report of the repairs. Its `healed` attribute is true if the cluster is healthy. Otherwise `problems` lists what is still
+            broken.
+
+        Raises:
+            QuorateError: A process could not be started, or the proxy is not responding.
+        """
         problems = []
         for injection in reversed(list(self.ongoing.values())):
             try:
@@ -184,7 +241,10 @@ class FaultInjector:
         return healed
 
     async def status(self) -> ClusterView:
-        """Processes, disks, clocks and links as they are. What does not answer is not an error."""
+        """Returns the current state of the processes, disks, clocks and links.
+
+        A node or proxy that does not respond is not an error. Its state is missing from the result.
+        """
         statuses = await finish_in_thread(self._cluster.statuses)
         nodes: dict[str, NodeView] = {}
         for name, node in self._cluster.record.nodes.items():
@@ -215,7 +275,7 @@ class FaultInjector:
         try:
             return await finish_in_thread(self._cluster.wait_leader, timeout_s=LEADER_S)
         except NotReady:
-            raise Unavailable(f"no node became leader within {LEADER_S:g} s; name nodes instead, or heal") from None
+            raise Unavailable(f"no leader was elected within {LEADER_S:g} s; specify the nodes by name, or heal the cluster") from None
 
 
 Acts = FaultInjector

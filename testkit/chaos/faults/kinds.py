@@ -1,7 +1,8 @@
-"""Faults as values: what a person asks for, before anything is injected.
+"""Defines faults as immutable values that describe what to inject.
 
-`str(fault)` is text that `vocabulary.parse` reads back as the same fault. A fault of links also knows its `payload`: one fault in the body
-of the proxy's `PUT /faults`, whose field names are those of the simulator. The docstrings are the help texts of `quorate chaos FAULT`.
+`vocabulary.parse` reads `str(fault)` back as the same fault. A link fault also has a `payload`, which is its entry in the body of the
+proxy's `PUT /faults` request and uses the simulator's field names. The docstrings of the fault classes are the help texts of `quorate chaos
+FAULT`.
 """
 
 from collections.abc import Sequence
@@ -12,7 +13,7 @@ from quorate.errors import BadRequest
 from quorate.units import format_duration, format_number, format_size
 
 Names = tuple[str, ...]
-"""Names of nodes, or words that select nodes; or links, as "n1>n2"."""
+"""Node names, node selectors, or links such as "n1>n2"."""
 ALL_LINKS: Names = ("*",)
 Settings = dict[str, object]
 
@@ -22,7 +23,7 @@ FORGED = "forged"
 
 
 class NotAFault(BadRequest):
-    """The text is not a fault, or this cluster cannot have it. Nothing was broken."""
+    """The fault is invalid, or it is impossible on this cluster. Nothing was injected."""
 
 
 def format_share(value: float) -> str:
@@ -30,7 +31,7 @@ def format_share(value: float) -> str:
 
 
 def format_nodes(nodes: Names) -> str:
-    """As typed in a shell, where * would be expanded."""
+    """Formats nodes for a command line. It writes * as "all" because a shell would expand it."""
     return ",".join("all" if node == "*" else node for node in nodes)
 
 
@@ -40,44 +41,44 @@ def format_links(links: Names) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Base of all faults."""
+    """The base class of all faults."""
 
     verb: ClassVar[str]
 
     def arguments(self) -> str:
-        """The text that follows the verb."""
+        """Returns the text that follows the verb."""
         return ""
 
     def __str__(self) -> str:
         return f"{self.verb} {self.arguments()}".rstrip()
 
 
-# Faults of links, injected by the fault proxy.
+# Link faults, which the fault proxy injects
 
 
 @dataclass(frozen=True, slots=True)
 class LinkFault(Fault):
-    """Base of the faults that the fault proxy injects."""
+    """The base class of the faults that the fault proxy injects."""
 
     _counters: ClassVar[Names] = LOST
 
     @property
     def counters(self) -> Names:
-        """The proxy's counters of which at least one grows if the fault has an effect."""
+        """The proxy counters of which at least one increases if the fault has an effect."""
         return self._counters
 
     def settings(self) -> Settings:
-        """Its fields in the payload."""
+        """Returns the fault's own fields in the payload."""
         return {}
 
     def payload(self) -> Settings:
-        """A fault by its shape: the proxy works out which links it cuts."""
+        """Returns the request payload. By default it describes a shape, from which the proxy computes the links to cut."""
         return {"shape": {"kind": self.verb, **self.settings()}}
 
 
 @dataclass(frozen=True, slots=True)
 class Partition(LinkFault):
-    """Cut groups of nodes off from one another, in both directions. Nodes in no group reach all others."""
+    """Partition groups of nodes from each other in both directions. Nodes that are in no group can still reach all others."""
 
     groups: tuple[Names, ...]
     verb: ClassVar[str] = "partition"
@@ -88,7 +89,7 @@ class Partition(LinkFault):
     def payload(self) -> Settings:
         if len(self.groups) == 2:
             left, right = self.groups
-            # Proxies of earlier releases know this shape only by its alias.
+            # Proxies from earlier releases know this shape only by its alias.
             return {"shape": {"kind": "halves", "left": [*left], "right": [*right]}}
         pairs = [(one, other) for one in self.groups for other in self.groups if one is not other]
         return {"links": [f"{','.join(one)}>{','.join(other)}" for one, other in pairs], "cut": True}
@@ -96,7 +97,7 @@ class Partition(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Isolate(LinkFault):
-    """Cut one node off from all others."""
+    """Isolate one node from all others."""
 
     node: str
     verb: ClassVar[str] = "isolate"
@@ -110,7 +111,7 @@ class Isolate(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Minority(LinkFault):
-    """Cut a minority of the nodes off from the rest: the given node, if any, and others chosen by the seed."""
+    """Partition a minority of the nodes from the rest. The minority includes the given node, if any, and the seed chooses the others."""
 
     node: str = ""
     verb: ClassVar[str] = "minority"
@@ -124,7 +125,7 @@ class Minority(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class OneWay(LinkFault):
-    """Lose everything from the first nodes to the second ones. The opposite direction stays open."""
+    """Drop all traffic from the first group of nodes to the second. The opposite direction stays open."""
 
     sources: Names
     destinations: Names
@@ -139,7 +140,7 @@ class OneWay(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Bridge(LinkFault):
-    """Split the cluster into two halves that are connected through one node only. That node is the middle one of the given order."""
+    """Split the cluster into two halves that are connected only through one node. The bridge is the middle node in the given order."""
 
     nodes: Names = ()
     verb: ClassVar[str] = "bridge"
@@ -153,7 +154,7 @@ class Bridge(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Ring(LinkFault):
-    """Let every node reach a majority, no two nodes the same one. Takes four nodes or more."""
+    """Let every node reach a majority, but no two nodes the same majority. Requires at least four nodes."""
 
     nodes: Names = ()
     verb: ClassVar[str] = "ring"
@@ -167,7 +168,7 @@ class Ring(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Flapping(LinkFault):
-    """Take links down for this long and up for as long, again and again."""
+    """Repeatedly take links down and bring them back up, each for the given duration."""
 
     period_ms: float
     links: Names = field(default=ALL_LINKS, kw_only=True)
@@ -182,7 +183,7 @@ class Flapping(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Swizzle(LinkFault):
-    """Stop links one after another at this interval, and restore them one by one in another order, again and again."""
+    """Repeatedly block links one by one at the given interval, then restore them one by one in a different order."""
 
     step_ms: float
     links: Names = field(default=ALL_LINKS, kw_only=True)
@@ -197,7 +198,7 @@ class Swizzle(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class PerLinkFault(LinkFault):
-    """Base of the faults that act on each link by itself. Several of different kinds may be mixed on the same links."""
+    """The base class of the faults that act on each link independently. Faults of different kinds can be mixed on the same links."""
 
     links: Names = field(default=ALL_LINKS, kw_only=True)
 
@@ -210,7 +211,7 @@ class PerLinkFault(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Cut(PerLinkFault):
-    """Let nothing pass on these links."""
+    """Block all traffic on the links."""
 
     verb: ClassVar[str] = "cut"
 
@@ -220,7 +221,7 @@ class Cut(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Delay(PerLinkFault):
-    """Deliver every frame later by this time."""
+    """Delay every frame by the given duration."""
 
     delay_ms: float
     verb: ClassVar[str] = "delay"
@@ -235,8 +236,9 @@ class Delay(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Jitter(PerLinkFault):
-    """Delay each frame by a random time. uniform: from delay - jitter to delay + jitter. normal: the jitter is the standard deviation.
-    exponential and pareto: the delay is the minimum, and the jitter is the mean of what is added to it."""
+    """Delay each frame by a random time. With uniform, the time is between delay - jitter and delay + jitter. With normal, the jitter is
+    the standard deviation. With exponential and pareto, the delay is the minimum and the jitter is the mean of the additional time.
+    """
 
     delay_ms: float
     jitter_ms: float
@@ -257,7 +259,9 @@ class Jitter(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Drop(PerLinkFault):
-    """Lose this share of the frames. `--only`: of these types. `--first`: only the first N of each type in each term."""
+    """Drop the given fraction of frames. `--only` drops only frames of the given types. `--first` drops only the first N frames of each
+    type in each term.
+    """
 
     share: float
     only: Names = ()
@@ -274,7 +278,7 @@ class Drop(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Duplicate(PerLinkFault):
-    """Deliver this share of the frames twice."""
+    """Deliver the given fraction of frames twice."""
 
     share: float
     verb: ClassVar[str] = "duplicate"
@@ -289,7 +293,7 @@ class Duplicate(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Reorder(PerLinkFault):
-    """Hold this share of the frames back for up to this time, so that later ones overtake them."""
+    """Hold back the given fraction of frames for up to the given duration, so that later frames overtake them."""
 
     share: float
     by_ms: float
@@ -305,8 +309,10 @@ class Reorder(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Corrupt(PerLinkFault):
-    """Change one byte of this share of the frames. payload: the checksum detects it. header: the reader loses the frame boundary.
-    forged: one bit of the payload, with a matching checksum, as only a malicious node would send it: for runs that must fail."""
+    """Change one byte in the given fraction of frames. With payload, the checksum detects the change. With header, the reader loses the
+    frame boundary. With forged, one payload bit is flipped and the checksum is recomputed, as only a malicious node would do. Use forged
+    for runs that are expected to fail.
+    """
 
     share: float
     part: str = "payload"
@@ -337,7 +343,7 @@ class Bandwidth(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Refuse(PerLinkFault):
-    """Reset the connections and refuse new ones."""
+    """Reset existing connections and refuse new ones."""
 
     verb: ClassVar[str] = "refuse"
     _counters: ClassVar[Names] = ("resets",)
@@ -348,7 +354,7 @@ class Refuse(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class BlackHole(PerLinkFault):
-    """Accept connections and everything sent on them, and deliver nothing. Neither end gets an error."""
+    """Accept connections and their data, but deliver nothing. Neither end sees an error."""
 
     verb: ClassVar[str] = "black-hole"
 
@@ -358,7 +364,7 @@ class BlackHole(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Reset(PerLinkFault):
-    """Reset connections on both sides, this long after the fault or the connection began."""
+    """Reset connections at both ends. `--after` sets the delay, measured from the start of the fault or of the connection."""
 
     after_ms: float = 0
     verb: ClassVar[str] = "reset"
@@ -373,7 +379,7 @@ class Reset(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class HalfOpen(PerLinkFault):
-    """Reset connections at the destination only. The source gets no error and goes on sending."""
+    """Reset connections at the destination only. The source sees no error and keeps sending."""
 
     verb: ClassVar[str] = "half-open"
 
@@ -383,7 +389,7 @@ class HalfOpen(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Tear(PerLinkFault):
-    """Send only a part of this share of the frames, and reset the connection there."""
+    """Truncate the given fraction of frames, and reset the connection at that point."""
 
     share: float
     verb: ClassVar[str] = "tear"
@@ -398,7 +404,7 @@ class Tear(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Slicer(PerLinkFault):
-    """Send frames in pieces of about this size, with a pause in between."""
+    """Send frames in pieces of about the given size, with a pause between pieces."""
 
     piece_bytes: int
     pause_ms: float = 0
@@ -415,7 +421,7 @@ class Slicer(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class SlowClose(PerLinkFault):
-    """Report the end of a connection to the other side this much later, so that a dead peer is noticed late."""
+    """Delay reporting a closed connection to the other end, so that a dead peer is noticed late."""
 
     delay_ms: float
     verb: ClassVar[str] = "slow-close"
@@ -430,7 +436,7 @@ class SlowClose(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class LimitData(PerLinkFault):
-    """Close each connection after this many bytes, even in the middle of a frame."""
+    """Close each connection after the given number of bytes, even in the middle of a frame."""
 
     bytes: int
     verb: ClassVar[str] = "limit-data"
@@ -445,7 +451,7 @@ class LimitData(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Mix(LinkFault):
-    """Several faults at once on the same links, each of another kind. Begun one after the other, only the newest would act on a link."""
+    """Several faults of different kinds on the same links. If they were injected separately, only the newest would act on a link."""
 
     parts: tuple[PerLinkFault, ...]
     verb: ClassVar[str] = "mix"
@@ -469,26 +475,29 @@ class Mix(LinkFault):
 
     @classmethod
     def of(cls, parts: Sequence[Fault]) -> "Mix":
-        """NotAFault if these cannot be on one link at once."""
+        """Combines faults into a mix. Raises NotAFault if they cannot act on one link at the same time."""
         per_link: list[PerLinkFault] = []
         for part in parts:
             if not isinstance(part, PerLinkFault):
-                raise NotAFault(f"`{part}` cannot be mixed with others by +, because it is not a fault of single links; begin it by itself")
+                raise NotAFault(f"`{part}` cannot be combined with + because it is not a per-link fault; inject it separately")
             per_link.append(part)
         named = list(dict.fromkeys(part.links for part in per_link if part.links != ALL_LINKS))
         if len(named) > 1:
-            raise NotAFault("all parts of a mix act on the same links: give --link once, or begin the faults one by one")
+            raise NotAFault("all parts of a mix must act on the same links; give --link once, or inject the faults separately")
         per_link = [replace(part, links=named[0] if named else ALL_LINKS) for part in per_link]
         names = [name for part in per_link for name, value in part.settings().items() if value]
         if repeated := next((name for name in names if names.count(name) > 1), ""):
-            raise NotAFault(f"two parts of this mix set {repeated}; each part has to be of another kind")
+            raise NotAFault(f"two parts of this mix set {repeated}; each part must be of a different kind")
         if any(isinstance(part, Drop) and (part.only or part.first) for part in per_link):
-            raise NotAFault("--only and --first of a drop would apply to the other parts too: begin them one by one, on other links")
+            raise NotAFault(
+                "--only and --first of a drop would also apply to the other parts of the mix; inject the faults separately on "
+                "different links"
+            )
         return cls(tuple(per_link))
 
 
 def blocks_links(fault: Fault) -> bool:
-    """Whether nothing gets through on the links of this fault, at least for a time."""
+    """Returns True if the fault blocks its links completely, at least for some time."""
     match fault:
         case Mix(parts=parts):
             return any(map(blocks_links, parts))
@@ -496,25 +505,24 @@ def blocks_links(fault: Fault) -> bool:
             return True
         case PerLinkFault():
             return False
-    return isinstance(fault, LinkFault)  # every shape cuts links
+    return isinstance(fault, LinkFault)  # Every shape cuts links.
 
 
 def forges_frames(fault: Fault) -> bool:
-    """Whether frames are changed as a malicious node would do it, which no engine tolerates."""
+    """Returns True if the fault forges frames as a malicious node would. No engine tolerates that."""
     return any(map(forges_frames, fault.parts)) if isinstance(fault, Mix) else isinstance(fault, Corrupt) and fault.part == FORGED
 
 
-# Faults of nodes.
+# Node faults
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFault(Fault):
-    """Base of the faults that hit whole nodes."""
+    """The base class of the faults that affect whole nodes."""
 
     nodes: Names
     ends_itself: ClassVar[bool] = False
-    """The node ends the fault when its time is over. Otherwise whoever began the fault has to end it: by a start, a signal, a membership
-    change."""
+    """True if the fault needs no action to end. Otherwise the injector must end it with a restart, a signal or a membership change."""
 
     def arguments(self) -> str:
         return format_nodes(self.nodes)
@@ -522,14 +530,15 @@ class NodeFault(Fault):
 
 @dataclass(frozen=True, slots=True)
 class ProcessFault(NodeFault):
-    """Base of the faults of processes."""
+    """The base class of process faults."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kill(ProcessFault):
-    """Kill the process (kill -9); it is started again at the end. With `--faults` this is a power failure: what was not synced is lost.
-    `--lose-unsynced` stalls the disk first, so that there is something to lose; `--torn-tail` does too, and then all of it reaches the disk
-    except the end of the last write."""
+    """Kill the process (kill -9), and restart it when the fault ends. With `--faults`, this simulates a power failure that loses unsynced
+    data. `--lose-unsynced` stalls the disk first, so that there is data to lose. `--torn-tail` also stalls the disk, but then everything
+    except the end of the last write reaches the disk.
+    """
 
     lose_unsynced: bool = False
     torn_tail: bool = False
@@ -541,14 +550,14 @@ class Kill(ProcessFault):
 
 @dataclass(frozen=True, slots=True)
 class Stop(ProcessFault):
-    """Stop the process in order, with a leadership transfer; it is started again at the end."""
+    """Stop the process gracefully, with a leadership transfer, and restart it when the fault ends."""
 
     verb: ClassVar[str] = "stop"
 
 
 @dataclass(frozen=True, slots=True)
 class Restart(ProcessFault):
-    """Stop the process in order and start it at once."""
+    """Stop the process gracefully and restart it immediately."""
 
     verb: ClassVar[str] = "restart"
     ends_itself: ClassVar[bool] = True
@@ -556,19 +565,19 @@ class Restart(ProcessFault):
 
 @dataclass(frozen=True, slots=True)
 class Pause(ProcessFault):
-    """Suspend the process (SIGSTOP) while its connections stay open; it continues at the end."""
+    """Suspend the process (SIGSTOP) with its connections open, and resume it when the fault ends."""
 
     verb: ClassVar[str] = "pause"
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceFault(NodeFault):
-    """Base of the faults of clocks and disks, which are set in the running node."""
+    """The base class of clock and disk faults, which are set inside the running node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Clock(DeviceFault):
-    """Make the node's clock jump, or drift, or both. At the end it is set right, which is another jump."""
+    """Make the node's clock jump, drift, or both. When the fault ends, the clock is corrected, which is another jump."""
 
     offset_ms: int = 0
     drift_ppm: int = 0
@@ -582,7 +591,7 @@ class Clock(DeviceFault):
 
 @dataclass(frozen=True, slots=True)
 class SlowDisk(DeviceFault):
-    """Make every fsync take this much longer."""
+    """Add the given delay to every fsync."""
 
     delay_ms: float
     verb: ClassVar[str] = "slow-disk"
@@ -594,7 +603,7 @@ class SlowDisk(DeviceFault):
 
 @dataclass(frozen=True, slots=True)
 class StallDisk(DeviceFault):
-    """Let no fsync return before the fault ends."""
+    """Block every fsync until the fault ends."""
 
     verb: ClassVar[str] = "stall-disk"
     ends_itself: ClassVar[bool] = True
@@ -602,21 +611,23 @@ class StallDisk(DeviceFault):
 
 @dataclass(frozen=True, slots=True)
 class FullDisk(DeviceFault):
-    """Fail all writes (ENOSPC). The replica stops at its next batch, and is started again at the end."""
+    """Fail all writes (ENOSPC). The replica stops at its next batch and is restarted when the fault ends."""
 
     verb: ClassVar[str] = "full-disk"
 
 
 @dataclass(frozen=True, slots=True)
 class FailDisk(DeviceFault):
-    """Fail every fsync (EIO). The replica stops, and is started again at the end."""
+    """Fail every fsync (EIO). The replica stops and is restarted when the fault ends."""
 
     verb: ClassVar[str] = "fail-disk"
 
 
 @dataclass(frozen=True, slots=True)
 class LyingDisk(DeviceFault):
-    """Let fsync succeed and do nothing. No engine survives the crash of a majority of such disks: for runs that must fail."""
+    """Make fsync report success without syncing. No engine survives the crash of a majority with such disks, so use this for runs that are
+    expected to fail.
+    """
 
     verb: ClassVar[str] = "lying-disk"
     ends_itself: ClassVar[bool] = True
@@ -624,40 +635,42 @@ class LyingDisk(DeviceFault):
 
 @dataclass(frozen=True, slots=True)
 class MemberFault(NodeFault):
-    """Base of the faults that change who votes: membership changes, and lost disks, after which a member is replaced."""
+    """The base class of the faults that change the set of voters: membership changes, and disk losses that require replacing a member."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlipBit(MemberFault):
-    """Kill the node, flip a bit in the middle of its log, and start it: it refuses to run. At the end its disk is replaced."""
+    """Kill the node, flip a bit in the middle of its log, and restart it. The node refuses to run until the fault ends and its disk is
+    replaced.
+    """
 
     verb: ClassVar[str] = "flip-bit"
 
 
 @dataclass(frozen=True, slots=True)
 class WipeDisk(MemberFault):
-    """Restart the node under its name with an empty disk, with which it must not vote. At the end the member is replaced."""
+    """Restart the node under the same name with an empty disk, with which it must not vote. The member is replaced when the fault ends."""
 
     verb: ClassVar[str] = "wipe-disk"
 
 
 @dataclass(frozen=True, slots=True)
 class Remove(MemberFault):
-    """Remove the node from the cluster; at the end it is a voter again."""
+    """Remove the node from the cluster, and add it back as a voter when the fault ends."""
 
     verb: ClassVar[str] = "remove"
 
 
 @dataclass(frozen=True, slots=True)
 class Learner(MemberFault):
-    """Remove the node and add it as a learner, which receives everything and does not vote; at the end it votes again."""
+    """Remove the node and add it back as a learner, which replicates the log but does not vote. It is promoted when the fault ends."""
 
     verb: ClassVar[str] = "learner"
 
 
 @dataclass(frozen=True, slots=True)
 class Transfer(MemberFault):
-    """Transfer the leadership to this node, or to any that has caught up."""
+    """Transfer leadership to the given node, or to any node that is up to date."""
 
     nodes: Names = ()
     verb: ClassVar[str] = "transfer"
@@ -666,7 +679,9 @@ class Transfer(MemberFault):
 
 @dataclass(frozen=True, slots=True)
 class PromoteByHand(MemberFault):
-    """Make a node of a log-shipping cluster the primary, whatever the old one does. What the old one had not yet shipped is lost."""
+    """Force a node of a log-shipping cluster to become the primary, regardless of the old primary. Writes that were not yet shipped are
+    lost.
+    """
 
     verb: ClassVar[str] = "promote-by-hand"
     ends_itself: ClassVar[bool] = True

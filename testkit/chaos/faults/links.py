@@ -1,8 +1,7 @@
-"""The links of a live cluster: a client of the fault proxy's control API (docs/testing/fault-proxy.md), and the injector of faults of
-links.
+"""Injects link faults through the fault proxy's control API. See docs/testing/fault-proxy.md.
 
-Each fault is one transaction of the proxy. What it touched is what the proxy counted on its links from its beginning to its end; where two
-faults overlap, both count what happened on the links that they share, though only the newer one acted there.
+Each fault is one transaction in the proxy. Its effect is measured by the proxy's counters on its links between its start and its end. If
+two faults overlap, both count the events on their shared links, although only the newer fault acts there.
 """
 
 import json
@@ -19,45 +18,45 @@ from quorate.testkit.chaos.faults.kinds import LinkFault
 from quorate.testkit.chaos.faults.vocabulary import CLIENT
 
 REQUEST_S = 30.0
-"""A heal probes every link, each for up to two seconds; a calibration takes longer."""
+"""The request timeout. Healing probes every link for up to two seconds each, and a calibration takes longer."""
 ERRORS = {400: BadRequest, 404: BadRequest, 429: Overloaded}
-"""By HTTP status; any other is Unavailable."""
+"""The error class for each HTTP status. Any other error status maps to Unavailable."""
 Document = Mapping[str, object]
-"""A JSON object as the proxy answers it."""
+"""A JSON object returned by the proxy."""
 
 
 @dataclass(frozen=True, slots=True)
 class LinkView:
-    """One directed link."""
+    """The state of one directed link."""
 
     name: str
     state: str
-    """open, faulty or toxic."""
+    """One of open, faulty and toxic."""
     mode: str
-    """message or stream."""
+    """Either message or stream."""
     by: str
-    """The transaction whose fault acts on it."""
+    """The ID of the transaction whose fault acts on the link."""
     fault: Document
     counts: Mapping[str, int]
-    """All counters of the link, since the proxy started."""
+    """All counters of the link since the proxy started."""
 
 
 class NoProxy(BadRequest):
-    """The cluster has no fault proxy, so its links cannot fail."""
+    """The cluster has no fault proxy, so link faults cannot be injected."""
 
 
 def control_address(record: ClusterRecord) -> str:
-    """Of the cluster's fault proxy. NoProxy says how to start a cluster that has one."""
+    """Returns the control address of the cluster's fault proxy. Raises NoProxy, with instructions, if there is none."""
     if record.proxy is None:
         raise NoProxy(
-            "this cluster has no fault proxy between its nodes, so its links cannot fail; "
-            "start one with `quorate up --proxy` (in another directory: --data)"
+            "this cluster has no fault proxy, so link faults cannot be injected; start a cluster with `quorate up --proxy` "
+            "(use --data for a different directory)"
         )
     return record.proxy.control
 
 
 class ProxyClient:
-    """Use it as `async with`."""
+    """A client for the fault proxy's control API. Use it as an async context manager."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -72,15 +71,15 @@ class ProxyClient:
             self._session = None
 
     async def put(self, id: str, fault: Mapping[str, object], *, ttl_s: float, seed: int) -> Document:
-        """Begin a transaction of one fault. The answer has its links, and those that it took over from others."""
+        """Starts a transaction with one fault. The response lists its links, including those that it took over from other faults."""
         return await self._document("PUT", "/faults", {"id": id, "ttl_s": ttl_s, "seed": seed, "faults": [fault]})
 
     async def faults(self) -> list[Document]:
-        """The active transactions."""
+        """Returns the active transactions."""
         return _documents(await self._request("GET", "/faults"))
 
     async def heal(self, id: str | None = None, *, verify: bool = True) -> Document:
-        """End one transaction, or all. BadRequest if there never was one with this id."""
+        """Ends one transaction, or all of them. Raises BadRequest if no transaction ever had this ID."""
         return await self._document("POST", "/heal", {"verify": verify} | ({} if id is None else {"id": id}))
 
     async def links(self) -> dict[str, LinkView]:
@@ -88,20 +87,20 @@ class ProxyClient:
         return {view.name: view for view in map(_link_view, _documents(answer.get("links")))}
 
     async def calibrate(self, rounds: int) -> Document:
-        """What an idle link costs."""
+        """Measures the overhead of an idle link."""
         return await self._document("POST", "/calibrate", {"rounds": rounds})
 
     async def keep_frames(self, count: int) -> None:
-        """From now on the proxy remembers what became of the last frames between nodes, up to this many."""
+        """Makes the proxy capture the most recent `count` frames between nodes, along with what happened to each."""
         await self._request("PUT", "/frames", {"keep": count, "links": ["*"]})
 
     async def frames(self, from_ns: int, until_ns: int) -> list[object]:
-        """The remembered frames that were sent in this time: [link, type, term, number, sent_ns, arrived_ns, fate]."""
+        """Returns the captured frames sent in the interval, each as [link, type, term, number, sent_ns, arrived_ns, fate]."""
         rows = (await self._document("GET", f"/frames?from_ns={from_ns}&until_ns={until_ns}")).get("frames")
         return rows if isinstance(rows, list) else []
 
     async def events(self, since: int | None = None) -> AsyncIterator[Document]:
-        """All events from now on, or those after this number first; ends with the proxy."""
+        """Yields events until the proxy exits. If `since` is given, the stream starts after the event with that number."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=REQUEST_S)
         query = {} if since is None else {"since": str(since)}
         try:
@@ -112,7 +111,7 @@ class ProxyClient:
         except aiohttp.ClientConnectionError:
             raise self._no_answer from None
         except aiohttp.ClientPayloadError:
-            return  # the proxy ended in the middle of an event
+            return  # The proxy exited in the middle of an event.
 
     @property
     def _http(self) -> aiohttp.ClientSession:
@@ -122,11 +121,11 @@ class ProxyClient:
 
     @property
     def _no_answer(self) -> Unavailable:
-        return Unavailable(f"the fault proxy does not answer at {self.address}; `quorate up` or `quorate start` starts it again")
+        return Unavailable(f"the fault proxy at {self.address} is not responding; restart it with `quorate up` or `quorate start`")
 
     @property
     def _not_a_proxy(self) -> Unavailable:
-        return Unavailable(f"what answers at {self.address} is not a fault proxy; which process listens there?")
+        return Unavailable(f"the server at {self.address} is not a fault proxy; check which process is listening on that address")
 
     async def _document(self, method: str, path: str, body: object = None) -> Document:
         answer = await self._request(method, path, body)
@@ -171,18 +170,19 @@ class LinkInjector(Injector):
     def __init__(self, proxy: ProxyClient) -> None:
         self._proxy = proxy
         self._before: dict[str, Mapping[str, LinkView]] = {}
-        """By the id of a fault: all links when it began."""
+        """The state of all links at the start of each fault, keyed by fault ID."""
 
     async def begin(self, injection: Injection) -> None:
         fault = injection.fault
         assert isinstance(fault, LinkFault), fault
         self._before[injection.id] = await self._proxy.links()
-        # Not cancelled half-way: the proxy may still be asking who leads, and would begin the fault after it was told to end it.
+        # The request must not be cancelled. The proxy may still be looking up the leader, and would start the fault after being told to end
+        # it.
         begun = await finish(self._proxy.put(injection.id, fault.payload(), ttl_s=injection.ttl_s, seed=injection.seed))
         links, taken = begun.get("links"), begun.get("took_over")
         injection.links = tuple(links) if isinstance(links, dict) else ()
         ends = [{end for end in link.split(">") if end != CLIENT} for link in injection.links]
-        # The nodes at an end of every link: the isolated one, the leader of leader>*. If there is none, all.
+        # Use the nodes common to all links, such as the isolated node or the leader in leader>*. If there are none, use all endpoints.
         injection.nodes = tuple(sorted(set.intersection(*ends) or set.union(*ends)))
         injection.took_over = {str(id): tuple(names) for id, names in taken.items()} if isinstance(taken, dict) else {}
 
@@ -191,10 +191,10 @@ class LinkInjector(Injector):
         assert isinstance(fault, LinkFault), fault
         before = self._before.pop(injection.id, None)
         if before is None:
-            return  # the proxy was never told to begin
+            return  # The fault was never sent to the proxy.
         await self._proxy.heal(injection.id, verify=False)
         after = await self._proxy.links()
         for counter in fault.counters:
             grown = [after[link].counts.get(counter, 0) - before[link].counts.get(counter, 0) for link in injection.links]
-            # A proxy that was restarted counts from 0.
+            # The counters of a restarted proxy start at 0.
             injection.add(PROXY_COUNTERS[counter], sum(max(0, count) for count in grown))

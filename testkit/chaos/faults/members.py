@@ -1,8 +1,8 @@
-"""Membership changes as faults, and lost disks, after which a member is replaced.
+"""Injects membership changes and disk losses. After a disk loss, the member is replaced.
 
-A disk is lost only while the other nodes are a quorum without it, because nothing restores what a majority lost (the simulator has the same
-rule). A damaged disk is set aside, never deleted; one that is to be wiped is deleted. A membership change is made in every group, in the
-default one last, because that decides which nodes belong to the cluster.
+A disk is destroyed only if the other nodes form a quorum without it, because data lost by a majority cannot be recovered. The simulator has
+the same rule. A corrupt disk is moved aside and never deleted, whereas a wiped disk is deleted. A membership change is applied to every
+group. The default group comes last, because it determines which nodes belong to the cluster.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_i
 from quorate.testkit.chaos.faults.kinds import FlipBit, Learner, NotAFault, PromoteByHand, Remove, Transfer, WipeDisk
 
 CHANGE_S = 30.0
-"""A membership change waits for a majority, a promotion for the learner to catch up."""
+"""The timeout of a membership change, which waits for a majority and, for a promotion, for the learner to catch up."""
 REQUEST_S = 5.0
 RETRY_S = 0.2
 REFUSE_S = 20.0
-"""A node reads its log before it can refuse to run with it."""
+"""How long to wait for a node to reject a corrupt log, which it must read first."""
 REFUSED = "quorate member replace"
-"""In the last lines of the log of a node that refuses its disk."""
+"""The text in the last log lines of a node that has rejected its disk."""
 LAST_LINES = 3
 
 
@@ -59,7 +59,8 @@ class MemberInjector(Injector):
                 for group in others:
                     try:
                         await group.reconfigure(Promotion(name), timeout=CHANGE_S)
-                    except ChangeRefused as error:  # a group in which nothing was ever written: the others still need their primary
+                    # This happens in a group that was never written to. The other groups still need their primary.
+                    except ChangeRefused as error:
                         injection.notes.append(f"{name} is not the primary of every group: {error.message}")
                 await default.reconfigure(Promotion(name), timeout=CHANGE_S)
                 injection.add("primaries made by hand", 1)
@@ -68,7 +69,7 @@ class MemberInjector(Injector):
         async with self._client() as client:
             for name in injection.nodes:
                 if name not in {member.name for member in await client.members()}:
-                    raise ChangeRefused(f"{name} is not a member, so it cannot be removed; `quorate chaos heal` adds it again")
+                    raise ChangeRefused(f"{name} is not a member, so it cannot be removed; run `quorate chaos heal` to add it back")
                 injection.restore.append(name)
                 for group in await self._groups(client):
                     if name in {member.name for member in await group.members()}:
@@ -92,16 +93,16 @@ class MemberInjector(Injector):
     async def _flip_bit(self, injection: Injection, name: str) -> None:
         where = await finish_in_thread(flip_bit, self._cluster.data_path(name), Random(injection.seed))
         injection.add("bits flipped", 1)
-        injection.notes.append(f"{name}: a bit of {where}")
+        injection.notes.append(f"{name}: flipped a bit in {where}")
         await finish_in_thread(self._cluster.start, name)
         if not await self._refuses_to_run(name):
-            injection.notes.append(f"{name} runs although its log is damaged")
+            injection.notes.append(f"{name} is running although its log is corrupt")
             return
         last = " ".join(readable(name, line) for line in tail(self._cluster.log_path(name), 1))
         injection.notes.append(f"{name} refuses to start: {last}")
 
     async def _refuses_to_run(self, name: str) -> bool:
-        """Whether a node that was just started exits, and does not become ready."""
+        """Returns True if a newly started node exits without becoming ready."""
         deadline = monotonic() + REFUSE_S
         while self._cluster.is_running(name):
             status = (await finish_in_thread(self._cluster.statuses))[name]
@@ -116,16 +117,16 @@ class MemberInjector(Injector):
                 case Remove() | WipeDisk():
                     await self.make_member(name)
                 case FlipBit():
-                    # If `begin` was cut short, the node was not started with the damaged log yet, and has to refuse it first.
+                    # If `begin` was interrupted, the node has not yet been started with the corrupt log and must reject it first.
                     if not await self.start(name) and await self._refuses_to_run(name):
                         await self.start(name)
                 case Learner():
-                    # If `begin` was cut short, the node may be removed and not added yet.
+                    # If `begin` was interrupted, the node may have been removed and not yet added back.
                     await self.make_member(name)
                     await self.make_voter(name)
 
     async def start(self, name: str) -> bool:
-        """Start a node that does not run. If it refuses its disk, replace the member, with an empty disk; whether that was so."""
+        """Starts a stopped node. If it has rejected its disk, replaces the member with an empty disk and returns True."""
         if self._cluster.is_running(name):
             return False
         if not any(REFUSED in line for line in tail(self._cluster.log_path(name), LAST_LINES)):
@@ -137,7 +138,7 @@ class MemberInjector(Injector):
         return True
 
     async def make_member(self, name: str) -> None:
-        """With the disk that the node has now. It votes as soon as it has caught up."""
+        """Makes the node a member with its current disk. It becomes a voter once it has caught up."""
         await finish_in_thread(self._cluster.start, name)
         await self._in_every_group(lambda group: self._add_or_replace(group, name))
 
@@ -150,7 +151,7 @@ class MemberInjector(Injector):
             await group.replace_member(name)
 
     async def make_voter(self, name: str) -> None:
-        """A learner votes as soon as it has caught up. No change for a voter."""
+        """Promotes a learner once it has caught up. Does nothing for a voter."""
         await self._in_every_group(lambda group: self._promote(group, name))
 
     async def _promote(self, group: Client, name: str) -> None:
@@ -158,7 +159,7 @@ class MemberInjector(Injector):
             await group.promote_member(name)
 
     async def _in_every_group(self, change: Callable[[Client], Awaitable[None]]) -> None:
-        """Retry until it is done: a learner may have to catch up first, and an election may come in between."""
+        """Applies a change to every group, with retries, because a learner may need to catch up or an election may intervene."""
         deadline = monotonic() + CHANGE_S
         async with self._client() as client:
             while True:
@@ -167,13 +168,13 @@ class MemberInjector(Injector):
                         await change(group)
                     return
                 except QuorateError as error:
-                    # Each change begins with a look at the members, so that an uncertain one may be repeated.
+                    # Each change first reads the membership, so a change with an unknown outcome is safe to retry.
                     if isinstance(error, BadRequest) or monotonic() >= deadline:
                         raise
                 await asyncio.sleep(RETRY_S)
 
     async def _groups(self, client: Client) -> list[Client]:
-        """One client for each group, the default one last."""
+        """Returns one client for each group, with the default group last."""
         others = sorted(set((await client.status()).groups) - {DEFAULT_GROUP})
         return [*map(client.group, others), client]
 
@@ -189,20 +190,22 @@ class MemberInjector(Injector):
         )
 
     async def _check_quorum_without(self, names: tuple[str, ...]) -> None:
-        """NotAFault unless the other nodes are a quorum of every group."""
+        """Raises NotAFault unless the other nodes form a quorum in every group."""
         statuses = await finish_in_thread(self._cluster.statuses)
         ready = {status.node: status.groups for status in statuses.values() if status is not None and status.ready}
         groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
         if DEFAULT_GROUP not in groups:
-            raise Unavailable("no node knows the members now: a disk may be lost only while the other nodes are a quorum")
+            raise Unavailable(
+                "no node can report the current membership, and a disk may be destroyed only while the other nodes form a quorum"
+            )
         for group, status in groups.items():
             voters = [member.name for member in status.members if member.voter]
             others = [name for name in voters if name not in names and name in ready]
             if len(others) <= len(voters) // 2:
                 where = "" if group == DEFAULT_GROUP else f" of group {group}"
                 raise NotAFault(
-                    f"the disk of {', '.join(names)} must not be lost now: of the voters {', '.join(voters)}{where} only "
-                    f"{', '.join(others) or 'none'} would be left, and that is no quorum: acknowledged writes would be lost"
+                    f"cannot destroy the disk of {', '.join(names)} now, because acknowledged writes would be lost: the "
+                    f"remaining voters ({', '.join(others) or 'none'}) are not a quorum of the voters {', '.join(voters)}{where}"
                 )
 
     def _set_disk_aside(self, name: str) -> None:

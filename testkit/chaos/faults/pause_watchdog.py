@@ -1,6 +1,6 @@
-"""A child process that resumes paused nodes when their time is over, or earlier if the process that paused them is killed.
+"""A child process that resumes paused nodes when the pause expires, or earlier if the process that paused them is killed.
 
-It reads its standard input, which ends with its parent. The module imports little, because a paused node must not wait for imports.
+It detects the death of its parent when its standard input is closed. The module has few imports, so that they do not prolong a pause.
 """
 
 import os
@@ -14,7 +14,7 @@ from quorate.cluster.local.process import Identity, send
 
 
 def spawn(module: str, *words: str) -> subprocess.Popen[bytes]:
-    """Runs a watchdog's module in a session of its own, so that a terminal's Ctrl-C does not end it."""
+    """Runs a watchdog module in a new session, so that Ctrl-C in the terminal does not stop it."""
     return subprocess.Popen(
         [sys.executable, "-m", module, *words],
         stdin=subprocess.PIPE,
@@ -25,7 +25,7 @@ def spawn(module: str, *words: str) -> subprocess.Popen[bytes]:
 
 
 class PauseWatchdog:
-    """Resumes exactly these processes, and never one that later got the same pid."""
+    """Resumes exactly the given processes, and never a later process that reuses one of their PIDs."""
 
     def __init__(self, identities: Sequence[Identity], ttl_s: float) -> None:
         words = [word for identity in identities for word in (str(identity.pid), identity.started)]
@@ -36,7 +36,7 @@ class PauseWatchdog:
         return self._process.pid
 
     def resume(self) -> None:
-        """The nodes continue now."""
+        """Resumes the nodes immediately."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait()

@@ -1,8 +1,8 @@
-"""Faults of processes: kill, stop, restart, pause.
+"""Injects the process faults kill, stop, restart and pause.
 
-A paused process continues when its time is over even if the process that paused it was killed (see pause_watchdog.py); one that was ended
-is started again by `end`. A power failure hits all its nodes in one moment: no disk takes anything any more when the first node dies, or
-what one node kept would hide that it was acknowledged too early.
+A paused process resumes when the pause expires, even if the process that paused it was killed (see pause_watchdog.py). A killed or stopped
+process is restarted by `end`. A power failure affects all of its nodes at once: every disk is stalled before the first node dies.
+Otherwise, data that survived on one node could hide a premature acknowledgement.
 """
 
 import asyncio
@@ -20,11 +20,11 @@ from quorate.testkit.chaos.faults.pause_watchdog import PauseWatchdog
 
 T = TypeVar("T")
 STALL_S = 0.2
-"""How long the disks stall before a crash that is to lose data: a node under load writes every few milliseconds."""
+"""How long the disks stall before a crash that should lose data. A node under load writes every few milliseconds."""
 STALL_TTL_S = 10.0
-"""After this the disks continue by themselves, if the crash never comes."""
+"""The time after which stalled disks resume automatically if the crash never happens."""
 EXIT_S = 5.0
-"""For a process to exit after it was told to crash; then it is killed."""
+"""How long to wait for a process to exit after it was told to crash, before killing it."""
 POLL_S = 0.005
 
 
@@ -33,13 +33,13 @@ class ProcessInjector(Injector):
         self._cluster = cluster
         self._node_faults = node_faults
         self._watchdogs: dict[str, PauseWatchdog] = {}
-        """By the id of a pause."""
+        """The watchdog of each pause, keyed by fault ID."""
 
     async def begin(self, injection: Injection) -> None:
         fault, names = injection.fault, injection.nodes
         for name in names:
             if not self._cluster.is_running(name):
-                raise NotAFault(f"{fault.verb}: {name} is not running; start it with `quorate start {name}`, or heal")
+                raise NotAFault(f"{fault.verb}: {name} is not running; start it with `quorate start {name}`, or heal the cluster")
         injection.restore += names
         match fault:
             case Kill(lose_unsynced=True) | Kill(torn_tail=True):
@@ -55,13 +55,13 @@ class ProcessInjector(Injector):
         injection.add("processes", len(names))
 
     async def _fail_power(self, injection: Injection, *, torn: bool) -> None:
-        """What was written in the last moment is not on the disks, or only a part of it is."""
+        """Simulates a power failure in which the most recent writes are lost, either completely or in part."""
         await _all(
             _unless_unavailable(self._node_faults.set_disk(name, {"stall": True}, ttl_s=STALL_TTL_S, by=injection.id))
             for name in injection.nodes
         )
         await asyncio.sleep(STALL_S)
-        # Not cancelled half-way: it would be unknown which nodes are about to exit and have to be started again.
+        # The crash must not be cancelled, or it would be unknown which nodes are about to exit and need a restart.
         await finish(self._crash(injection, torn=torn))
 
     async def _crash(self, injection: Injection, *, torn: bool) -> None:
@@ -69,12 +69,12 @@ class ProcessInjector(Injector):
         for name in names:
             self._cluster.endings.expected(name, self._cluster.record.nodes[name].identity)
         lost = await _all(_unless_unavailable(self._node_faults.crash(name, torn=torn, seed=injection.seed, stall_ms=0)) for name in names)
-        # A node exits right after its answer, and not before it has torn its last write.
+        # A node exits right after its response, but only once it has torn its last write.
         await finish_in_thread(self._wait_exit, [name for name, count in zip(names, lost, strict=True) if count is not None])
         await finish_in_thread(self._cluster.kill, *names)
         injection.add("bytes not synced", sum(count or 0 for count in lost))
         injection.notes += [
-            f"{name} had written nothing in its last {STALL_S * 1_000:g} ms: nothing was lost; is there any load?"
+            f"{name} wrote nothing in its last {STALL_S * 1_000:g} ms, so no data was lost; check that the cluster is under load"
             for name, count in zip(names, lost, strict=True)
             if not count
         ]
@@ -87,7 +87,7 @@ class ProcessInjector(Injector):
     async def _pause(self, injection: Injection) -> None:
         nodes = self._cluster.record.nodes
         identities = [identity for name in injection.nodes if (identity := nodes[name].identity) is not None]
-        # The watchdog first: from here on the nodes continue whatever happens to this process.
+        # The watchdog starts first, so that the nodes resume no matter what happens to this process.
         self._watchdogs[injection.id] = await finish_in_thread(PauseWatchdog, identities, injection.ttl_s)
         for name in injection.nodes:
             await finish_in_thread(self._cluster.pause, name)
@@ -102,19 +102,19 @@ class ProcessInjector(Injector):
                     await finish_in_thread(watchdog.resume)
 
     async def heal(self) -> tuple[str, ...]:
-        """Resume every paused node; their names."""
+        """Resumes all paused nodes and returns their names."""
         for watchdog in self._watchdogs.values():
             await finish_in_thread(watchdog.resume)
         self._watchdogs.clear()
         paused = tuple(name for name, node in self._cluster.record.nodes.items() if node.paused)
         for name in paused:
-            with suppress(LocalError, Unavailable):  # it has ended meanwhile
+            with suppress(LocalError, Unavailable):  # The process may have exited in the meantime.
                 await finish_in_thread(self._cluster.resume, name)
         return paused
 
 
 async def _unless_unavailable(work: Coroutine[object, object, T]) -> T | None:
-    """None if the node does not answer, because it is still starting or another fault has hit it. It is killed all the same."""
+    """Returns None if the node does not respond because it is still starting or is affected by another fault. It is killed anyway."""
     try:
         return await work
     except Unavailable:
@@ -122,7 +122,7 @@ async def _unless_unavailable(work: Coroutine[object, object, T]) -> T | None:
 
 
 async def _all(works: Iterable[Coroutine[object, object, T]]) -> list[T]:
-    """Run all at once, each to its end; then raise the first error, if there is one."""
+    """Runs all coroutines concurrently to completion, and then raises the first error, if any."""
     results: list[T] = []
     for result in await asyncio.gather(*works, return_exceptions=True):
         if isinstance(result, BaseException):

@@ -1,6 +1,6 @@
-"""The values in the text of faults and scenarios, each with its bounds: durations, shares, sizes, bandwidths and clock drifts.
+"""Parses and bounds the values in faults and scenarios: durations, fractions, sizes, bandwidths and clock drifts.
 
-Every parser takes (field, text), and raises NotAFault with the name of the field and what it accepts.
+Every parser takes (field, text). On failure it raises NotAFault with the name of the field and the accepted values.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,27 +12,27 @@ from quorate.units import BYTES, LENGTH_MAX, SECONDS, parse_duration, parse_quan
 
 MS = {unit: float(seconds * 1_000) for unit, seconds in SECONDS.items()}
 BITS = {f"{prefix}bit": Fraction(1_000**power, 8) for power, prefix in enumerate(("", "k", "m", "g"))}
-"""The bytes in each unit that counts bits."""
+"""The number of bytes in each bit-based unit."""
 DELAY_MS_MAX = 600_000.0
-"""The limit of the fault proxy: a frame that would be later is lost."""
+"""The longest delay that the fault proxy supports. A frame that would be delayed longer is dropped."""
 DAY_MS = 86_400_000.0
 OFFSET_MS_MAX = DAY_MS
 DRIFT_PPM_MAX = 500_000
-"""A clock that runs at 1.5 times the speed, or at half of it. More drift shows nothing else."""
+"""The maximum drift, at which a clock runs at 0.5 or 1.5 times the normal speed. More drift would reveal nothing new."""
 RATE_MAX = 1 << 40
 COUNT_MAX = 10_000
 
-DURATION = "a duration: 250us, 50ms, 3s, 1.5m or 1h, or a number of seconds"
-SHARE = "a share: 10% or 0.1, from 0 to 100%"
-DELAY_AND_JITTER = "a delay and its jitter: 50ms±30ms or 50ms+-30ms; a delay alone is `delay 50ms`"
-SIZE = "a size: 64B, 10kB, 1MB or 1MiB"
-RATE = "a bandwidth: 800B/s, 500kB/s, 1MB/s, 1MiB/s or 8Mbit/s"
-OFFSET = f"a clock offset: +5s, -300ms, at most {OFFSET_MS_MAX / MS['h']:g}h"
-DRIFT = f"a drift: 200ppm or -200ppm, at most {DRIFT_PPM_MAX}ppm"
+DURATION = "a duration such as 250us, 50ms, 3s, 1.5m, 1h or a number of seconds"
+SHARE = "a fraction between 0 and 100% such as 10% or 0.1"
+DELAY_AND_JITTER = "a delay and its jitter such as 50ms±30ms or 50ms+-30ms (for a fixed delay, use `delay 50ms`)"
+SIZE = "a size such as 64B, 10kB, 1MB or 1MiB"
+RATE = "a bandwidth such as 800B/s, 500kB/s, 1MB/s, 1MiB/s or 8Mbit/s"
+OFFSET = f"a clock offset such as +5s or -300ms, at most {OFFSET_MS_MAX / MS['h']:g}h"
+DRIFT = f"a drift such as 200ppm or -200ppm, at most {DRIFT_PPM_MAX}ppm"
 
 
 def invalid(field: str, accepted: str, text: str) -> NotAFault:
-    return NotAFault(f"{field}: {accepted}; not {text!r:.100}")
+    return NotAFault(f"{field}: expected {accepted}, got {text!r:.100}")
 
 
 def _parse(text: str, units: Mapping[str, Fraction], *, signed: bool = False) -> float | None:
@@ -44,7 +44,7 @@ def _parse(text: str, units: Mapping[str, Fraction], *, signed: bool = False) ->
 
 
 def _parse_ms(text: str, *, signed: bool = False) -> float | None:
-    """Returns a duration in milliseconds, or None if the text is none. A plain number counts seconds."""
+    """Returns a duration in milliseconds, or None if the text is not a duration. A plain number is in seconds."""
     try:
         return round(parse_duration(text, signed=signed) * MS["s"], 9)
     except ValueError:
@@ -59,7 +59,7 @@ def duration_ms(field: str, text: str) -> float:
 
 
 def long_duration_ms(field: str, text: str) -> float:
-    """The duration of a run, up to a day."""
+    """Parses the duration of a run, which may be up to one day."""
     value = _parse_ms(text)
     if value is None or not MS["s"] <= value <= DAY_MS:
         raise invalid(field, f"{DURATION}, from 1s to 24h", text)
@@ -67,18 +67,18 @@ def long_duration_ms(field: str, text: str) -> float:
 
 
 def positive_duration_ms(field: str, text: str) -> float:
-    """At least a microsecond."""
+    """Parses a duration of at least one microsecond."""
     value = duration_ms(field, text)
     if value < MS["us"]:
-        raise invalid(field, f"{DURATION}, more than 0", text)
+        raise invalid(field, f"{DURATION}, greater than 0", text)
     return value
 
 
 def ttl_s(field: str, text: str) -> float:
-    """How long a fault may last, in seconds."""
+    """Parses the TTL of a fault and returns it in seconds."""
     value = _parse_ms(text)
     if value is None or not MS["ms"] <= value <= MS["h"]:
-        raise invalid(field, f"{DURATION}, at least 1ms and at most 1h", text)
+        raise invalid(field, f"{DURATION}, from 1ms to 1h", text)
     return value / MS["s"]
 
 
@@ -91,14 +91,13 @@ def share(field: str, text: str) -> float:
 
 def positive_share(field: str, text: str) -> float:
     value = share(field, text)
-    # The proxy draws from a million values.
+    # The proxy's random draws have a resolution of one in a million.
     if value < 1e-6:
         raise invalid(field, f"{SHARE}, at least 0.0001%", text)
     return value
 
 
 def delay_and_jitter_ms(field: str, text: str) -> tuple[float, float]:
-    """(delay, jitter)."""
     delay, sign, jitter = text.replace("+-", "±").replace("+/-", "±").partition("±")
     if not sign:
         raise invalid(field, DELAY_AND_JITTER, text)
@@ -108,7 +107,7 @@ def delay_and_jitter_ms(field: str, text: str) -> tuple[float, float]:
 def bytes_per_s(field: str, text: str) -> int:
     size, slash, second = text.replace(" ", "").partition("/")
     value = _parse(size, BYTES | BITS)
-    # Network tools write Mb for megabits, and others for megabytes.
+    # "Mb" is rejected because it means megabits in network tools and megabytes elsewhere.
     if value is None or size.endswith("b") or second.lower() != "s" or not slash or not 1 <= value <= RATE_MAX:
         raise invalid(field, RATE, text)
     return round(value)
@@ -124,25 +123,25 @@ def size_bytes(field: str, text: str) -> int:
 def offset_ms(field: str, text: str) -> int:
     value = _parse_ms(text, signed=True)
     if value is None or abs(value) > OFFSET_MS_MAX or not round(value):
-        raise invalid(field, f"{OFFSET}, and at least 1ms", text)
+        raise invalid(field, f"{OFFSET} and at least 1ms", text)
     return round(value)
 
 
 def drift_ppm(field: str, text: str) -> int:
     value = _parse(text, {"ppm": Fraction(1)}, signed=True)
     if value is None or abs(value) > DRIFT_PPM_MAX or not round(value):
-        raise invalid(field, f"{DRIFT}, and not 0", text)
+        raise invalid(field, f"{DRIFT} and not 0", text)
     return round(value)
 
 
 def count(field: str, text: str) -> int:
     if not text.isdecimal() or len(text) > LENGTH_MAX or not 1 <= int(text) <= COUNT_MAX:
-        raise invalid(field, f"a number from 1 to {COUNT_MAX}", text)
+        raise invalid(field, f"an integer from 1 to {COUNT_MAX}", text)
     return int(text)
 
 
 def one_of(*words: str) -> Callable[[str, str], str]:
-    """A parser that accepts only these words."""
+    """Returns a parser that accepts only the given words."""
 
     def parse(field: str, text: str) -> str:
         try:

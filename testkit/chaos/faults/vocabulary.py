@@ -1,13 +1,14 @@
-"""The text of faults, as typed after `quorate chaos` and written in scenario files, and its parser.
+"""Parses the fault syntax that is used after `quorate chaos` and in scenario files.
 
     partition n1,n2 / n3        isolate leader         jitter 50ms±30ms --link "n1>n2" --dist pareto
     drop 10%                    reorder 10% 20ms       delay 5ms + drop 1%        (several at once, joined by +)
     kill leader                 pause n2               clock n3 +5s               slow-disk n2 20ms
 
-Nodes: names separated by commas, or words that select nodes: `leader`, `follower` (all that do not lead), `one-follower`, `random`,
-`minority`, `majority`, `*` or `all`. They are resolved when the fault begins, by the seed and by who leads then. Links: `n1>n2`, or
-`n1:n2`, which needs no quotes in a shell; `*` is all. The verbs and their aliases are listed in testkit/fault_names.py.
-A mistake is a NotAFault that names the field and what is accepted.
+Nodes are comma-separated names or selectors: `leader`, `follower` (all nodes except the leader), `one-follower`, `random`, `minority`,
+`majority`, `*` or `all`. Selectors are resolved when the fault begins, based on the seed and the current leader. A link is written `n1>n2`,
+or `n1:n2`, which needs no quotes in a shell. `*` means all links. The verbs and their aliases are listed in testkit/fault_names.py.
+
+Invalid input raises NotAFault with the name of the field and the accepted values.
 """
 
 import shlex
@@ -23,9 +24,9 @@ from quorate.testkit.chaos.faults.kinds import FORGED, Fault, Mix, Names, NodeFa
 from quorate.units import format_duration
 
 NODE_SELECTORS = ("leader", "follower", "one-follower", "random", "minority", "majority", "*")
-"""Words that stand for nodes; `all` is parsed as *."""
+"""The words that select nodes. `all` is parsed as *."""
 CLIENT = "client"
-"""All clients together, as one end of a link."""
+"""The name that represents all clients as one end of a link."""
 DISTRIBUTIONS = ("uniform", "normal", "exponential", "pareto")
 
 
@@ -41,17 +42,17 @@ class Verb:
 def _partition(given: Arguments) -> Fault:
     groups = tuple(given.names("groups", group) for group in given.text().replace("|", "/").split("/"))
     if len(groups) < 2:
-        raise NotAFault("partition: groups of nodes separated by /, for instance partition n1,n2 / n3")
+        raise NotAFault("partition: expected at least two groups of nodes separated by /, for example `partition n1,n2 / n3`")
     names = [name for group in groups for name in group]
     if repeated := next((name for name in names if names.count(name) > 1), ""):
-        raise NotAFault(f"partition: {repeated} is in two groups")
+        raise NotAFault(f"partition: {repeated} appears more than once; each node can be in only one group")
     return faults.Partition(groups)
 
 
 def _one_way(given: Arguments) -> Fault:
     ends = given.text().replace(">", "/").split("/")
     if len(ends) != 2:
-        raise NotAFault("one-way: from / to, for instance one-way n1 / n2,n3: nothing from n1 arrives at the others")
+        raise NotAFault("one-way: expected FROM / TO; for example, `one-way n1 / n2,n3` drops all traffic from n1 to n2 and n3")
     return faults.OneWay(given.names("from", ends[0]), given.names("to", ends[1]))
 
 
@@ -60,7 +61,7 @@ def _jitter(given: Arguments) -> Fault:
     distribution = given.option("dist", units.one_of(*DISTRIBUTIONS), "uniform")
     if distribution == "uniform" and jitter_ms > delay_ms:
         raise NotAFault(
-            "jitter: uniform goes from delay - jitter to delay + jitter, and no delay is negative; take a larger delay or another --dist"
+            "jitter: with the uniform distribution, the jitter must not exceed the delay; use a larger delay or a different --dist"
         )
     return faults.Jitter(delay_ms, jitter_ms, distribution, links=given.links())
 
@@ -88,7 +89,7 @@ def _slicer(given: Arguments) -> Fault:
 def _kill(given: Arguments) -> Fault:
     lose, torn = given.flag("lose-unsynced"), given.flag("torn-tail")
     if lose and torn:
-        raise NotAFault("kill: either --lose-unsynced (all of it) or --torn-tail (the end of it)")
+        raise NotAFault("kill: give either --lose-unsynced (loses all unsynced data) or --torn-tail (loses the end of it), not both")
     return faults.Kill(given.nodes(), lose, torn)
 
 
@@ -101,23 +102,23 @@ def _clock(given: Arguments) -> Fault:
 
 
 def _on_links(fault: Callable[..., PerLinkFault]) -> Callable[[Arguments], Fault]:
-    """Of a fault that takes links only."""
+    """Returns the parser for a fault that takes only links."""
     return lambda given: fault(links=given.links())
 
 
 def _for_ms(fault: Callable[..., Fault], field: str = "delay") -> Callable[[Arguments], Fault]:
-    """Of a fault that takes one duration, and links."""
+    """Returns the parser for a fault that takes one duration and links."""
     return lambda given: fault(given.value(field, units.positive_duration_ms), links=given.links())
 
 
 def _on_nodes(fault: Callable[[Names], NodeFault]) -> Callable[[Arguments], Fault]:
-    """Of a fault that takes nodes only."""
+    """Returns the parser for a fault that takes only nodes."""
     return lambda given: fault(given.nodes())
 
 
 LINK, NODES = "[--link A>B]...", "NODE,..."
 DUPLICATE, REORDER, REORDER_MS, CORRUPT = 0.1, 0.1, 20.0, 0.01
-"""Defaults that any load meets within a second, and that stop no engine."""
+"""Defaults that take effect within a second under any load, but that do not stop any engine."""
 
 VERBS: dict[str, Verb] = {
     "partition": Verb("NODE,... / NODE,... [/ ...]", _partition, "partition n1,n2 / n3"),
@@ -183,16 +184,26 @@ VERBS: dict[str, Verb] = {
 }
 assert tuple(VERBS) == fault_names.VERBS
 SYNONYMS = {alias: name for alias, name in fault_names.ALIASES.items() if name in VERBS}
-"""The aliases that stand for a verb alone."""
+"""The aliases that expand to a verb without arguments."""
 
 TEXT_LENGTH_MAX = 10_000
-"""Far more than any fault needs. shlex takes quadratic time in the length of a word."""
+"""The maximum length of a fault's text. It is far more than any fault needs, and shlex takes quadratic time in the length of a word."""
 
 
 def parse(text: str | Sequence[str]) -> Fault:
-    """The fault in a text, or in the words of a command line."""
+    """Parses a fault written in the syntax of `quorate chaos`.
+
+    Args:
+        text: A string such as `"isolate leader"` or `"delay 5ms + drop 1%"`, or the same command as a sequence of words.
+
+    Returns:
+        The fault, which can be passed to `FaultInjector.begin`. `str(fault)` parses back to an equal fault.
+
+    Raises:
+        BadRequest: The text is not a valid fault. The message names the invalid field and the accepted values.
+    """
     if isinstance(text, str) and len(text) > TEXT_LENGTH_MAX:
-        raise NotAFault(f"a fault has at most {TEXT_LENGTH_MAX:,} characters, got {len(text):,}")
+        raise NotAFault(f"a fault must have at most {TEXT_LENGTH_MAX:,} characters, got {len(text):,}")
     try:
         words = shlex.split(text) if isinstance(text, str) else list(text)
     except ValueError as error:
@@ -209,11 +220,11 @@ def parse(text: str | Sequence[str]) -> Fault:
 
 def _parse_one(words: list[str]) -> Fault:
     if not words:
-        raise NotAFault(f"a fault begins with one of {', '.join(VERBS)}")
+        raise NotAFault(f"a fault must begin with one of {', '.join(VERBS)}")
     name = folded(words[0])
     name = SYNONYMS.get(name, name)
     if name not in VERBS:
-        raise NotAFault(f"no fault {words[0]!r}; there are {', '.join(VERBS)}")
+        raise NotAFault(f"unknown fault {words[0]!r}; the available faults are {', '.join(VERBS)}")
     verb = VERBS[name]
     arguments = Arguments(name, verb.usage, verb.example, words[1:])
     fault = verb.parse(arguments)
@@ -226,7 +237,7 @@ def usage(verb: str) -> str:
 
 
 def nodes_in(fault: Fault) -> Names:
-    """All names of nodes and node selectors in a fault."""
+    """Returns all node names and selectors in a fault."""
     match fault:
         case faults.Partition(groups=groups):
             return tuple(name for group in groups for name in group)
@@ -242,8 +253,10 @@ def nodes_in(fault: Fault) -> Names:
 
 
 def check_nodes(fault: Fault, names: Sequence[str]) -> None:
-    """NotAFault if it names a node that is not among these."""
+    """Raises NotAFault if the fault refers to a node that is not in `names`."""
     takes_links = isinstance(fault, PerLinkFault | Mix | faults.Flapping | faults.Swizzle)
     for name in nodes_in(fault):
         if name not in names and name not in NODE_SELECTORS and not (name == CLIENT and takes_links):
-            raise NotAFault(f"{fault.verb}: no node {name!r}; there are {', '.join(names)}, and the words {', '.join(NODE_SELECTORS)}")
+            raise NotAFault(
+                f"{fault.verb}: unknown node {name!r}; the nodes are {', '.join(names)}, and the selectors are {', '.join(NODE_SELECTORS)}"
+            )
