@@ -1,9 +1,8 @@
-"""A chaos run: a whole cluster, load, faults, healing, convergence, final reads, and a verdict.
+"""Orchestrates a chaos run: cluster startup, load, faults, healing, convergence, final reads and the verdict.
 
-The rules:
-- No fault is injected before the cluster is healthy and has answered as many operations as the workload wants.
-- The load stops while the last faults still act; then they are healed, and only a healed cluster must converge.
-- Before a run ends, for whatever reason, it heals the cluster.
+- No fault is injected until the cluster is healthy and has acknowledged as many operations as the workload requires.
+- The load stops while the last faults are still active. They are then healed, and only a healed cluster is required to converge.
+- A run heals the cluster before it ends, whatever the reason for ending.
 """
 
 import asyncio
@@ -36,37 +35,35 @@ from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 
 T = TypeVar("T")
 LOAD_S_MIN = 2.0
-"""The minimum time of load before and after the faults; it is extended until there are enough operations, up to ..."""
+"""The minimum duration of the load before and after the faults. It is extended, up to LOAD_S_MAX, until there are enough operations."""
 LOAD_S_MAX = 60.0
 POLL_S = 0.1
 READ_BACK_S = 5.0
 HISTORY, RECORD, REPORT = "history.jsonl", "run.json", "report.html"
 INTERRUPTED = "The run was interrupted."
-"""Among the reasons of the record."""
+"""The reason that is recorded for an interrupted run."""
 STATES_MAX = 10_000_000
-"""Of the checker: about two gigabytes."""
+"""The checker's state limit, which corresponds to about two gigabytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """The options of a run."""
-
     scenario: Scenario
     engine: str
     seed: int
     duration_s: float
     directory: Path
-    """For the history and the record."""
+    """The directory for the history and the record."""
     word: str
-    """The scenario's name or file as given, so that the run can be repeated."""
+    """The scenario name or file exactly as it was given, so that the run can be repeated."""
     budget: Budget
-    """Of each checker."""
+    """The budget of each checker."""
     workload: str = KEYS
-    """What the clients do: a name for `workloads.named`."""
+    """The name of the workload, as accepted by `workloads.named`."""
 
 
 class Broken(QuorateError):
-    """The run cannot continue; its observations until then count."""
+    """The run cannot continue. Its observations so far are still evaluated."""
 
 
 @dataclass(slots=True)
@@ -85,11 +82,11 @@ class _Found:
     violation_ms: float | None = None
     frames: tuple[Flight, ...] = ()
     missing: str = ""
-    """Why not all frames around the violation are there."""
+    """The reason why some frames around the violation are missing."""
 
 
 class ChaosRun:
-    """One run; `run` gives its record. Unplannable if the order's duration is too short for its scenario."""
+    """One chaos run. `run` returns its record. The constructor raises Unplannable if the duration is too short for the scenario."""
 
     def __init__(self, options: RunOptions, cluster: ClusterUnderTest, report_progress: Callable[[str], None]) -> None:
         self._options = options
@@ -103,7 +100,7 @@ class ChaosRun:
         self._is_healed = False
         self._task: asyncio.Task[object] | None = None
         self._is_ending = False
-        """It was interrupted or has finished, and is healing or writing its record: further interruptions are ignored."""
+        """True while the run is healing or writing its record after finishing or being interrupted. Further interruptions are ignored."""
         self._end_ms = 0.0
         self._observer: Observer
         self._kind = named(options.workload)
@@ -112,23 +109,26 @@ class ChaosRun:
         self._injector: FaultInjector
 
     def now_ns(self) -> int:
-        """Since the run's start."""
+        """Returns the time since the start of the run."""
         return self._clock.now_ns() - self._began_ns
 
     def now_ms(self) -> float:
         return round(self.now_ns() / 1e6, 3)
 
     def interrupt(self) -> None:
-        """End the run early. Further calls have no effect: the healing must not be interrupted."""
+        """Ends the run early. Further calls have no effect, because healing must not be interrupted."""
         if self._is_ending or self._task is None:
-            self._report_progress("it ends as soon as everything is in order")
+            self._report_progress("the run will exit as soon as cleanup is complete")
             return
         self._is_ending = True
         self._task.cancel()
 
     async def run(self) -> RunRecord:
-        """QuorateError or CancelledError if nothing was injected yet. If it is interrupted later, it heals and returns the record of its
-        observations."""
+        """Executes the run and returns its record.
+
+        Before any fault is injected, a failure or interruption raises QuorateError or CancelledError. After that, the run heals the cluster
+        and returns a record of what it observed.
+        """
         options, cluster = self._options, self._cluster
         self._task = asyncio.current_task()
         try:
@@ -159,12 +159,12 @@ class ChaosRun:
         await self._cluster.check_sound()
         problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
         if problem:
-            raise Broken(f"the cluster is not whole: {problem}; nothing was injected")
+            raise Broken(f"the cluster is not healthy: {problem}; nothing was injected")
         await self._cluster.keep_frames(self._options.duration_s)
         return await self._cluster.calibration()
 
     async def _run_workload(self) -> None:
-        """From the first operation to the last. Errors here become evidence, or reasons for an inconclusive verdict."""
+        """Runs the workload from the first operation to the last. Errors become evidence or reasons for an inconclusive verdict."""
         async with self._workload:
             try:
                 await self._guarded(self._run_phases())
@@ -179,7 +179,7 @@ class ChaosRun:
                     await asyncio.shield(asyncio.ensure_future(self._heal()))
 
     def _interrupted(self) -> None:
-        """Note the interruption, and continue to the record."""
+        """Records the interruption and clears the cancellation, so that the run can still write its record."""
         if INTERRUPTED not in self._found.troubles:
             self._found.troubles.append(INTERRUPTED)
         task = asyncio.current_task()
@@ -204,7 +204,7 @@ class ChaosRun:
         await self._phase("final reads", self._final_reads())
 
     async def _carry_out_faults(self) -> None:
-        """Those of the scenario, and those that the workload has of its own."""
+        """Injects the scenario's faults and the workload's own faults concurrently."""
         others = asyncio.create_task(self._workload.disturb(self._options.duration_s, self._report_progress))
         try:
             await self._fault_plan.carry_out(self._plan, self._options.duration_s)
@@ -224,7 +224,7 @@ class ChaosRun:
         self._fault_plan.close()
 
     async def _load_without_faults(self) -> None:
-        """Load without faults, until there are enough operations."""
+        """Runs the load without faults until enough operations have been acknowledged."""
         loop = asyncio.get_running_loop()
         began_s, goal = loop.time(), self._workload.meter.acknowledged + self._kind.acknowledged_min
         while loop.time() - began_s < LOAD_S_MIN or self._workload.meter.acknowledged < goal:
@@ -236,7 +236,7 @@ class ChaosRun:
         try:
             await asyncio.gather(*(self._workload.read_back(name, READ_BACK_S) for name in self._cluster.names))
         except QuorateError as error:
-            raise Broken(f"A final read was not answered: {error.message}") from None
+            raise Broken(f"A final read failed: {error.message}") from None
         problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
         if problem:
             self._found.unconverged = problem
@@ -252,7 +252,7 @@ class ChaosRun:
             self._found.phases.append(Phase(name, start_ms, self.now_ms()))
 
     async def _guarded(self, work: Coroutine[object, object, None]) -> None:
-        """Await the work, but stop it if the proxy dies or a background task fails."""
+        """Awaits `work`, but cancels it if the proxy dies or a background task fails."""
         working, checking = asyncio.ensure_future(work), asyncio.ensure_future(self._check_background())
         try:
             await asyncio.wait([working, checking], return_when=asyncio.FIRST_COMPLETED)
@@ -271,13 +271,15 @@ class ChaosRun:
             self._observer.check()
             self._workload.check()
             if self._observer.proxy_died_ms is not None:
-                raise Broken(f"The fault proxy died at {self._observer.proxy_died_ms / 1_000:.1f} s; the nodes went on without their peers")
+                raise Broken(
+                    f"The fault proxy died at {self._observer.proxy_died_ms / 1_000:.1f} s, which disconnected the nodes from their peers"
+                )
             await asyncio.sleep(POLL_S)
 
     async def _judge(self) -> None:
-        """Run the checkers while the proxy still has the frames around a violation."""
+        """Runs the checkers while the proxy still has the frames around a violation."""
         found = self._found
-        self._is_ending = False  # the checkers may be interrupted
+        self._is_ending = False  # The checkers may be interrupted.
         self._report_progress("checking")
         try:
             found.checks = await checked(self._options.directory / HISTORY, self._kind.models, self._options.budget)
@@ -287,12 +289,12 @@ class ChaosRun:
         except asyncio.CancelledError:
             self._interrupted()
         except QuorateError as error:
-            found.missing = f"The frames around the violation could not be had: {error.message}."
+            found.missing = f"The frames around the violation could not be retrieved: {error.message}."
         finally:
             self._is_ending = True
         for verdict in self._workload.verdicts():
             if found.checks or verdict.answer is Answer.INVALID:
-                found.checks += (verdict,)  # alone it is no check of the history, but its violations count
+                found.checks += (verdict,)  # This verdict does not replace a history check, but its violations always count.
 
     @property
     def _command(self) -> str:
@@ -304,7 +306,7 @@ class ChaosRun:
 
     @property
     def _bands(self) -> tuple[FaultBand, ...]:
-        """In the order of their beginnings, if the workload has faults of its own."""
+        """All fault bands. They are sorted by start time if the workload has faults of its own."""
         others = self._workload.bands
         return tuple(sorted((*self._fault_plan.bands, *others), key=lambda band: band.start_ms)) if others else self._fault_plan.bands
 
@@ -342,7 +344,7 @@ class ChaosRun:
         )
 
     def _without_snapshot(self) -> Iterator[str]:
-        """Nodes that did not catch up by a snapshot as the scenario expects."""
+        """Yields a message for each node that did not catch up from a snapshot as the scenario expects."""
         if self._options.scenario.expect.snapshots:
             logs = {name: self._cluster.cluster.log_path(name) for name in self._cluster.names}
             restored = {name: snapshot_checks.restored_ms(log, self._started) for name, log in logs.items()}
@@ -369,7 +371,7 @@ class ChaosRun:
             duration_ms=self._end_ms,
             nodes=self._cluster.names,
             election_timeout_ms=self._cluster.election_timeout_ms,
-            modes=observer.modes,  # type: ignore[arg-type]  # the proxy's words are the record's
+            modes=observer.modes,  # type: ignore[arg-type]  # The proxy and the record use the same mode names.
             calibration=found.calibration,
             verdict=verdict,
             reasons=reasons,

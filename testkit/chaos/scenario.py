@@ -1,7 +1,8 @@
-"""A chaos scenario: the cluster, its load, the faults and their times, and the expected result.
+"""Defines a chaos scenario: the cluster, its load, the fault schedule, and the expected result.
 
-A scenario defines everything except the engine, the seed and the duration, which each run may choose; it is checked completely before
-anything starts."""
+A scenario defines everything except the engine, the seed and the duration, which each run may choose. It is fully validated before anything
+starts.
+"""
 
 from dataclasses import dataclass, field
 
@@ -16,72 +17,73 @@ BETWEEN_S_DEFAULT = (1.0, 4.0)
 STABLE_S_DEFAULT = 1.0
 TOGETHER_DEFAULT = 2
 RECOVERY_TIMEOUTS = 10.0
-"""Election timeouts: a split vote or two, a client's search for the leader, and a busy machine. See docs/testing/chaos-runs.md for what was
-measured.
+"""The default recovery deadline, in election timeouts.
+
+It allows for one or two split votes, a client's search for the leader, and a busy machine. See docs/testing/chaos-runs.md for measurements.
 """
 CONVERGE_S = 30.0
-"""For a node that was down for the whole run to start, fetch a snapshot and catch up."""
+"""The time allowed for a node that was down for the whole run to start, fetch a snapshot and catch up."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Closed loops: a client sends its next request only after an answer, and not faster than its share of `rate`."""
+    """A closed-loop load. Each client sends a request only after the previous response, and no faster than its share of `rate`."""
 
     clients: int = 24
     rate: int = 900
-    """Operations a second, of all clients together."""
+    """The total number of operations per second across all clients."""
     keys: int = 8
-    """Keys that all clients write; in addition, each client has a counter that only it writes."""
+    """The number of keys that all clients write. Each client also has a counter key that only it writes."""
     hot: float = 0.3
-    """The share of the operations that use one single key."""
+    """The fraction of operations that go to the single hot key."""
     reads: float = 0.5
     swaps: float = 0.15
     lease_reads: float = 0.1
-    """Of the reads; the others are linearizable on a node of the client's own."""
+    """The fraction of reads that are lease reads. The other reads are linearizable and go to the client's own node."""
     value_bytes: int = 16
     timeout_s: float = 2.0
     exactly_once: bool = True
-    """False: clients without sessions, which repeat an uncertain write as a new command. For controls that must fail."""
+    """If False, clients use no sessions and retry an uncertain write as a new command. This is for control runs that must fail."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One line of the schedule. Of `at_s`, `after_s` and `every_s` exactly one is given."""
+    """One entry of the schedule. Exactly one of `at_s`, `after_s` and `every_s` is set."""
 
     fault: Fault
     text: str
     for_s: float = FOR_S_DEFAULT
     at_s: float | None = None
-    """Since the faults' beginning."""
+    """The start time, measured from the start of the fault phase."""
     after_s: float | None = None
-    """Since the end of the step above it."""
+    """The start time, measured from the end of the previous step."""
     every_s: float | None = None
-    """Repeatedly, from that moment on."""
+    """The interval at which the step repeats, starting at the beginning of the fault phase."""
 
 
 @dataclass(frozen=True, slots=True)
 class Random:
-    """Faults that the seed chooses."""
+    """The faults from which the seed chooses, and their timing."""
 
     faults: tuple[tuple[str, Fault], ...]
     every_s: tuple[float, float] = BETWEEN_S_DEFAULT
-    """Between the beginnings of two faults."""
+    """The range of the interval between the starts of two faults."""
     for_s: tuple[float, float] = BETWEEN_S_DEFAULT
     stable_s: float = STABLE_S_DEFAULT
-    """After overlapping faults have ended, no fault begins for this time, so that the healed cluster can show that it works."""
+    """The fault-free period after overlapping faults have ended, in which the healed cluster can show that it works."""
     together: int = TOGETHER_DEFAULT
-    """The maximum number at once."""
+    """The maximum number of concurrent faults."""
 
 
 @dataclass(frozen=True, slots=True)
 class Expectations:
     recover_within: float = RECOVERY_TIMEOUTS
-    """While a majority is sound and connected, writes are acknowledged again within so many election timeouts."""
+    """The number of election timeouts within which writes must be acknowledged again while a majority is healthy and connected."""
     converge_within_s: float = CONVERGE_S
     snapshots: bool = False
-    """Nodes that were down or cut off must have caught up by another's snapshot; otherwise the run is INCONCLUSIVE."""
+    """If True, nodes that were down or partitioned must catch up from a snapshot. Otherwise the run is INCONCLUSIVE."""
     control: bool = False
-    """The run must end VIOLATED: it shows that the checkers detect violations."""
+    """If True, the run is a control that must end as VIOLATED, which shows that the checkers detect violations."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +93,7 @@ class Scenario:
     nodes: int = NODES_DEFAULT
     settings: Settings = field(default_factory=dict)
     engine: str = ""
-    """Empty: any; otherwise the only engine that it is for."""
+    """The only engine that the scenario supports, or an empty string if it supports all engines."""
     duration_s: float = DURATION_S_DEFAULT
     load: Load = Load()
     schedule: tuple[Step, ...] = ()

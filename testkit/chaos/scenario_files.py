@@ -1,6 +1,7 @@
-"""Scenarios from YAML files and by name.
+"""Loads scenarios from YAML files or by name.
 
-Every mistake in the file, such as an unknown field, node, fault or unit, is an error with its line."""
+Every mistake in a file, such as an unknown field, node, fault or unit, is reported with its line number.
+"""
 
 from collections.abc import Callable, Sequence
 from importlib.resources import files
@@ -64,20 +65,20 @@ FIELDS = ("name", "doc", "engine", "cluster", "duration", "load", "schedule", "r
 
 
 def names() -> list[str]:
-    """Of the scenarios that come with the package."""
+    """Returns the names of the built-in scenarios."""
     return sorted(each.name.removesuffix(SUFFIX) for each in files("quorate.testkit.chaos").joinpath("scenarios").iterdir())
 
 
 def named(name: str) -> Scenario:
-    """One that comes with the package."""
+    """Returns the built-in scenario with the given name."""
     found = files("quorate.testkit.chaos").joinpath("scenarios", f"{name}{SUFFIX}")
     if name not in names():
-        raise BadScenario(f"no scenario {name!r} and no such file; scenarios: {', '.join(names())}; or name a file *.yaml")
+        raise BadScenario(f"unknown scenario {name!r}; give the path of a .yaml file or one of these names: {', '.join(names())}")
     return from_text(found.read_text("utf-8"), f"{name}{SUFFIX}")
 
 
 def find(word: str) -> Scenario:
-    """By name, or from a file."""
+    """Loads a scenario by its name or file path."""
     if not word.lower().endswith((".yaml", ".yml")) and "/" not in word:
         return named(word)
     try:
@@ -88,11 +89,11 @@ def find(word: str) -> Scenario:
 
 
 def from_text(text: str, source: str) -> Scenario:
-    """BadScenario names file, line and field."""
+    """Parses a scenario. Raises BadScenario with the file, line and field of the first mistake."""
     top = parsed(text, source)
     given = top.fields(*FIELDS, needed=("name", "doc"))
     if "schedule" not in given and "random" not in given:
-        raise top.wrong("neither schedule nor random: nothing would happen; give one of them, or both")
+        raise top.wrong("the scenario has no faults; add schedule, random, or both")
     duration_s = given["duration"].read(units.long_duration_ms) / 1_000 if "duration" in given else DURATION_S_DEFAULT
     nodes, settings = _cluster(given["cluster"]) if "cluster" in given else (NODES_DEFAULT, {})
     cluster = tuple(f"n{number}" for number in range(1, nodes + 1))
@@ -110,7 +111,7 @@ def from_text(text: str, source: str) -> Scenario:
     )
     faults = [step.fault for step in made.schedule] + ([fault for _, fault in made.random.faults] if made.random is not None else [])
     if not made.expect.control and any(map(forges_frames, faults)):
-        raise top.wrong("forged frames are those of a malicious node, which no engine tolerates: only with expect: {control: true}")
+        raise top.wrong("forged frames require expect: {control: true}, because no engine tolerates a malicious node")
     return made
 
 
@@ -126,12 +127,14 @@ def _cluster(place: Place) -> tuple[int, Settings]:
         except (QuorateError, ConfigError) as error:
             raise given["settings"].wrong(error.message) from None
         if not isinstance(plain, dict):
-            raise given["settings"].wrong("settings of nodes, nested as in their configuration file, for instance timing: {lease_ms: 200}")
+            raise given["settings"].wrong(
+                "expected node settings, nested as in the configuration file, for example timing: {lease_ms: 200}"
+            )
     return nodes, settings
 
 
 def _try(settings: Settings) -> None:
-    """A mistyped setting is an error here, not three dead nodes."""
+    """Validates the settings now, so that a typo causes an error here instead of making every node fail to start."""
     sample = ClusterRecord("chaos", "raft", {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
     load(None, node_settings(sample, "n1", Path("data")), settings_of_services())
 
@@ -157,21 +160,23 @@ def _load(place: Place) -> Load:
     values = {name: readers[name](at) for name, at in given.items()}
     if "timeout" in values:
         values["timeout_s"] = values.pop("timeout")
-    made = Load(**values)  # type: ignore[arg-type]  # each was read by its own reader
+    made = Load(**values)  # type: ignore[arg-type]  # Each value was parsed by the reader for its field.
     if made.reads + made.swaps > 0.95:
-        raise place.wrong("reads and swaps leave no room for writes; together at most 95%")
+        raise place.wrong("reads and swaps must add up to at most 95%, to leave room for writes")
     return made
 
 
 def _schedule(place: Place, nodes: tuple[str, ...], duration_s: float) -> tuple[Step, ...]:
     steps = [_step(each, nodes, first=at == 0) for at, each in enumerate(place.items())]
     if not steps:
-        raise place.wrong("no step; a step is `- {at: 2s, for: 3s, fault: isolate leader}`")
+        raise place.wrong("expected at least one step, such as `- {at: 2s, for: 3s, fault: isolate leader}`")
     for each, end_s in zip(place.items(), ends_s(steps)):
         if end_s == inf:
-            raise each.wrong("never reached: the step above it, with every, goes on to the end; write at")
+            raise each.wrong(
+                "this step is never reached because the previous step uses `every` and repeats until the end; use `at` instead"
+            )
         if end_s > duration_s:
-            raise each.wrong(f"ends {end_s:g}s after the faults began, later than duration, {duration_s:g}s; give a longer one")
+            raise each.wrong(f"this step ends {end_s:g}s into the fault phase, but duration is only {duration_s:g}s; increase duration")
     return tuple(steps)
 
 
@@ -179,15 +184,15 @@ def _step(place: Place, nodes: tuple[str, ...], *, first: bool) -> Step:
     given = place.fields(*STEP_FIELDS, needed=("fault",))
     when = [name for name in ("at", "after", "every") if name in given]
     if len(when) != 1:
-        raise place.wrong(f"one of at, after and every says when; given: {', '.join(when) or 'none'}")
+        raise place.wrong(f"expected exactly one of at, after and every, got {', '.join(when) or 'none'}")
     if first and "after" in given:
-        raise given["after"].wrong("the first step has no step above it; write at")
+        raise given["after"].wrong("the first step has no previous step; use `at` instead")
     for_s = _seconds(given["for"]) if "for" in given else FOR_S_DEFAULT
     moment: dict[str, float] = {name: given[name].read(units.duration_ms) / 1_000 for name in ("at", "after") if name in given}
     if "every" in given:
         moment["every"] = _seconds(given["every"])
         if moment["every"] < for_s:
-            raise given["every"].wrong(f"a new one would begin before the last has ended, which lasts {for_s:g}s")
+            raise given["every"].wrong(f"the interval must be at least the fault's duration of {for_s:g}s, or repetitions would overlap")
     return Step(
         _fault(given["fault"], nodes),
         given["fault"].text(),
@@ -205,11 +210,13 @@ def _fault(place: Place, nodes: tuple[str, ...]) -> Fault:
 
 
 def _check_possible(fault: Fault, nodes: Sequence[str]) -> None:
-    """NotAFault if no cluster of these nodes can ever have it. Faults of links are checked by the proxy's own code, which would refuse them
-    later."""
+    """Raises NotAFault if the fault is impossible on a cluster of these nodes.
+
+    Link faults are validated with the proxy's own code, which would otherwise reject them during the run.
+    """
     check_nodes(fault, nodes)
     modes = usual_modes(nodes)
-    # Any node may stand in for the leader: a selector stands for as many nodes whoever leads.
+    # Any node can stand in for the leader, because a selector matches the same number of nodes whichever node leads.
     selection = Selection(nodes, tuple(modes), 0, nodes[0])
     if isinstance(fault, LinkFault):
         try:
@@ -219,17 +226,17 @@ def _check_possible(fault: Fault, nodes: Sequence[str]) -> None:
         except BadRequest as error:
             raise NotAFault(f"{fault.verb}: {error.message}") from None
     elif isinstance(fault, NodeFault) and fault.nodes and not any(selection.nodes(name) for name in fault.nodes):
-        raise NotAFault(f"{fault.verb}: {', '.join(fault.nodes)} selects no node of a cluster of {len(nodes)}")
+        raise NotAFault(f"{fault.verb}: {', '.join(fault.nodes)} matches no node in a {len(nodes)}-node cluster")
 
 
 def _random(place: Place, nodes: tuple[str, ...], duration_s: float) -> Random:
     given = place.fields(*RANDOM_FIELDS, needed=("faults",))
     faults = tuple((each.text(), _fault(each, nodes)) for each in given["faults"].items())
     if not faults:
-        raise given["faults"].wrong("no fault to choose from")
+        raise given["faults"].wrong("expected at least one fault")
     for_s = _range(given["for"]) if "for" in given else BETWEEN_S_DEFAULT
     if for_s[1] > duration_s:
-        raise given.get("for", place).wrong(f"a fault of {for_s[1]:g}s has no room in duration, {duration_s:g}s; give a longer one")
+        raise given.get("for", place).wrong(f"a fault of {for_s[1]:g}s does not fit in the duration of {duration_s:g}s; increase duration")
     return Random(
         faults,
         every_s=_range(given["every"]) if "every" in given else BETWEEN_S_DEFAULT,
@@ -240,12 +247,12 @@ def _random(place: Place, nodes: tuple[str, ...], duration_s: float) -> Random:
 
 
 def _range(place: Place) -> tuple[float, float]:
-    """ "2s", or "1s..4s": from one to the other."""
+    """Parses a duration such as "2s" or a range such as "1s..4s"."""
     low, dots, high = place.text().partition("..")
     first = place.read(lambda field, _: units.positive_duration_ms(field, low)) / 1_000
     last = place.read(lambda field, _: units.positive_duration_ms(field, high)) / 1_000 if dots else first
     if last < first:
-        raise place.wrong(f"from the shorter to the longer, not {place.text()!r}")
+        raise place.wrong(f"a range must start with the shorter duration, got {place.text()!r}")
     return first, last
 
 

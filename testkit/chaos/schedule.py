@@ -1,10 +1,9 @@
-"""When each fault of a run begins and ends: a function of the scenario, the seed and the duration only.
+"""Computes when each fault of a run starts and ends, based only on the scenario, the seed and the duration.
 
-The rules:
-- The same three give the same schedule, so that a run can be repeated; selectors such as `leader` are resolved when the fault begins.
-- Every step runs for its full time at least once. A duration that is too short for that is refused.
-- Nothing is planned to end after the duration, and the last faults end with it, so that the load stops while they act. Operations of that
-  moment stay without an answer, which gives the histories that are hardest to explain.
+- The same inputs give the same schedule, so a run can be repeated. Selectors such as `leader` are resolved when the fault begins.
+- Every step runs for its full time at least once. A duration that is too short for that is rejected.
+- No fault is planned to end after the duration, and the last faults end exactly with it, so that the load stops while they are active.
+  Operations in flight at that time get no response, which produces the histories that are hardest to explain.
 """
 
 from collections.abc import Sequence
@@ -18,32 +17,30 @@ from quorate.testkit.chaos.scenario import Random, Scenario, Step
 from quorate.units import format_duration
 
 FAULTS_MAX = 5_000
-"""Of one run: hours of a fault a second."""
+"""The maximum number of faults in one run, which is more than an hour at one fault per second."""
 REST_S = 2.0
-"""Between two rounds of a schedule."""
+"""The pause between two rounds of a schedule."""
 SEED_BITS = 32
-"""Of a fault's own seed."""
+"""The size of each fault's own seed."""
 
 
 class Unplannable(QuorateError):
-    """The duration is too short for the scenario; nothing was started."""
+    """The scenario cannot be scheduled in the given duration. Nothing was started."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """One planned fault."""
-
     number: int
     text: str
     fault: Fault
     at_s: float
-    """Since the faults' beginning."""
+    """The start time, measured from the start of the fault phase."""
     for_s: float
     seed: int
     drawn: bool = False
-    """Chosen by the seed, not by the scenario: it may be impossible at its time."""
+    """True if the fault was chosen at random. Such a fault may turn out to be impossible at its planned time."""
     repeats: bool = False
-    """A repetition of a step."""
+    """True if the fault is a repetition of a step."""
 
     @property
     def until_s(self) -> float:
@@ -51,22 +48,22 @@ class PlannedFault:
 
     @property
     def is_needed(self) -> bool:
-        """Other faults may be skipped on a slow machine."""
+        """True if the fault must be injected. Other faults may be skipped on a slow machine."""
         return not (self.drawn or self.repeats)
 
 
 def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFault]:
-    """In the order of their beginnings. Unplannable says which duration would do."""
+    """Returns the faults in order of start time. If the duration is too short, raises Unplannable with the minimum duration."""
     least_s = max([*ends_s(scenario.schedule), scenario.random.for_s[1] if scenario.random is not None else 0.0])
     if duration_s < least_s:
         least, given = format_duration(least_s * 1_000, "parseable"), format_duration(duration_s * 1_000, "parseable")
-        raise Unplannable(f"{scenario.name} takes {least} for each of its faults to have its time; {given} would leave some out")
+        raise Unplannable(f"the duration of {scenario.name} must be at least {least} to run all of its faults, got {given}")
     strikes = _told(scenario.schedule, duration_s)
     if scenario.random is not None:
         strikes += _drawn(scenario.random, Dice(f"{seed}/schedule"), duration_s)
     if len(strikes) > FAULTS_MAX:
         given = format_duration(duration_s * 1_000, "parseable")
-        raise Unplannable(f"{scenario.name} has more than {FAULTS_MAX:,} faults in {given}; do several shorter runs")
+        raise Unplannable(f"{scenario.name} would have more than {FAULTS_MAX:,} faults in {given}; use several shorter runs")
     dice = Dice(f"{seed}/faults")
     strikes.sort(key=lambda each: each.at_s)
     plan = [replace(each, number=number, seed=dice.getrandbits(SEED_BITS)) for number, each in enumerate(strikes, 1)]
@@ -74,7 +71,7 @@ def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFa
 
 
 def ends_s(steps: Sequence[Step]) -> list[float]:
-    """When each step has run once; infinity if it follows a step that repeats to the end."""
+    """Returns the time at which each step first ends, or infinity if it follows a step that repeats until the end."""
     found: list[float] = []
     above_s = 0.0
     for step in steps:
@@ -88,8 +85,7 @@ def ends_s(steps: Sequence[Step]) -> list[float]:
 
 
 def _to_the_end(plan: list[PlannedFault], duration_s: float) -> list[PlannedFault]:
-    """Delay the last fault so that it ends with the plan, together with all faults that overlap or adjoin it, so that their relative times
-    stay the same."""
+    """Delays the last fault so that it ends with the plan. Faults that overlap or adjoin it move too, preserving their relative times."""
     first, until_s = 0, 0.0
     for at, planned in enumerate(plan):
         if planned.at_s > until_s:
@@ -100,25 +96,25 @@ def _to_the_end(plan: list[PlannedFault], duration_s: float) -> list[PlannedFaul
 
 
 def _told(steps: Sequence[Step], duration_s: float) -> list[PlannedFault]:
-    """The scenario's steps: those with `every` repeat by themselves; the others repeat in rounds while a whole round fits."""
+    """Plans the scenario's steps. Steps with `every` repeat independently, and the others repeat in rounds while a whole round fits."""
     found: list[PlannedFault] = []
     ends = ends_s(steps)
     length_s = max((end_s for step, end_s in zip(steps, ends) if step.every_s is None), default=0.0)
     for step, end_s in zip(steps, ends):
         every_s, whole_s = (length_s + REST_S, length_s) if step.every_s is None else (step.every_s, step.for_s)
-        # Limited, but enough that the check for FAULTS_MAX fails.
+        # The count is capped, but at a value that still fails the FAULTS_MAX check.
         count = min(int((duration_s - whole_s) / every_s) + 1, FAULTS_MAX + 1)
         found += [_strike(end_s - step.for_s + at * every_s, step.for_s, step.text, step.fault, repeats=at > 0) for at in range(count)]
     return found
 
 
 def _strike(at_s: float, for_s: float, text: str, fault: Fault, *, drawn: bool = False, repeats: bool = False) -> PlannedFault:
-    """Its number and its seed are set when all are known."""
+    """Creates a planned fault. Its number and seed are assigned later, once all faults are known."""
     return PlannedFault(0, text, fault, round(at_s, 3), round(for_s, 3), 0, drawn, repeats)
 
 
 def _drawn(random: Random, dice: Dice, duration_s: float) -> list[PlannedFault]:
-    """One after another; up to `together` at once, and then a pause without faults."""
+    """Plans the random faults. Up to `together` of them overlap, followed by a fault-free period."""
     found: list[PlannedFault] = []
     now_s = 0.0
     running: list[float] = []
@@ -133,7 +129,7 @@ def _drawn(random: Random, dice: Dice, duration_s: float) -> list[PlannedFault]:
         now_s += pause_s
         still = [end_s for end_s in running if end_s > now_s]
         if len(still) >= random.together or not still:
-            # The limit is reached, or no fault is active: the next one waits until the cluster was healthy for a while.
+            # The limit has been reached or no fault is active, so the next fault waits until the cluster has been healthy for a while.
             now_s, still = max(now_s, max(running) + random.stable_s), []
         running = still
     return found

@@ -1,4 +1,4 @@
-"""Facts about a run: the source's commit, the command that repeats it, and the memory and open files of its processes."""
+"""Collects facts about a run: the source commit, the command that repeats the run, and the resource usage of its processes."""
 
 import os
 import shlex
@@ -13,20 +13,22 @@ KIB_PER_MIB = 1024
 
 
 def source() -> str:
-    """The commit, if this is a checkout, and whether it was changed since; else the version."""
+    """Returns the commit of a source checkout, marked if there are local changes, or otherwise the package version."""
     return commit("+changes") or f"version {version('quorate')}"
 
 
 def command(scenario: str, engine: str, seed: int, duration_s: float, data: Path | None = None, workload: str = "") -> str:
-    """The command that repeats a run: the same plan, not the same interleaving of real processes. `data`: on the same cluster, which
-    runs. `scenario`: its name or file; empty for that of the workload."""
+    """Returns the command that repeats a run with the same plan, though not with the same interleaving of processes.
+
+    `scenario` is a name or file, or is empty for the workload's default. `data` is the directory of a running cluster to reuse.
+    """
     arguments = ["quorate", "chaos", "run", *filter(None, [scenario]), "--engine", engine, "--seed", str(seed)]
     arguments += ["--duration", f"{duration_s:g}s"] + (["--workload", workload] if workload else [])
     return shlex.join(arguments + ([] if data is None else ["--data", str(data)]))
 
 
 def held(cluster: LocalCluster, now_ms: Ms = 0.0) -> dict[str, Held]:
-    """Of every node, the proxy and this process; those that run."""
+    """Samples the resource usage of every running node, the proxy and this process."""
     pids = {name: cluster.pid(name) for name in cluster.names} | {PROXY: cluster.proxy.pid, CLIENTS: os.getpid()}
     found = {name: _held(pid, now_ms) for name, pid in pids.items() if pid}
     return {name: each for name, each in found.items() if each is not None}
@@ -39,4 +41,4 @@ def _held(pid: int, now_ms: Ms) -> Held | None:
     except OSError:
         return None
     kib = next((int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS:")), 0)
-    return Held(now_ms, round(kib / KIB_PER_MIB, 1), count, pid) if kib else None  # a process that has just ended has no memory
+    return Held(now_ms, round(kib / KIB_PER_MIB, 1), count, pid) if kib else None  # A process that has just exited has no memory.

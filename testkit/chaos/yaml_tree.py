@@ -1,6 +1,7 @@
-"""YAML with line numbers: every value knows its line, for error messages.
+"""Parses YAML into values that remember their line numbers, for use in error messages.
 
-An error names FILE:LINE, the field, the problem, and what is accepted; always before anything starts."""
+An error names FILE:LINE, the field, the problem and the accepted values. It is always raised before anything starts.
+"""
 
 import re
 from collections.abc import Callable, Iterator
@@ -15,65 +16,65 @@ from quorate.units import AmbiguousValue, parse_number, parse_whole_number
 
 T = TypeVar("T")
 SIZE_MAX = 1 << 20
-"""Of a scenario's text: more is no scenario."""
+"""The maximum length of a scenario's text. Anything longer cannot be a scenario."""
 
 
 class BadScenario(QuorateError):
-    """The file is no scenario; nothing was started."""
+    """The file is not a valid scenario. Nothing was started."""
 
 
 class Place:
-    """One value of the document."""
+    """One value in the document, with its field name and line number."""
 
     def __init__(self, node: yaml.Node, source: str, field: str = "", name: yaml.Node | None = None) -> None:
         self._node = node
         self._source = source
         self.field = field
         self.line = int((name or node).start_mark.line) + 1
-        """Of its name, if it has one."""
+        """The line of the value's key or, if it has no key, of the value itself."""
 
     def wrong(self, problem: str) -> BadScenario:
         where = f" {self.field}:" if self.field else ""
         return BadScenario(f"{self._source}:{self.line}:{where} {problem}")
 
     def fields(self, *known: str, needed: tuple[str, ...] = ()) -> dict[str, "Place"]:
-        """Of a mapping, whose names are all among the `known` ones."""
+        """Returns the fields of a mapping. All of its keys must be in `known`, and all keys in `needed` must be present."""
         found: dict[str, Place] = {}
         names = {values.folded(name): name for name in known}
         for written, place in self._pairs():
             if (key := names.get(values.folded(written))) is None:
-                raise place.wrong(f"no such field; accepted: {', '.join(known)}")
+                raise place.wrong(f"unknown field; the accepted fields are {', '.join(known)}")
             if key in found:
-                raise place.wrong("given twice")
+                raise place.wrong("this field is given more than once")
             found[key] = place
         for name in needed:
             if name not in found:
-                raise self.wrong(f"{name} is missing; accepted: {', '.join(known)}")
+                raise self.wrong(f"{name} is missing; the accepted fields are {', '.join(known)}")
         return found
 
     def _pairs(self) -> Iterator[tuple[str, "Place"]]:
         if not isinstance(self._node, yaml.MappingNode):
-            raise self.wrong(f"fields are needed here, as `name: value`, not {self._shown}")
+            raise self.wrong(f"expected a mapping of `name: value` fields, got {self._shown}")
         for key, value in self._node.value:
             name = key.value if isinstance(key, yaml.ScalarNode) else ""
             place = Place(value, self._source, f"{self.field}.{name}" if self.field else name, key)
             if not isinstance(key, yaml.ScalarNode):
-                raise place.wrong("the name of a field is a word")
+                raise place.wrong("a field name must be a string")
             yield name, place
 
     def items(self) -> list["Place"]:
-        """Of a list."""
+        """Returns the items of a list."""
         if not isinstance(self._node, yaml.SequenceNode):
-            raise self.wrong(f"a list is needed here, with a line `- ...` for each item, not {self._shown}")
+            raise self.wrong(f"expected a list with one `- ...` line per item, got {self._shown}")
         return [Place(each, self._source, f"{self.field}[{at}]") for at, each in enumerate(self._node.value)]
 
     def text(self) -> str:
         if not isinstance(self._node, yaml.ScalarNode):
-            raise self.wrong(f"one value is needed here, not {self._shown}")
+            raise self.wrong(f"expected a single value, got {self._shown}")
         return str(self._node.value)
 
     def read(self, reader: Callable[[str, str], T]) -> T:
-        """By a reader of (field, text) that raises a QuorateError, which names the field and what it accepts."""
+        """Parses the value with `reader(field, text)`, and adds the location to any QuorateError that it raises."""
         text = self.text()
         try:
             return reader("", text)
@@ -88,7 +89,7 @@ class Place:
             raise self.wrong(str(error)) from None
         except ValueError:
             pass
-        raise self.wrong(f"a number from {low:g} to {high:g}, not {self._shown}")
+        raise self.wrong(f"expected a number from {low:g} to {high:g}, got {self._shown}")
 
     def whole(self, low: int, high: int) -> int:
         self.number(low, high)
@@ -97,22 +98,22 @@ class Place:
         except AmbiguousValue as error:
             raise self.wrong(str(error)) from None
         except ValueError:
-            raise self.wrong(f"a whole number from {low} to {high}, not {self._shown}") from None
+            raise self.wrong(f"expected an integer from {low} to {high}, got {self._shown}") from None
 
     def flag(self) -> bool:
         try:
             return values.boolean(self.plain())
         except ValueError:
-            raise self.wrong(f"true or false, not {self._shown}") from None
+            raise self.wrong(f"expected true or false, got {self._shown}") from None
 
     def one_of(self, *words: str) -> str:
         try:
             return values.choice(self.text(), words)
         except ValueError:
-            raise self.wrong(f"one of {', '.join(words)}, not {self._shown}") from None
+            raise self.wrong(f"expected one of {', '.join(words)}, got {self._shown}") from None
 
     def plain(self) -> object:
-        """The value as YAML means it; nested for mappings and lists."""
+        """Converts the value to plain Python objects, recursing into mappings and lists."""
         if isinstance(self._node, yaml.MappingNode):
             return {name: place.plain() for name, place in self._pairs()}
         if isinstance(self._node, yaml.SequenceNode):
@@ -120,8 +121,8 @@ class Place:
         try:
             value = yaml.SafeLoader("").construct_object(self._node, deep=True)
         except (ValueError, yaml.YAMLError):
-            raise self.wrong(f"{self._shown} cannot be read; put it in quotes if it is text") from None
-        # The readers of numbers need the text: `1.000` may have been meant as a thousand.
+            raise self.wrong(f"cannot parse {self._shown}; put it in quotes if it is a string") from None
+        # The number parsers need the original text, because `1.000` may have been meant as one thousand.
         return WrittenFloat(self.text()) if isinstance(value, float) and re.fullmatch(r"[0-9]+\.[0-9]+", self.text()) else value
 
     @property
@@ -132,11 +133,11 @@ class Place:
 
 
 def parsed(text: str, source: str) -> Place:
-    """The document. BadScenario if it is no YAML."""
+    """Parses a document. Raises BadScenario if it is not valid YAML."""
     if len(text) > SIZE_MAX:
-        raise BadScenario(f"{source}: {len(text)} characters are no scenario; at most {SIZE_MAX}")
-    text = text.replace("\xa0", " ")  # Text that was copied from a web page has non-breaking spaces.
-    # YAML forbids tabs only in the indentation, but PyYAML refuses them between and after values too.
+        raise BadScenario(f"{source}: a scenario must have at most {SIZE_MAX} characters, got {len(text)}")
+    text = text.replace("\xa0", " ")  # Text copied from a web page may contain non-breaking spaces.
+    # YAML forbids tabs only in indentation, but PyYAML also rejects them between and after values.
     text = re.sub(r"(?<=\S)[ \t]+", lambda spaces: " " * len(spaces[0]), text)
     try:
         _refuse_aliases(text, source)
@@ -147,12 +148,14 @@ def parsed(text: str, source: str) -> Place:
     except (yaml.YAMLError, RecursionError) as error:
         raise BadScenario(f"{source}: not valid YAML: {error}") from None
     if node is None:
-        raise BadScenario(f"{source}: the file is empty; a scenario begins with `name:`, `doc:` and a `schedule:` or `random:`")
+        raise BadScenario(f"{source}: the file is empty; a scenario needs `name:`, `doc:`, and either `schedule:` or `random:`")
     return Place(node, source)
 
 
 def _refuse_aliases(text: str, source: str) -> None:
-    """A value that stands in two places has the line of one of them, and may stand in itself."""
+    """Rejects aliases, because an aliased value has only one line number for several locations and can contain itself."""
     for token in yaml.scan(text, Loader=yaml.SafeLoader):
         if isinstance(token, yaml.AliasToken):
-            raise BadScenario(f"{source}:{token.start_mark.line + 1}: *{token.value}: aliases are not accepted; write the value out")
+            raise BadScenario(
+                f"{source}:{token.start_mark.line + 1}: *{token.value}: aliases are not supported; write the value out in full"
+            )

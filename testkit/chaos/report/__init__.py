@@ -1,1 +1,1 @@
-"""The report of a chaos run: one HTML page that needs nothing but a browser, made from the run's record."""
+"""Renders the record of a chaos run as a self-contained HTML page."""

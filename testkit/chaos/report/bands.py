@@ -1,4 +1,4 @@
-"""What happened in the run: phases, fault bands per node and link, roles; rows of one axis."""
+"""Draws the phases, the fault bands of each node and link, and the node roles as rows on the time axis."""
 
 from collections.abc import Iterator, Sequence
 
@@ -14,9 +14,9 @@ from quorate.units import format_duration
 ROW = 17.0
 GAP = 3.0
 ROWS_MAX = 40
-"""Rows of fault bands; the page counts the others and lists all faults."""
+"""The maximum number of fault rows. The page counts the others and lists all faults in a table."""
 LEAST = 1.5
-"""Shorter bands are drawn this wide, so that they are visible."""
+"""The minimum width of a band, so that short bands remain visible."""
 FAMILY = {
     **dict.fromkeys(("partition", "isolate", "minority", "one-way", "bridge", "ring", "flapping", "swizzle"), "cut"),
     **dict.fromkeys(("cut", "refuse", "black-hole", "reset", "half-open", "limit-data"), "cut"),
@@ -27,7 +27,7 @@ FAMILY = {
     **dict.fromkeys(("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "wipe-disk"), "disk"),
     **dict.fromkeys(("remove", "learner", "transfer", "promote-by-hand"), "members"),
 }
-"""A colour for each; kinds that are not here have one of their own together."""
+"""The colour family of each fault kind. All unlisted kinds share one additional colour."""
 
 
 def phases(record: RunRecord, scale: Scale, top: float) -> Panel:
@@ -40,7 +40,7 @@ def phases(record: RunRecord, scale: Scale, top: float) -> Panel:
 
 
 def faults(record: RunRecord, scale: Scale, top: float) -> tuple[Panel, int]:
-    """Also: how many rows there was no room for."""
+    """Returns the fault panel and the number of rows that did not fit."""
     rows = list(_rows(record))
     drawn, y = [title(top, "Faults", "" if rows else "none")], top + TITLE
     for name, whole, bands in rows[:ROWS_MAX]:
@@ -55,13 +55,13 @@ def faults(record: RunRecord, scale: Scale, top: float) -> tuple[Panel, int]:
 
 
 def family(band: FaultBand) -> str:
-    """Several faults at once, "jitter 5ms±1ms + drop 5%", have the family of the one that stands first in FAMILY."""
+    """Returns a band's colour family. A mix such as "jitter 5ms±1ms + drop 5%" uses the part that comes first in FAMILY."""
     verbs = {band.kind, *(part.split(maxsplit=1)[0] for part in band.text.split(" + ") if band.kind == "mix" and part.strip())}
     return next((family for verb, family in FAMILY.items() if verb in verbs), "other")
 
 
 def _rows(record: RunRecord) -> Iterator[tuple[str, str, list[FaultBand]]]:
-    """(name, all that it stands for, bands): nodes, then links; links that always had the same faults share a row."""
+    """Yields (name, full description, bands) for the nodes and then the links. Links that always had the same faults share a row."""
     for node in record.nodes:
         if touching := [band for band in record.faults if node in band.nodes]:
             yield node, "", touching
@@ -91,7 +91,7 @@ def _links_name(links: Sequence[str], node_count: int) -> str:
 
 
 def _lines(bands: Sequence[FaultBand], duration_ms: float) -> list[list[FaultBand]]:
-    """Overlapping bands are drawn below each other."""
+    """Splits bands into lines so that overlapping bands are drawn below each other."""
     lines: list[list[FaultBand]] = []
     for band in sorted(bands, key=lambda band: band.start_ms):
         for line in lines:
@@ -106,9 +106,9 @@ def _lines(bands: Sequence[FaultBand], duration_ms: float) -> list[list[FaultBan
 def _band(band: FaultBand, scale: Scale, y: float, duration_ms: float) -> Markup:
     end_ms = duration_ms if band.end_ms is None else band.end_ms
     lasted = f"from {format_duration(band.start_ms, 'precise')} for {format_duration(end_ms - band.start_ms, 'precise')}" + (
-        "" if band.end_ms is not None else ", to the end"
+        "" if band.end_ms is not None else ", until the end"
     )
-    touched = ", ".join(f"{name}: {count:,}" for name, count in band.touched.items()) or "nothing is known to be touched"
+    touched = ", ".join(f"{name}: {count:,}" for name, count in band.touched.items()) or "no known effect"
     return _stretch(scale, y, band.start_ms, end_ms, f"band {family(band)}", band.text, f"{band.text}\n{lasted}\n{touched}")
 
 
@@ -126,7 +126,7 @@ def _stretch(scale: Scale, y: float, start_ms: float, end_ms: float, class_: str
 def roles(record: RunRecord, scale: Scale, top: float) -> Panel:
     if not record.roles:
         return Panel(Markup(""), top)
-    drawn, y = [title(top, "Who leads, in which term")], top + TITLE
+    drawn, y = [title(top, "Roles and terms")], top + TITLE
     for node in record.nodes:
         drawn.append(row_name(y, ROW, node))
         for each in record.roles.get(node, ()):

@@ -1,4 +1,4 @@
-"""The unavailability caused by each fault, on the time axis: fault to first error, fault to a new leader, heal to first success."""
+"""Draws the impact of each fault on the time axis: the time to the first error, to a new leader, and from healing to the first success."""
 
 from collections.abc import Iterator
 from itertools import zip_longest
@@ -20,7 +20,7 @@ def costs(record: RunRecord, scale: Scale, top: float) -> Panel:
     marks = [mark for gap, band in gaps(record) for mark in _marks(gap, band)]
     if not marks:
         return Panel(Markup(""), top)
-    drawn, y = [title(top, "What the faults cost")], top + TITLE
+    drawn, y = [title(top, "Impact of the faults")], top + TITLE
     for lane, name in LANES:
         drawn.append(row_name(y, ROW, name))
         bars = [
@@ -48,10 +48,10 @@ def gaps(record: RunRecord) -> list[tuple[Gap, FaultBand]]:
 
 
 def _marks(gap: Gap, band: FaultBand) -> Iterator[tuple[str, float, float, str]]:
-    """(lane, from when, for how long, what)."""
+    """Yields the (lane, start, duration, description) of each bar."""
     if gap.first_error_ms is not None:
         yield "error", band.start_ms, gap.first_error_ms, f"{band.text}: until the first error"
     if gap.election_ms is not None:
-        yield "election", band.start_ms, gap.election_ms, f"{band.text}: until another node led"
+        yield "election", band.start_ms, gap.election_ms, f"{band.text}: until a new leader was seen"
     if gap.heal_to_first_success_ms is not None and band.end_ms is not None:
-        yield "success", band.end_ms, gap.heal_to_first_success_ms, f"{band.text} had ended: until the first success"
+        yield "success", band.end_ms, gap.heal_to_first_success_ms, f"{band.text}: from its end until the first success"

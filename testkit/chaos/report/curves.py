@@ -1,8 +1,7 @@
-"""Measurements of clients and replicas, as curves over the time axis: operations per second, latency (logarithmic), how far replicas lag,
-memory.
+"""Draws throughput, latency (on a logarithmic scale), replica lag and memory as curves over the time axis.
 
-The rule: where a run has more stretches than the page has room for, neighbours are put together, and the panel says how: operations
-are summed, of latencies and lags the worst is drawn.
+If a run has more buckets than fit on the page, adjacent buckets are merged and the panel says so. Operation counts are summed, and the
+worst latency and lag are drawn.
 """
 
 from bisect import bisect_right
@@ -20,20 +19,20 @@ from quorate.testkit.reports.svg import element
 from quorate.units import format_duration
 
 STRETCHES_MAX = 500
-"""About two pixels each."""
+"""The maximum number of bins, which makes each about two pixels wide."""
 HEIGHT = 84.0
 LOWEST_MS = 0.1
 DECADES_MAX = 5
-"""That have room for their labels."""
+"""The maximum number of powers of ten whose labels fit on the latency axis."""
 COLOURS = 7
-"""Nodes beyond these begin with the first colour again."""
+"""The number of node colours. Further nodes reuse them."""
 SAMPLES_MISSED = 3
-"""A late sample on a busy machine is not the end of a process."""
+"""The number of missed samples that breaks a curve. One late sample on a busy machine does not mean that the process exited."""
 
 
 @dataclass(slots=True)
 class Stretch:
-    """Neighbouring buckets together."""
+    """A group of adjacent buckets that is drawn as one."""
 
     at_ms: Ms
     acknowledged: int = 0
@@ -54,7 +53,7 @@ class Stretch:
 
 @dataclass(frozen=True, slots=True)
 class Stretches:
-    """The whole run, in stretches of one length, with those in which nothing returned."""
+    """The whole run divided into bins of equal length, including bins in which no operation returned."""
 
     length_ms: Ms
     all: list[Stretch]
@@ -71,11 +70,11 @@ class Stretches:
 
     @property
     def aside(self) -> str:
-        return "" if self.length_ms == BUCKET_MS else f"the worst of every {format_duration(self.length_ms, 'precise')}"
+        return "" if self.length_ms == BUCKET_MS else f"worst value per {format_duration(self.length_ms, 'precise')}"
 
 
 def throughput(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Panel:
-    """Acknowledged at the bottom, failed and unknown upon it."""
+    """Draws stacked throughput, with acknowledged operations at the bottom and failed and unknown ones above them."""
     per_second = 1000 / stretches.length_ms
     highest = max((each.acknowledged + each.failed + each.unknown for each in stretches.all), default=0) * per_second or 1.0
     base = top + TITLE + HEIGHT
@@ -92,7 +91,7 @@ def throughput(record: RunRecord, stretches: Stretches, scale: Scale, top: float
         return element("path", d="".join(outline), class_=f"count {class_}")
 
     drawn = [
-        title(top, "Operations per second", f"in stretches of {format_duration(stretches.length_ms, 'precise')}"),
+        title(top, "Operations per second", f"in intervals of {format_duration(stretches.length_ms, 'precise')}"),
         _level(top + TITLE, f"{highest:,.0f}"),
         _level(base, "0"),
         area("ok", lambda each: each.acknowledged, lambda each: 0),
@@ -121,7 +120,7 @@ def latency(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -
         points = [None if (ms := of(each)) is None else (scale.x(each.at_ms + stretches.length_ms / 2), y(ms)) for each in stretches.all]
         return element("path", d=line_through(points), class_=f"curve {class_}")
 
-    drawn = [title(top, "Latency of what was acknowledged", ", ".join(filter(None, ("logarithmic", stretches.aside))))]
+    drawn = [title(top, "Latency of acknowledged operations", ", ".join(filter(None, ("logarithmic", stretches.aside))))]
     drawn += [
         _level(y(10.0**power), format_duration(10.0**power, "precise"))
         for power in range(first, last + 1, ceil((last - first) / DECADES_MAX))
@@ -135,7 +134,7 @@ def latency(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -
 
 
 def lag(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Panel:
-    """Entries that a node's commit index was behind the highest that any node had told by then."""
+    """Draws how many entries each node's commit index lagged behind the highest index that any node had reported by then."""
     if not any(record.progress.values()):
         return Panel(Markup(""), top)
     every = lags(record)
@@ -143,8 +142,8 @@ def lag(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Pa
     thinned = sum(map(len, behind.values())) < sum(map(len, every.values()))
     highest = max((entries for steps in behind.values() for _, entries in steps), default=0)
     base = top + TITLE + HEIGHT * 0.75
-    aside = "entries behind the furthest node" + (
-        f", the worst of every {format_duration(stretches.length_ms, 'precise')}" if thinned else ""
+    aside = "entries behind the most advanced node" + (
+        f", worst value per {format_duration(stretches.length_ms, 'precise')}" if thinned else ""
     )
     drawn = [
         title(top, "Commit lag", aside),
@@ -158,7 +157,7 @@ def lag(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Pa
 
 
 def lags(record: RunRecord) -> dict[str, list[tuple[Ms, int]]]:
-    """Per node: (when, how many entries behind)."""
+    """Returns the (time, lag in entries) samples of each node."""
     commits = sorted((step.at_ms, step.commit) for steps in record.progress.values() for step in steps)
     times, highest, most = [], [], 0
     for at_ms, commit in commits:
@@ -172,7 +171,7 @@ def lags(record: RunRecord) -> dict[str, list[tuple[Ms, int]]]:
 
 
 def memory(record: RunRecord, scale: Scale, top: float) -> Panel:
-    """Of the nodes and the proxy; not of the clients, whose process keeps the record."""
+    """Draws the memory of the nodes and the proxy. The client process is omitted because it accumulates the run record."""
     drawn_of = [name for name in (*record.nodes, PROXY) if record.held.get(name)]
     if not drawn_of:
         return Panel(Markup(""), top)
@@ -186,12 +185,12 @@ def memory(record: RunRecord, scale: Scale, top: float) -> Panel:
 
 
 def colour(record: RunRecord, process: str) -> int:
-    """The proxy has that after the last node's."""
+    """Returns the colour index of a process. The proxy uses the colour after the last node's."""
     return (record.nodes.index(process) if process in record.nodes else len(record.nodes)) % COLOURS
 
 
 def _interrupted(samples: Sequence[Held], points: Sequence[tuple[float, float]]) -> list[tuple[float, float] | None]:
-    """Where samples of a process are missing, its curve is interrupted."""
+    """Inserts a break into a curve wherever samples are missing."""
     usual_ms = min((later.at_ms - earlier.at_ms for earlier, later in pairwise(samples)), default=0.0)
     found: list[tuple[float, float] | None] = []
     for at, point in enumerate(points):
@@ -202,7 +201,7 @@ def _interrupted(samples: Sequence[Held], points: Sequence[tuple[float, float]])
 
 
 def _worst(steps: Sequence[tuple[Ms, int]], longest_ms: Ms) -> list[tuple[Ms, int]]:
-    """The greatest lag of each stretch of that length."""
+    """Keeps only the largest lag in each interval of `longest_ms`."""
     kept: dict[int, tuple[Ms, int]] = {}
     for at_ms, entries in steps:
         number = int(at_ms // longest_ms)

@@ -1,8 +1,9 @@
-"""The messages between nodes around the first violation, as a Lamport diagram: a vertical line for each node, an arrow for each frame.
+"""Draws the messages around the first violation as a Lamport diagram, with a lifeline for each node and an arrow for each frame.
 
-Time runs down, one row for each event: the order is exact, distances are not, and the margin has the times. A frame that was lost
-ends in a cross, a second copy is dashed, one that was held waits at a wall, a damaged one is marked.
-Source of the form: Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", 1978.
+Time runs downward with one row per event. The order is exact, but distances are not to scale, so the margin shows the times. A lost frame
+ends in a cross, a duplicate is dashed, a held frame waits at a barrier, and a corrupted frame is marked.
+
+The notation is from Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", 1978.
 """
 
 from bisect import bisect_left, bisect_right
@@ -22,34 +23,34 @@ from quorate.text import counted, visible
 from quorate.units import format_duration
 
 FRAMES_MAX = 60
-"""The maximum number of arrows: more are unreadable."""
+"""The maximum number of arrows. More would be unreadable."""
 BEFORE = 0.75
-"""The part of them that lies before the violation: causes come first."""
+"""The fraction of the arrows that precede the violation, where its causes are."""
 PROCESSES_MAX = 6
-"""Clients with a line of their own."""
+"""The maximum number of clients that get their own lifeline."""
 ROW = 17.0
 HEAD = 34.0
 MARGIN = 104.0
-"""For the times."""
+"""The width of the margin that holds the times."""
 BAR = 7.0
 NODE_WEIGHT = 2.2
 LIFTED = 3.0
-"""A label is drawn above its arrow."""
+"""The distance by which a label is raised above its arrow."""
 COLUMNS = 26
-"""Of the words of an operation."""
+"""The maximum width of a label, in characters."""
 
 
 @dataclass(slots=True)
 class Row:
-    """One event: something is sent, arrives, is called or returns."""
+    """One event: a send, an arrival, an invocation or a return."""
 
     at_ms: Ms
     order: int
-    """Of simultaneous events, sends come first."""
+    """The tie-breaker for simultaneous events, which puts sends first."""
     lane: str
     text: str = ""
     rightward: bool = True
-    """On which side of the lane that is said."""
+    """True if the label is drawn to the right of the lifeline."""
     y: float = 0.0
 
 
@@ -62,7 +63,7 @@ class Chart:
     """The positions of all elements."""
 
     lanes: list[str]
-    """From left to right: clients, then nodes."""
+    """The lanes from left to right: first the clients, then the nodes."""
     nodes: tuple[str, ...]
     rows: list[Row] = field(default_factory=list)
 
@@ -76,15 +77,15 @@ class Chart:
             row.y = HEAD + ROW * (number + 0.5)
 
     def y_of(self, ms: Ms) -> float:
-        """Of a moment that may be no event's: before the first event that is not earlier."""
+        """Returns the y coordinate of a time, just above any events at that time."""
         return HEAD + ROW * bisect_left(self.rows, ms, key=_time)
 
     def y_after(self, ms: Ms) -> float:
-        """The same, behind all that happened in it."""
+        """Returns the y coordinate of a time, just below any events at that time."""
         return HEAD + ROW * bisect_right(self.rows, ms, key=_time)
 
     def width(self, lane: str) -> float:
-        """Between nodes there is more to be drawn than beside clients."""
+        """Returns the width of a lane. Node lanes are wider than client lanes because they have more to show."""
         weights = {each: NODE_WEIGHT if each in self.nodes else 1.0 for each in self.lanes}
         return (WIDTH - MARGIN) * weights[lane] / sum(weights.values())
 
@@ -99,7 +100,7 @@ class Chart:
 
 @dataclass(frozen=True, slots=True)
 class Lamport:
-    """The drawing, and what it does not show."""
+    """A Lamport diagram and the counts of what it omits."""
 
     drawing: Markup
     drawn: int
@@ -109,19 +110,21 @@ class Lamport:
 
     @property
     def missing(self) -> str:
-        """In words; nothing if all is drawn."""
+        """A description of what the diagram omits, or an empty string if it is complete."""
         text = []
         if self.earlier or self.later:
             total = self.drawn + self.earlier + self.later
             left = ", ".join(f"{number:,} {where}" for number, where in ((self.earlier, "earlier"), (self.later, "later")) if number)
-            text.append(f"Drawn: {self.drawn:,} of {counted(total, 'frame')}, those nearest to the violation. Not drawn: {left}.")
+            text.append(
+                f"The diagram shows {self.drawn:,} of {counted(total, 'frame')}, those nearest to the violation. Not drawn: {left}."
+            )
         if self.hidden_processes:
-            text.append(f"{counted(self.hidden_processes, 'more client')} in this time not drawn.")
+            text.append(f"{counted(self.hidden_processes, 'more client')} in this period not drawn.")
         return " ".join(text)
 
 
 def lamport(record: RunRecord) -> Lamport | None:
-    """None where no frames are known."""
+    """Draws the diagram, or returns None if the record has no frames."""
     frames = sorted(record.frames, key=lambda flight: flight.sent_ms)
     if not frames:
         return None
@@ -141,14 +144,14 @@ def lamport(record: RunRecord) -> Lamport | None:
 
 
 def _window(frames: Sequence[Flight], centre: Ms) -> tuple[int, int]:
-    """Those around that moment, more before than after it, with nothing left out in between."""
+    """Returns the bounds of a contiguous range of frames around `centre`, with more frames before it than after it."""
     at = bisect_left([flight.sent_ms for flight in frames], centre)
     first = max(0, min(at - int(FRAMES_MAX * BEFORE), len(frames) - FRAMES_MAX))
     return first, min(len(frames), first + FRAMES_MAX)
 
 
 def _operations(record: RunRecord, from_ms: Ms, until_ms: Ms, centre: Ms) -> tuple[list[Operation], int]:
-    """Those of findings in that time, by the clients whose answers are nearest to the centre; and how many clients have no room."""
+    """Returns the findings' operations in the period for the clients nearest to `centre`, and the number of clients that did not fit."""
     found: dict[tuple[int, int], Operation] = {}
     for check in record.checks:
         for finding in check.findings:
@@ -163,7 +166,7 @@ def _operations(record: RunRecord, from_ms: Ms, until_ms: Ms, centre: Ms) -> tup
 
 
 def _returned_ms(each: Operation) -> Ms:
-    """One that never returned may still take effect."""
+    """Returns the time of the return, or infinity if the operation never returned and may still take effect."""
     return inf if each.returned is None or each.returned_ns is None else each.returned_ns / NS_PER_MS
 
 
@@ -172,7 +175,7 @@ def _process(number: int) -> str:
 
 
 def _bar_rows(chart: Chart, each: Operation, from_ms: Ms, until_ms: Ms) -> tuple[Operation, Row, Row | None]:
-    """Its rows; a return that is not known, or comes too late to be drawn, has none."""
+    """Adds the rows of an operation. There is no return row if the return is unknown or falls after the drawn period."""
     text = formatting.shorten(formatting.operation(each, with_key=True), COLUMNS)
     lane = _process(each.process)
     call = chart.add(Row(max(each.called_ns / NS_PER_MS, from_ms), 0, lane, text))
@@ -181,7 +184,7 @@ def _bar_rows(chart: Chart, each: Operation, from_ms: Ms, until_ms: Ms) -> tuple
 
 
 def _arrow_rows(chart: Chart, shown: Iterable[Flight]) -> Iterator[tuple[Flight, Row, Row | None]]:
-    """Copies of one frame leave in one row."""
+    """Adds the rows of the frames. All copies of a frame start in the same row."""
     sent: dict[tuple[str, int], Row] = {}
     for flight in shown:
         key = flight.link, flight.number
@@ -221,12 +224,12 @@ def _first_of_each_time(rows: Sequence[Row]) -> Iterator[Row]:
 
 
 def _moment(ms: Ms) -> str:
-    """To a hundredth of a millisecond: frames take not much longer."""
+    """Formats a time to a hundredth of a millisecond, because frames do not take much longer than that."""
     return f"{ms:,.2f}"
 
 
 def _life(record: RunRecord, chart: Chart, lane: str) -> Markup:
-    """Its name, and what it was meanwhile."""
+    """Draws a lane's name, its lifeline, and the node's roles during the period."""
     x = chart.x(lane)
     name = svg.text(x, 18, formatting.shorten(lane, int(chart.width(lane) / svg.CHARACTER_WIDTH) - 1), "lane-name head", "middle")
     parts = [name, svg.line(x, HEAD - 6, x, chart.bottom, "life")]
@@ -264,7 +267,7 @@ def _arrow(chart: Chart, flight: Flight, sent: Row, arrived: Row | None) -> Mark
     parts = [element("title", f"{flight.link}: {flight.type}, term {flight.term}, frame {flight.number}\n{flight.fate}{took}")]
     middle = x1 + (x2 - x1) * 0.55
     if arrived is None:
-        # What is still under way fades out of the drawing as what was lost ends in it: neither is at its destination.
+        # Neither a frame in flight nor a lost frame has reached its destination, so both arrows stop partway.
         parts.append(_path(f"M{x1:.1f},{y1:.1f}L{middle:.1f},{y1 + ROW * 0.8:.1f}", flight.fate))
         parts.append(_end(middle, y1 + ROW * 0.8, flight.fate))
     elif flight.fate == "held":
@@ -290,7 +293,7 @@ def _path(route: str, fate: str, *, tip: bool = False) -> Markup:
 
 
 def _end(x: float, y: float, fate: str) -> Markup:
-    """How a frame ends, or what happens to it on its way."""
+    """Draws the marker for a frame's fate."""
     match fate:
         case "dropped":
             return element("path", d=f"M{x - 4:.1f},{y - 4:.1f}l8,8m0,-8l-8,8", class_="lost")

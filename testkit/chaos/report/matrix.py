@@ -1,6 +1,7 @@
-"""Which nodes reached each other at any moment of the run: a matrix of links with a slider for the time.
+"""Shows which nodes could reach each other at any time in the run, as a matrix of links with a time slider.
 
-The page holds the moments as JSON, in few letters; without its script it shows only the moment with the worst links."""
+The page embeds the link states as compact JSON. Without JavaScript, it shows only the time at which the links were at their worst.
+"""
 
 import json
 from bisect import bisect_right
@@ -13,12 +14,12 @@ from quorate.units import format_duration
 
 HARM: dict[LinkState, int] = {"open": 0, "slow": 1, "lossy": 2, "cut": 3}
 MOMENTS_MAX = 4_000
-"""Flapping links change thousands of times; a slider has no more places."""
+"""The maximum number of link changes shown. Flapping links change thousands of times, which is more than a slider can resolve."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """From one node to another; a node has no link to itself."""
+    """The link from one node to another. The state is empty on the diagonal, because a node has no link to itself."""
 
     link: str
     state: str
@@ -26,7 +27,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Matrix:
-    """The square at its first moment, and all moments."""
+    """The matrix as initially displayed, and the data for all other times."""
 
     nodes: tuple[str, ...]
     rows: list[tuple[str, list[Cell]]]
@@ -34,11 +35,13 @@ class Matrix:
     until_ms: int
     when: str
     moments: str
-    """JSON: {"times": [ms], "links": [{link: state}], "roles": {node: [[from ms, what it was]]}}; open links are left out. The ms are
-    whole, as those of the slider, and never before what they stand for."""
+    """The JSON {"times": [ms], "links": [{link: state}], "roles": {node: [[start ms, role and term]]}}.
+
+    Open links are omitted. Times are rounded up to whole milliseconds to match the slider.
+    """
     changes: int
     missing: int
-    """Moments that are not among them."""
+    """The number of link changes that are omitted."""
 
 
 def matrix(record: RunRecord) -> Matrix:
@@ -73,13 +76,13 @@ def matrix(record: RunRecord) -> Matrix:
 
 
 def _kept(moments: Sequence[Reachability]) -> list[Reachability]:
-    """All, or as many evenly spread ones as there is room for."""
+    """Returns all changes, or an evenly spaced sample if there are too many."""
     every = -(-len(moments) // MOMENTS_MAX)
     return list(moments[:: max(every, 1)])
 
 
 def _most_telling(record: RunRecord, moments: Sequence[Reachability]) -> Ms:
-    """When the links were in the worst state, up to the first violation if there is one; if all were open, then that."""
+    """Returns the time of the worst link state up to the first violation. If all links were open, returns the violation time or 0."""
     until_ms = record.duration_ms if record.violation_ms is None else record.violation_ms
     broken = {
         moment.at_ms: harm

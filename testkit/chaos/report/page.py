@@ -1,7 +1,6 @@
-"""The page about one chaos run: one HTML file, of the same make as the pages of `quorate verify`, whose parts it is set from.
+"""Renders a chaos run as one HTML file, reusing the style and components of the `quorate verify` pages.
 
-Two rules. Nothing is left out silently: what has no room is counted where it would stand. And nothing of a record can become anything
-but text.
+Nothing is omitted silently: wherever items do not fit, the page shows their count. All content from a record is rendered as text.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,12 +27,12 @@ from quorate.units import format_duration
 
 PACKAGE = "quorate.testkit.chaos.report"
 DRAWN_MAX = 3
-"""Findings of each check that are drawn: three are enough to see a pattern, and the others are listed in a table."""
+"""The maximum number of findings drawn per check. Three are enough to show a pattern, and the others are listed in a table."""
 ROWS_MAX = 500
-"""Rows of a table: more are unreadable and make browsers slow."""
+"""The maximum number of rows in a table. Larger tables are unreadable and slow browsers down."""
 SYMBOLS = {RunVerdict.PASSED: "✓", RunVerdict.VIOLATED: "✗", RunVerdict.UNKNOWN: "?", RunVerdict.INCONCLUSIVE: "?"}
 BADGES = {RunVerdict.PASSED: "valid", RunVerdict.VIOLATED: "invalid"}
-"""The colours are those of the checkers' answers."""
+"""The CSS class of each verdict, which reuses the colours of the checkers' results."""
 HEAD = 22.0
 
 
@@ -45,7 +44,7 @@ class Checked:
     verdict: Verdict
     shown: list[Shown]
     others: list[tuple[str, str, str]]
-    """(name, key, why) of findings that are not drawn."""
+    """The (name, key, explanation) of each finding that is not drawn."""
 
     @property
     def symbol(self) -> str:
@@ -58,14 +57,14 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """The run on the time axis, and what had no room."""
+    """The drawing of the run on the time axis, and the number of rows that did not fit."""
 
     drawing: Markup
     hidden_rows: int
 
 
 def render(record: RunRecord) -> str:
-    """The whole page, as text."""
+    """Returns the HTML of the whole page."""
     environment = templating.environment(PACKAGE, REPORTS)
     style = templating.source("style.css") + templating.source("run.css", PACKAGE)
     script = templating.source("page.js", REPORTS) + templating.source("run.js", PACKAGE)
@@ -103,12 +102,12 @@ def render(record: RunRecord) -> str:
 
 
 def write_report(record: RunRecord, path: str | Path) -> None:
-    """OSError."""
+    """Writes the report to a file. Raises OSError if the file cannot be written."""
     Path(path).write_text(render(record), "utf-8")
 
 
 def overview(record: RunRecord) -> Overview:
-    """Every panel below the one before it, all on one axis, with the first violation through all of them."""
+    """Stacks all panels on one time axis and marks the first violation across them."""
     scale, stretches = Scale(record.duration_ms), curves.Stretches.of(record)
     panels: list[Panel] = [bands.phases(record, scale, HEAD)]
     faults, hidden_rows = bands.faults(record, scale, panels[-1].bottom)
@@ -127,7 +126,7 @@ def overview(record: RunRecord) -> Overview:
     drawn = svg.figure(
         WIDTH,
         bottom + 24,
-        f"The run of {format_duration(record.duration_ms, 'precise')}",
+        f"Overview of the run, {format_duration(record.duration_ms, 'precise')}",
         svg.axis(bottom, scale.marks(), LEFT, WIDTH, HEAD),
         *(panel.drawn for panel in panels),
         _violation(record, scale, bottom),
@@ -156,19 +155,19 @@ def _checked(check: Verdict, names: Mapping[int, str], anchor: str) -> Checked:
 
 
 def _counts(record: RunRecord) -> list[tuple[str, str]]:
-    """(number, what it counts): the key figures."""
+    """Returns the key figures as (number, label) pairs."""
     counts = record.counts
     rows = [
         _number(counts.operations, "operation"),
         (f"{counts.acknowledged:,}", "acknowledged"),
         (f"{counts.failed:,}", "failed"),
-        (f"{counts.unknown:,}", "of unknown outcome"),
+        (f"{counts.unknown:,}", "with unknown outcome"),
         _number(sum(counts.faults.values()), "fault"),
-        (format_duration(record.duration_ms, "precise"), "in all"),
+        (format_duration(record.duration_ms, "precise"), "total duration"),
     ]
     for name, label in (
-        ("unavailable_ms", "longest without an answer"),
-        ("heal_to_first_success_ms", "longest from heal to success"),
+        ("unavailable_ms", "longest unavailability"),
+        ("heal_to_first_success_ms", "longest recovery after healing"),
         ("election_ms", "longest election"),
     ):
         known = [ms for gap in record.gaps if (ms := getattr(gap, name)) is not None]
@@ -183,7 +182,7 @@ def _number(count: int, noun: str) -> tuple[str, str]:
 
 
 def _cost(gap: Gap, record: RunRecord) -> tuple[str, str, str, str, str]:
-    """The words of its row; the last one is the unavailability in election timeouts."""
+    """Returns the cells of a fault's row. The last cell is the unavailability in election timeouts."""
     counts = [
         "-" if ms is None else format_duration(ms, "precise")
         for ms in (gap.first_error_ms, gap.election_ms, gap.heal_to_first_success_ms, gap.unavailable_ms)
@@ -195,28 +194,28 @@ def _cost(gap: Gap, record: RunRecord) -> tuple[str, str, str, str, str]:
 
 
 def _facts(record: RunRecord) -> list[tuple[str, list[tuple[str, str]]]]:
-    """(caption, rows) of the small tables at the end; those without rows are left out."""
+    """Returns the (caption, rows) of the small tables at the end of the page, omitting empty ones."""
     modes = {f"{links}": mode for links, mode in record.modes.items()}
     tables: list[tuple[str, Mapping[str, Fact]]] = [
         ("Faults by kind", record.counts.faults),
-        ("Frames, as the proxy counted", record.counts.frames),
-        ("Links: what they are", modes),
-        ("The proxy, idle", record.calibration),
-        ("The run", record.facts),
+        ("Frames counted by the proxy", record.counts.frames),
+        ("Link modes", modes),
+        ("Idle proxy overhead", record.calibration),
+        ("Run parameters", record.facts),
     ]
     return [(caption, [(name.replace("_", " "), _fact(fact)) for name, fact in facts.items()]) for caption, facts in tables if facts]
 
 
 def _fact(fact: Fact) -> str:
-    """Measured numbers are not told as powers of ten."""
+    """Formats a fact without scientific notation for large measurements."""
     return f"{fact:,.1f}" if isinstance(fact, float) and abs(fact) >= 100 else formatting.fact(fact)
 
 
 def _listed(counts: Mapping[str, int]) -> str:
-    return ", ".join(f"{count:,} {name}" for name, count in counts.items()) or "nothing known"
+    return ", ".join(f"{count:,} {name}" for name, count in counts.items()) or "no known effect"
 
 
 def _took(flight: Flight) -> str:
-    """How long it was under way."""
+    """Formats the transit time of a frame."""
     arrived: Ms | None = flight.arrived_ms
     return "-" if arrived is None else format_duration(arrived - flight.sent_ms, "precise")

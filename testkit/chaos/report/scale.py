@@ -1,4 +1,4 @@
-"""The time axis that all panels of a run share, and their common elements."""
+"""The time axis and drawing elements that all panels of a run share."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,17 +12,17 @@ from quorate.text import visible
 from quorate.units import format_duration
 
 WIDTH = 1150.0
-"""What a page of 1280 px, or of 1200 with little margins, has room for."""
+"""The width available on a page of 1280 px, or of 1200 px with narrow margins."""
 LEFT = 132.0
 NAME_COLUMNS = 16
-"""Of the text in the margin."""
+"""The maximum width of a row name in the margin, in characters."""
 TITLE = 28.0
 MARKS_MAX = 13
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """From ms since the run's start to positions across the page."""
+    """Maps ms since the start of the run to x coordinates."""
 
     duration_ms: Ms
 
@@ -33,26 +33,26 @@ class Scale:
         return self.x(end_ms) - self.x(start_ms)
 
     def marks(self) -> list[tuple[float, str]]:
-        """For an axis: round times."""
+        """Returns axis labels at round times."""
         return [(self.x(ms), format_duration(ms, "precise")) for ms in svg.ticks(0.0, self.duration_ms, MARKS_MAX)]
 
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """A part of the drawing, from its top down to `bottom`."""
+    """One panel of the drawing, and the y coordinate of its bottom edge."""
 
     drawn: Markup
     bottom: float
 
 
 def title(top: float, name: str, aside: str = "") -> Markup:
-    """The head of a panel; TITLE high."""
+    """Draws the heading of a panel, which has the height TITLE."""
     heading = svg.text(0, top + 17, name, "panel-name")
     return heading + svg.text(text_width(name) + 14, top + 17, aside, "tick") if aside else heading
 
 
 def row_name(top: float, height: float, name: str, whole: str = "") -> Markup:
-    """In the margin; `whole` is what a pointer shows, where the name says less."""
+    """Draws a row name in the margin. `whole` is the tooltip, for rows that the name does not fully describe."""
     shown = formatting.shorten(visible(name), NAME_COLUMNS)
     heading = whole or (name if shown != name else "")
     label = svg.text(LEFT - 10, top + height / 2 + 4, shown, "lane-name", "end")
@@ -60,7 +60,7 @@ def row_name(top: float, height: float, name: str, whole: str = "") -> Markup:
 
 
 def fitting(text: str, width: float, *, least: int = 4) -> str:
-    """Its beginning, as far as it fits; nothing if that says nothing."""
+    """Truncates text to fit the width, or returns an empty string if too little of it would remain."""
     columns = int((width - 8) / svg.SMALL_CHARACTER_WIDTH)
     if formatting.display_width(text) <= columns:
         return text
@@ -72,7 +72,7 @@ def fitting(text: str, width: float, *, least: int = 4) -> str:
 
 
 def line_through(points: Sequence[tuple[float, float] | None]) -> str:
-    """The path through these points; None interrupts it. A point that stands alone is a short stroke, so that it is seen."""
+    """Returns an SVG path through the points, with a break at each None. An isolated point becomes a short stroke so that it is visible."""
     path: list[str] = []
     begun = False
     for at, point in enumerate(points):

@@ -1,4 +1,4 @@
-"""What the clients do during a chaos run: the built-in workloads, and those that installed services add with `Service.workloads`."""
+"""The workloads of chaos runs: the built-in ones, and those that installed services add with `Service.workloads`."""
 
 from typing import TYPE_CHECKING
 
@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from quorate.testkit.chaos.workloads.workload import Workload
 
 KEYS = "keys"
-"""The workload that runs where no other is named."""
+"""The name of the default workload."""
 
 
 def named(name: str) -> "type[Workload]":
@@ -28,7 +28,7 @@ def named(name: str) -> "type[Workload]":
     for service in installed().values():
         found |= service.workloads()
     if name not in found:
-        raise BadRequest(f"no workload {name!r}; known: {', '.join(sorted(found))}")
+        raise BadRequest(f"unknown workload {name!r}; the available workloads are {', '.join(sorted(found))}")
     if not issubclass(found[name], workload.Workload):
-        raise BadRequest(f"workload {name!r} is no subclass of quorate.testkit.chaos.workloads.workload.Workload")
+        raise BadRequest(f"workload {name!r} must be a subclass of quorate.testkit.chaos.Workload")
     return found[name]

@@ -1,17 +1,13 @@
-"""The load of a chaos run: clients that read, put and swap a few keys, and record each call and each answer.
+"""The default workload, in which clients read, put and compare-and-swap a few keys and record every request and response.
 
-The rules:
-- A client has one operation at a time, and starts the next only after an answer: an outage reduces the number of operations and builds up
-  no backlog.
-- Each client reads from its own node, so that nodes that are cut off are asked too; writes go to the leader.
-- One key is hot. In addition, each client has a counter, a key that only it writes: a put that is applied twice there shows as an extra
-  version.
-- Every value is unique, so that the history shows which write a read saw.
-- The keys of each run have a unique prefix: on a cluster that is used further, the run neither reads nor overwrites keys of other runs or
-  users.
-- The history is compacted meanwhile (see `compaction`): otherwise the nodes' memory would grow with the past of these keys.
-- After ROUND_S all clients change to new keys, and read the old ones only at the end: a checker's memory for one key grows with the square
-  of that key's operations.
+- Each client runs one operation at a time. An outage therefore reduces the number of operations and does not build up a backlog.
+- Each client reads from its own node, so that partitioned nodes are queried too. Writes go to the leader.
+- One key is hot. Each client also has a counter key that only it writes, where a put that is applied twice shows up as an extra version.
+- Every value is unique, so the history shows which write each read observed.
+- The keys of each run have a unique prefix, so a run on a shared cluster never reads or overwrites the keys of other runs or users.
+- The store is compacted during the run (see `compaction`). Otherwise the nodes' memory would grow with the old revisions of these keys.
+- Every ROUND_S, all clients switch to new keys, and the old keys are read again only at the end. The checker's memory for one key grows
+  with the square of the number of operations on that key.
 """
 
 import asyncio
@@ -34,27 +30,27 @@ from quorate.testkit.checkers.verdict import Verdict
 
 HOT = "hot"
 PREFIX = "chaos/"
-"""Of the keys of all runs."""
+"""The key prefix that all runs share."""
 ROUND_S = 20
-"""Some thousands of operations on the hot key."""
+"""The time after which clients switch to new keys. It allows a few thousand operations on the hot key."""
 COUNTER_SHARE = 0.25
-"""Of the writes that are blind puts: those to a client's own counter."""
+"""The fraction of blind puts that go to the client's own counter key."""
 CONNECT_S = 30.0
-"""For each client's first connection, before any fault. A failure ends the run, so the short timeouts of operations do not apply."""
+"""The timeout for each client's first connection, before any fault. It is longer than an operation's because a failure ends the run."""
 READ_S = 1.0
-"""A read is given up sooner than a write, because it has no effect."""
+"""The timeout of a read. It is shorter than that of a write because an abandoned read has no effect."""
 
 
 class Workers(ClientTasks):
-    """All clients of a run."""
+    """The default workload of reads, puts and compare-and-swaps."""
 
     models = ("kv", "session")
-    """The first searches for an order of all operations; the second looks for lost, duplicated and phantom writes without a search."""
+    """`kv` searches for a linearization. `session` finds lost, duplicated and phantom writes without a search."""
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
         self.prefix = f"{PREFIX}{secrets.token_hex(4)}/"
-        """All keys begin with it. Not chosen by the seed: a run may be repeated on the same cluster."""
+        """The prefix of all keys in this run. It is not derived from the seed, because a run may be repeated on the same cluster."""
         self._clients: list[Client] = []
         self._workers: list[_Worker] = []
         self.compactor: Compactor
@@ -64,7 +60,7 @@ class Workers(ClientTasks):
         kind = Client if self._load.exactly_once else NaiveClient
         for address in everywhere:
             own = Client(address, only_given=True, spread_reads=True, timeout=min(READ_S, self._load.timeout_s))
-            # The clients know all nodes by these addresses only: if a link of these is cut, they have no other way.
+            # The clients use only these addresses, so they cannot route around a link that is cut.
             self._clients += [kind(everywhere, only_given=True, timeout=self._load.timeout_s), own]
         self.compactor = Compactor(self._clients[0], lambda: f"{self.prefix}{HOT}.{round_at(self._clock)}")
         try:
@@ -98,12 +94,12 @@ class Workers(ClientTasks):
 
     @property
     def keys(self) -> list[str]:
-        """All that may have been written."""
+        """All keys that may have been written."""
         names = [HOT, *(f"k{at}" for at in range(1, self._load.keys)), *(f"c{at}" for at in range(self._load.clients))]
         return [f"{self.prefix}{name}.{at}" for at in range(round_at(self._clock) + 1) for name in names]
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Of the compaction."""
+        """Returns the verdict of the compaction check, if there is one."""
         return () if self.compactor.verdict is None else (self.compactor.verdict,)
 
     async def read_back(self, name: str, timeout_s: float) -> None:
@@ -114,7 +110,7 @@ class Workers(ClientTasks):
 
 
 class _Worker:
-    """One client: it writes through `pair[0]` and reads mostly at its own node, through `pair[1]`."""
+    """One client. It writes through `pair[0]` and sends most reads to its own node through `pair[1]`."""
 
     def __init__(
         self, number: int, pair: tuple[RecordedClient, RecordedClient], load: Load, meter: Meter, clock: Clock, dice: Random, prefix: str
@@ -179,5 +175,5 @@ class _Worker:
 
 
 def round_at(clock: Clock) -> int:
-    """Counts from the run's start."""
+    """Returns the number of the current round, counted from the start of the run."""
     return clock.now_ns() // (ROUND_S * 1_000_000_000)

@@ -1,6 +1,7 @@
-"""Measures the clients' operations: when each was called, when it returned, and how it ended.
+"""Measures the invocation time, return time and outcome of the clients' operations.
 
-An operation is counted when it returns; its arguments and results are in the history only."""
+An operation is counted when it returns. Its arguments and results are stored only in the history.
+"""
 
 from array import array
 from bisect import bisect_left
@@ -17,7 +18,7 @@ US_PER_MS = 1_000
 
 @dataclass(frozen=True, slots=True)
 class MeasuredOperation:
-    """One operation. Times in ms since the run's start."""
+    """One measured operation. Times are in ms since the start of the run."""
 
     called_ms: float
     returned_ms: float
@@ -26,7 +27,7 @@ class MeasuredOperation:
 
 
 class Meter:
-    """Sixteen bytes and two flags an operation: hours fit into memory."""
+    """Stores the timing of all operations. Each takes 16 bytes and two flags, so hours of load fit in memory."""
 
     def __init__(self) -> None:
         self._called_us = array("q")
@@ -39,7 +40,7 @@ class Meter:
         return len(self._called_us)
 
     def add(self, called_ns: int, returned_ns: int, outcome: Outcome, *, is_write: bool) -> None:
-        """To be called when it returns."""
+        """Records an operation. Call this method when the operation returns."""
         self._called_us.append(called_ns // 1_000)
         self._took_us.append((returned_ns - called_ns) // 1_000)
         self._outcomes.append(OUTCOMES.index(outcome))
@@ -50,17 +51,17 @@ class Meter:
         return self._outcomes.count(OUTCOMES.index(outcome))
 
     def __iter__(self) -> Iterator[MeasuredOperation]:
-        """In the order of their returns."""
+        """Yields the operations in order of return."""
         for called, took, outcome, write in zip(self._called_us, self._took_us, self._outcomes, self._writes, strict=True):
             yield MeasuredOperation(called / US_PER_MS, (called + took) / US_PER_MS, OUTCOMES[outcome], bool(write))
 
     def acknowledged_within(self, stretches: list[tuple[float, float]]) -> int:
-        """Operations acknowledged in any of these stretches of ms, which do not overlap."""
+        """Counts the operations acknowledged in the given non-overlapping (start, end) intervals, which are in ms."""
         times = [seen.returned_ms for seen in self if seen.outcome is Outcome.OK]
         return sum(bisect_left(times, end) - bisect_left(times, start) for start, end in stretches)
 
     def buckets(self) -> tuple[Bucket, ...]:
-        """Those in which any operation returned."""
+        """Returns the time buckets in which at least one operation returned."""
         found: dict[int, list[MeasuredOperation]] = {}
         for seen in self:
             found.setdefault(int(seen.returned_ms // BUCKET_MS), []).append(seen)

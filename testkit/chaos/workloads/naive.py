@@ -1,7 +1,8 @@
-"""A client without sessions: it sends an uncertain write again as a new command.
+"""A client without sessions that retries an uncertain write as a new command.
 
-For controls only: the checkers must detect its history. A put that is applied twice is one operation for the caller and two for the
-service."""
+It is used only in control runs, whose histories the checkers must reject. A put that is applied twice is one operation for the caller but
+two for the service.
+"""
 
 from collections.abc import Iterable
 
@@ -11,7 +12,7 @@ from quorate.cluster.kv_api.results import PutResult
 from quorate.errors import QuorateError
 
 PATIENCE_S = 0.15
-"""The timeout of one attempt: a few heartbeats, far less than an election takes."""
+"""The timeout of one attempt. It is a few heartbeats, which is far less than an election takes."""
 
 
 class NaiveClient(Client):

@@ -1,12 +1,10 @@
-"""The workloads `locks`, `semaphores` and `queues` of `quorate chaos run`: clients of all nodes that use a few of them, and record it.
+"""The `locks`, `semaphores` and `queues` workloads, in which clients on all nodes use a few primitives and record their operations.
 
-The rules:
-- What a holder of a lock believes is checked by its tokens, not by its time. A client that the machine has paused may still believe that it
-  holds a lock that has expired; the resource that refuses its old token is not deceived.
-- Permits have no such order, so nothing may expire there: their leases outlast every outage. The same holds for workers of queues, whose
-  jobs would come back.
-- Queues are short and have few clients each. The search for an order of all requests grows with the number of those that run at the same
-  time.
+- Locks are checked by their fencing tokens, not by time. A paused client may still believe that it holds an expired lock, but a resource
+  that rejects its old token is safe.
+- Permits have no such ordering, so they must not expire, and their leases outlast every outage. The same applies to queue workers, whose
+  jobs would otherwise be redelivered.
+- Queues are short and have few clients each, because the cost of the linearizability search grows with the number of concurrent requests.
 """
 
 import asyncio
@@ -30,24 +28,25 @@ from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorde
 
 EXPIRING_TTL_S = 2.0
 LASTING_TTL_S = 60.0
-"""Longer than any outage of a run."""
+"""A TTL that is longer than any outage in a run."""
 HOLD_S = 0.005
 PERMITS = 3
 PUT_SHARE = 0.45
-"""Of the requests to a queue. More are taken than put, so that it stays short, and is empty at times."""
+"""The fraction of queue requests that are puts. Takes outnumber puts, so that a queue stays short and is sometimes empty."""
 
 
 class PrimitivesWorkload(ClientTasks):
-    """Clients that use things by their names, `load.keys` of them."""
+    """The base class of the workloads whose clients use `load.keys` named primitives."""
 
-    patience_s = 4.0  # whoever waits for a lock whose holder was cut off waits for its ttl
+    patience_s = 4.0  # A client that waits for a lock whose holder is partitioned must wait for the lock's TTL.
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
-        self._prefix = f"chaos/{secrets.token_hex(4)}/"  # not by the seed: a run may be repeated on the same cluster
+        # The prefix is not derived from the seed, because a run may be repeated on the same cluster.
+        self._prefix = f"chaos/{secrets.token_hex(4)}/"
         self._entered = AsyncExitStack()
         self._places: dict[str, Client | Backend] = {}
-        """By the name of the node that their clients begin with."""
+        """The backends, keyed by the name of the node that each connects to first."""
         self._recorded = [recorder.client() for _ in range(load.clients)]
         self._rngs = [Random(f"{seed}/client {number}") for number in range(load.clients)]
 
@@ -69,10 +68,10 @@ class PrimitivesWorkload(ClientTasks):
 
     @abstractmethod
     async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
-        """One request, or one use, of the thing of this number."""
+        """Performs one request on, or one use of, the primitive with the given number."""
 
     def _choose(self, client: int, rng: Random) -> int:
-        """What this client uses next: `load.hot` is the share of the first one."""
+        """Chooses the primitive that the client uses next. The first one is chosen with probability `load.hot`."""
         return 0 if self._load.keys == 1 or rng.random() < self._load.hot else rng.randrange(1, self._load.keys)
 
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
@@ -95,7 +94,7 @@ class PrimitivesWorkload(ClientTasks):
 
 
 class LocksWorkload(PrimitivesWorkload):
-    """Clients take a lock, hold it for a moment, and record which token they got."""
+    """Clients acquire a lock, hold it briefly, and record the fencing token that they received."""
 
     models = ("lock",)
 
@@ -117,7 +116,7 @@ class LocksWorkload(PrimitivesWorkload):
 
 
 class SemaphoresWorkload(PrimitivesWorkload):
-    """Clients take one of PERMITS permits, and give it back after a moment."""
+    """Clients acquire one of PERMITS permits and release it shortly afterwards."""
 
     models = ("semaphore",)
 
@@ -138,17 +137,18 @@ class SemaphoresWorkload(PrimitivesWorkload):
             process.invoke("release", name)
             is_valid = grant.hold.is_valid
             await grant.release()
-            process.ok() if is_valid else process.unknown("the permit may have ended before")
+            process.ok() if is_valid else process.unknown("the permit may have expired before it was released")
 
     def _semaphore(self, name: str, on: Client | Backend, timeout_s: float) -> Semaphore:
         return Semaphore(name, permits=PERMITS, on=on, ttl=LASTING_TTL_S, timeout=timeout_s)
 
 
 class QueuesWorkload(PrimitivesWorkload):
-    """Clients put jobs and take them, always the same clients at each queue.
+    """Clients put and take jobs. Each queue always has the same clients.
 
-    A job is dequeued when it is taken for the first time. Where its worker did not learn that it has it, or that it is done, it may come
-    back once, and that is no dequeue of its own."""
+    A job counts as dequeued when it is taken for the first time. If its worker did not learn that the take or the completion succeeded, the
+    job may be redelivered once, and that redelivery is not recorded as another dequeue.
+    """
 
     models = ("queue",)
 
@@ -158,7 +158,7 @@ class QueuesWorkload(PrimitivesWorkload):
         self._queues: dict[tuple[Client | Backend, int], Queue] = {}
         self._put_count = 0
         self._may_return = Counter[int]()
-        """So many jobs of each queue."""
+        """The number of jobs in each queue that may be redelivered."""
 
     def _choose(self, client: int, rng: Random) -> int:
         return client % self._load.keys
@@ -174,7 +174,7 @@ class QueuesWorkload(PrimitivesWorkload):
             process.ok()
 
     async def read_back(self, name: str, timeout_s: float) -> None:
-        """Take all that is left."""
+        """Drains all queues."""
         process = self._recorder.client()
         for number in range(self._load.keys):
             try:
@@ -185,20 +185,21 @@ class QueuesWorkload(PrimitivesWorkload):
                 raise Unavailable(f"{name}: queue {number} could not be emptied within {timeout_s:g} s") from None
 
     async def _take(self, on: Client | Backend, number: int, process: RecordedProcess) -> bool:
-        """False if there is no job."""
+        """Takes and completes one job. Returns False if the queue was empty."""
         process.invoke("dequeue", number)
         try:
             job = await self._queue(on, number).get(timeout=0)
         except Busy:
             process.ok()
             return False
-        except BaseException as error:  # also a definite one: an earlier try of the same request may have taken a job
+        # This includes definite errors, because an earlier attempt of the same request may have taken a job.
+        except BaseException as error:
             self._may_return[number] += 1
             process.unknown(str(error))
             raise
         if job.attempt > 1 and self._may_return[number]:
             self._may_return[number] -= 1
-            process.fail("it was taken before")
+            process.fail("the job was redelivered")
         else:
             process.ok(job.value)
         try:
@@ -209,7 +210,7 @@ class QueuesWorkload(PrimitivesWorkload):
             raise
 
     def _queue(self, on: Client | Backend, number: int) -> Queue:
-        """The tasks of a client share it, as those of a program do."""
+        """Returns the queue object, which the tasks of one client share as they would in an application."""
         if (on, number) not in self._queues:
             self._queues[on, number] = Queue(f"{self._prefix}{number}", on=on, ttl=LASTING_TTL_S)
         return self._queues[on, number]
@@ -217,7 +218,7 @@ class QueuesWorkload(PrimitivesWorkload):
 
 @contextmanager
 def asked(process: RecordedProcess, function: str, key: str | int, argument: object = None) -> Iterator[None]:
-    """Record the request of the block, and an error in the place of the answer."""
+    """Records the invocation of the block's request and, if the block raises, records the error as its outcome."""
     process.invoke(function, key, argument)
     try:
         yield

@@ -1,7 +1,8 @@
-"""What the clients of a chaos run do, and what their history must satisfy: the interface, and what workloads have in common whose clients
-are tasks of this process. The keys' workload is in load.py.
+"""Defines the workload interface and the base class for workloads whose clients are tasks in this process.
 
-A service names its own in `workloads()`; `quorate chaos run SCENARIO --workload NAME` and `quorate compare --workload NAME` run one.
+A workload specifies what the clients of a chaos run do and which models their history must satisfy. The default workload is in load.py. A
+service registers its own workloads in `workloads()`. They are run with `quorate chaos run SCENARIO --workload NAME` or `quorate compare
+--workload NAME`.
 """
 
 from abc import ABC, abstractmethod
@@ -21,30 +22,41 @@ from quorate.testkit.closed_loop import Driver
 
 class Clock(Protocol):
     def now_ns(self) -> int:
-        """Since the run's start."""
+        """Returns the time since the start of the run."""
 
 
 class Workload(ABC):
-    """The clients of one run. They work between `start` and `stop`, as often as one likes, and are closed with the `async with` block."""
+    """The base class of workloads, which define what the clients of a chaos run do and how their history is checked.
+
+    The run enters the workload with `async with` and may call `start` and `stop` several times. A subclass sets `models` and implements
+    `__aenter__`, `__aexit__`, `start`, `stop`, `check` and `read_back`. It records each operation with the recorder and adds it to `meter`.
+    To make a workload available to `quorate chaos run --workload NAME`, return it from `Service.workloads`.
+
+    Args:
+        load: The load parameters of the scenario, such as `clients`, `rate` and `timeout_s`.
+        addresses: The client address of each node, keyed by node name.
+        recorder: The recorder for the history of the run.
+        clock: A clock whose `now_ns()` returns the nanoseconds since the start of the run.
+        seed: The seed of the run, from which the clients should derive their random choices.
+    """
 
     models: ClassVar[Sequence[str]]
-    """Checkers of `quorate verify` for the history that the clients record, the first one named in its head."""
+    """The `quorate verify` models against which the history is checked. The first one is written to the history's header."""
     settings: ClassVar[Settings] = {}
-    """What the cluster's nodes need for it: a group with the service's state machine, say."""
+    """The node settings that the workload needs, such as a group that runs the service's state machine."""
     acknowledged_min: ClassVar[int] = ACKNOWLEDGED_MIN
-    """Operations before, during and after the faults: with fewer the run is inconclusive."""
+    """The minimum number of acknowledged operations before, during and after the faults. With fewer, the run is inconclusive."""
     scenario: ClassVar[str] = ""
-    """The file of the scenario that is run where none is named; empty: one must be named."""
+    """The path of the default scenario file. If it is empty, the user must name a scenario."""
 
     @classmethod
     def facts(cls) -> Mapping[str, object]:
-        """What the checkers need to know beside the operations, such as initial values."""
+        """Returns the facts that the checkers need in addition to the operations, such as initial values."""
         return {}
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
-        """`addresses`: where clients reach each node."""
         self.meter = Meter()
-        """Called for every operation when it returns."""
+        """The meter to which the workload adds each operation when it returns."""
         self._load = load
         self._addresses = dict(addresses)
         self._recorder = recorder
@@ -53,46 +65,64 @@ class Workload(ABC):
 
     @abstractmethod
     async def __aenter__(self) -> "Workload":
-        """Connect."""
+        """Connects the clients."""
 
     @abstractmethod
     async def __aexit__(self, *_: object) -> None: ...
 
     @abstractmethod
     def start(self) -> None:
-        """Begin, or continue."""
+        """Starts the clients, or resumes them after `stop`."""
 
     @abstractmethod
     async def stop(self) -> None:
-        """No more calls; what is under way is waited for, as long as it may take."""
+        """Stops sending new requests and waits for the operations in progress, for as long as they are allowed to take."""
 
     @abstractmethod
     def check(self) -> None:
-        """Raises what ended a client, if anything did: a history that misses operations is not evidence."""
+        """Raises the error that terminated a client, if there was one, because a history with missing operations proves nothing."""
 
     @abstractmethod
     async def read_back(self, name: str, timeout_s: float) -> None:
-        """Everything once, recorded, at that node, after the faults. QuorateError if it does not answer."""
+        """Reads and records all of the workload's data through one node after the faults have been healed.
 
-    async def disturb(self, duration_s: float, report_progress: Callable[[str], None]) -> None:  # noqa: B027  # most have none
-        """Faults of what the workload itself has brought, beside those of the nodes. When it returns, or is cancelled, they have ended."""
+        Args:
+            name: The name of the node to read from.
+            timeout_s: The timeout in seconds for each read.
+
+        Raises:
+            QuorateError: The node did not respond.
+        """
+
+    # Most workloads have no faults of their own.
+    async def disturb(self, duration_s: float, report_progress: Callable[[str], None]) -> None:  # noqa: B027
+        """Injects faults into the workload's own components, such as databases, while the scenario's faults are active.
+
+        All of these faults must have ended when this method returns or is cancelled. The default implementation does nothing.
+
+        Args:
+            duration_s: The length of the fault phase in seconds.
+            report_progress: A function that shows a progress message to the user.
+        """
 
     @property
     def bands(self) -> Sequence[FaultBand]:
-        """Those faults. Their ids differ from numbers, which the scenario's have."""
+        """The faults that `inject_faults` has injected, for the report. Their IDs must not be numbers, which the scenario's faults use."""
         return ()
 
     def verdicts(self) -> Sequence[Verdict]:
-        """What the clients found themselves, besides the checkers."""
+        """Returns the verdicts of any checks that the workload performs itself, in addition to the history checkers."""
         return ()
 
 
 class ClientTasks(Workload):
-    """Its clients are tasks, each of which waits for the answer to one request before it sends the next."""
+    """A workload whose clients are tasks. Each task waits for the response to one request before it sends the next."""
 
     patience_s: ClassVar[float | None] = 2.0
-    """`stop` waits so long for answers, in addition to an operation's own timeout, because a process may have been paused. Then it cancels
-    the clients. None: it waits as long as it takes."""
+    """How long `stop` waits beyond an operation's own timeout, in case a process was paused, before it cancels the clients.
+
+    If it is None, `stop` waits indefinitely.
+    """
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
@@ -100,7 +130,7 @@ class ClientTasks(Workload):
 
     @abstractmethod
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
-        """What the clients do, each until `turns` is over."""
+        """Yields the coroutine of each client. Each coroutine runs until its `turns` iterator ends."""
 
     def start(self) -> None:
         self._driver.start(self._work())

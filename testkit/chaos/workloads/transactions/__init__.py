@@ -1,6 +1,6 @@
-"""Two workloads of chaos runs: `transactions`, a bank whose accounts are in several databases and groups, and `transactions-lists`.
+"""The chaos workloads `transactions`, a bank with accounts in several databases and groups, and `transactions-lists`.
 
-Read in this order: `accounts` (what a place with accounts is), `groups` and `databases` (the two kinds), `application` (the processes that
-do transactions, and are killed), `processes` (these as the run sees them), `audit` (what must hold whenever all is quiet), `disturbance`
-(the faults), `workload` (what both have in common), `bank`, `lists`.
+Read the modules in this order: `accounts` (the interface of a participant with accounts), `groups` and `databases` (its two
+implementations), `application` (the processes that run transactions and are killed), `processes` (the run's handles for those processes),
+`audit` (the invariants at quiescence), `nemesis` (the faults), `workload` (the shared base class), `bank` and `lists`.
 """

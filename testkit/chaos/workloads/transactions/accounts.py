@@ -1,7 +1,6 @@
-"""The accounts of one database or group: as a transaction sees them, and as the audit does when all is quiet.
+"""The interfaces to the accounts of one database or group: `Accounts` for transactions and `Ledger` for the audit.
 
-The rule: beside every change of a balance stands a receipt with the number of the transfer, in the same branch. So it can be told later
-where a transfer has taken effect.
+Every balance change writes a receipt with the transfer's number in the same branch. The receipts show later where a transfer took effect.
 """
 
 import json
@@ -12,23 +11,23 @@ from typing import NamedTuple
 from quorate.errors import Refused
 
 ACCOUNT_COUNT = 8
-"""In each place: few enough that transfers meet, and enough that most do not."""
+"""The number of accounts per participant. It is small enough for transfers to conflict and large enough that most do not."""
 OPENING_BALANCE = 1_000
 
 
 class Overdrawn(Refused):
-    """The account has not enough money."""
+    """The account has insufficient funds."""
 
 
 class Bank(NamedTuple):
-    """Where the accounts are; given to every application."""
+    """The locations of the accounts, which are passed to every application."""
 
     endpoints: list[str]
     databases: dict[str, str]
-    """Addresses by name. They hold passwords: they never stand on a command line."""
+    """The database URLs by name. They contain passwords, so they are never passed on a command line."""
     groups: list[str]
     prefix: str
-    """Of all keys."""
+    """The prefix of all keys."""
 
     def to_json(self) -> str:
         return json.dumps(self._asdict())
@@ -43,43 +42,43 @@ def account_names(place: str) -> list[str]:
 
 
 class Accounts(ABC):
-    """Used inside `async with tx.begin()`."""
+    """Accesses the accounts of one participant inside a global transaction."""
 
     @abstractmethod
     async def add(self, account: str, amount: int, transfer: int) -> None:
-        """Overdrawn if less than nothing would be left."""
+        """Changes a balance and writes a receipt. Raises Overdrawn if the balance would become negative."""
 
     @abstractmethod
     async def balances(self) -> dict[str, int]:
-        """Of all accounts; nobody changes them before the transaction has ended."""
+        """Returns the balances of all accounts, which cannot change until the transaction ends."""
 
 
 class Books(ABC):
-    """Used outside of any transaction, while no application works."""
+    """Inspects the accounts of one participant outside any transaction, while the applications are idle."""
 
     name: str
 
     @abstractmethod
     async def open(self) -> None:
-        """Every account with its opening balance."""
+        """Creates every account with its opening balance."""
 
     @abstractmethod
     async def balances(self) -> dict[str, int]: ...
 
     @abstractmethod
     async def receipts(self) -> set[int]:
-        """The transfers that have taken effect here since the last `forget`."""
+        """Returns the numbers of the transfers that have taken effect here since the last call to `forget`."""
 
     @abstractmethod
     async def forget(self, receipts: Collection[int]) -> None: ...
 
     @abstractmethod
     async def prepared(self, coordinator: str) -> list[str]:
-        """The branches that wait for that coordinator's decision."""
+        """Returns the prepared branches that are waiting for a decision from the given coordinator."""
 
     @abstractmethod
     async def locked(self) -> str:
-        """Describe a lock that blocks writes to an account, or return an empty string. Raises QuorateError if the check gets no answer."""
+        """Describes a lock that blocks writes to an account, or returns an empty string. Raises QuorateError if there is no response."""
 
     @abstractmethod
     async def close(self) -> None: ...

@@ -1,10 +1,10 @@
-"""An application process: it does the transactions that it is told to, until it is killed.
+"""An application process that runs transactions on request until it is killed.
 
     python -m quorate.testkit.chaos.workloads.transactions.application
 
-The first line of its standard input is the Bank; each further one is a request, [id, function, arguments, timeout]. On its standard output
-it writes [0, "ready", null] once it can work, then [id, outcome, result] for each request. It ends with its input. One that gets no
-requests is a worker: it finishes what others have left.
+The first line of its standard input is the BankConfig. Each further line is a request, [id, function, arguments, timeout]. On its standard
+output, it writes [0, "ready", null] once it is ready, and then [id, outcome, result] for each request. It exits when its input is closed. A
+process that receives no requests acts as a worker and finishes the transactions that others have abandoned.
 """
 
 import asyncio
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from quorate.transactions.api.declared_database import Database
 
 PAUSE_S = 0.2
-"""Before it tries again to reach the coordinator."""
+"""The delay before retrying the connection to the coordinator."""
 LINE_BYTES_MAX = 1 << 20
 
 
 class Application:
-    """Its accounts are worked on in the order of their places, always the same: so no two transfers wait for each other."""
+    """Runs the requested transactions. It always visits participants in the same order, so two transfers cannot deadlock."""
 
     def __init__(self, bank: Bank) -> None:
         self._client = Client(bank.endpoints, only_given=True)
@@ -40,7 +40,7 @@ class Application:
         self._places: dict[str, Accounts] = {}
         for name, url in bank.databases.items():
             from quorate.testkit.chaos.workloads.transactions.databases import (
-                DatabaseAccounts,  # SQLAlchemy may be missing where there is no database
+                DatabaseAccounts,  # SQLAlchemy need not be installed if there is no database.
             )
 
             self._places[name] = DatabaseAccounts(self.database(name, url))
@@ -62,7 +62,7 @@ class Application:
                     tasks.create_task(self._answer(*json.loads(line)))
 
     async def _enter(self, running: AsyncExitStack) -> None:
-        """Nodes may be down just now."""
+        """Connects the client and the coordinator, with retries because nodes may be down."""
         for context in (self._client, self.tx):
             while True:
                 try:
@@ -98,7 +98,7 @@ class Application:
 
 
 def write_reply(id: int, outcome: str, result: object) -> None:
-    """One write for each line: whoever reads never meets two halves of different ones."""
+    """Writes a reply with a single write, so that the reader never sees parts of different lines interleaved."""
     sys.stdout.write(json.dumps([id, outcome, result]) + "\n")
     sys.stdout.flush()
 

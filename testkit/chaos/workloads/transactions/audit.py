@@ -1,6 +1,6 @@
-"""What must hold whenever no application works: every transaction is finished, everywhere, and money has only moved.
+"""Checks the invariants that hold at quiescence: every transaction has finished at every participant, and money is conserved.
 
-The rule: no evidence is taken from the coordinator alone. Where a transfer has taken effect, the receipts in the databases and groups tell.
+The audit never relies on the coordinator alone. The receipts in the databases and groups show where a transfer took effect.
 """
 
 import asyncio
@@ -22,37 +22,37 @@ from quorate.transactions.records import GROUP
 
 LOOK_S = 0.2
 SHOWN_MAX = 5
-"""Problems of one kind in one report."""
+"""The maximum number of problems of one kind in a report."""
 DIGEST_ATTEMPTS = 50
 DIGEST_MS_MAX = 10_000
 
 
 @dataclass(slots=True)
 class Transfer:
-    """One that was asked for since the last audit."""
+    """A transfer that was requested since the last audit."""
 
     number: int
     source: str
-    """Accounts."""
+    """The account that is debited."""
     target: str
     amount: int
     outcome: Outcome = Outcome.UNKNOWN
-    """What its client was told."""
+    """The outcome that was reported to the client."""
     process: RecordedProcess | None = None
-    """Still open in the history, because nobody was told how it ended."""
+    """The process whose operation is still open in the history because the outcome was not reported, or None."""
 
     def __str__(self) -> str:
         return f"transfer {self.number} of {self.amount} from {self.source} to {self.target}"
 
     def contradiction(self, places: Sequence[str]) -> str:
-        """What is wrong if it has taken effect in these places; empty if nothing is."""
+        """Returns the violation implied by the transfer having taken effect in exactly `places`, or an empty string if there is none."""
         if len(places) == 1:
             other = next(place for place in self.places if place not in places)
-            return f"{self} has taken effect in {places[0]}, and not in {other}"
+            return f"{self} took effect in {places[0]} but not in {other}"
         if self.outcome is Outcome.OK and not places:
-            return f"{self} was acknowledged, and has taken effect nowhere"
+            return f"{self} was acknowledged but did not take effect"
         if self.outcome is Outcome.FAILED and places:
-            return f"{self} was reported as rolled back, and has taken effect"
+            return f"{self} was reported as rolled back but took effect"
         return ""
 
     @property
@@ -61,25 +61,25 @@ class Transfer:
 
 
 class Audit:
-    """Of all places where there are accounts."""
+    """Audits all participants that hold accounts."""
 
     def __init__(self, client: Client, books: Sequence[Books], addresses: Mapping[str, str]) -> None:
-        """`addresses`: those of the nodes."""
+        """Creates an audit. `addresses` maps each node name to its client address."""
         self._client = client
         self._log = Administration(client)
         self._books = books
         self._addresses = addresses
 
     async def unfinished(self, within_s: float) -> str:
-        """Wait until every transaction has ended and no branch is prepared. After that time, what is left; empty if nothing is."""
-        left = "nobody was asked"
+        """Waits until every transaction has ended and no branch is prepared. Returns what remains on timeout, or else an empty string."""
+        left = "no status query completed"
         try:
             async with asyncio.timeout(within_s):
                 while left:
                     try:
                         left = await self._left()
                     except QuorateError as error:
-                        left = f"not known: {error.message}"
+                        left = f"status unknown: {error.message}"
                     if left:
                         await asyncio.sleep(LOOK_S)
         except TimeoutError:
@@ -96,11 +96,13 @@ class Audit:
             return f"{survey.total} transactions: {'; '.join(told)}"
         for books in self._books:
             if branches := await books.prepared(self._log.id):
-                return f"{len(branches)} branches are prepared in {books.name}, and the coordinator knows of none: {branches[0]}"
+                return f"{len(branches)} branches are prepared in {books.name}, but the coordinator has no open transactions: {branches[0]}"
         return ""
 
     async def check(self, transfers: Sequence[Transfer]) -> list[str]:
-        """Return the violations, and record in the history how the open transfers ended. It is safe to retry after a QuorateError."""
+        """Returns the violations, and records the outcomes of the open transfers in the history. It is safe to retry after a
+        QuorateError.
+        """
         receipts = {books.name: await books.receipts() for books in self._books}
         balances = {books.name: await books.balances() for books in self._books}
         locks = [why for books in self._books if (why := await books.locked())]
@@ -110,18 +112,18 @@ class Audit:
             if problem := transfer.contradiction(places):
                 problems.append(problem)
             if transfer.process is not None:
-                transfer.process.ok() if places else transfer.process.fail("found out later")
+                transfer.process.ok() if places else transfer.process.fail("the audit found that it did not take effect")
         total, expected = sum(sum(each.values()) for each in balances.values()), ACCOUNT_COUNT * OPENING_BALANCE * len(self._books)
         if total != expected:
-            problems.append(f"the accounts hold {total:,} together, and must hold {expected:,}")
+            problems.append(f"the total balance is {total:,}, but it must be {expected:,}")
         problems += [f"an account is locked although every transaction has ended: {why}" for why in locks]
         for books in self._books:
-            with suppress(QuorateError):  # the next audit finds them again
+            with suppress(QuorateError):  # The next audit finds these receipts again.
                 await books.forget(receipts[books.name])
         return problems
 
     async def disagreement(self, groups: Sequence[str]) -> list[str]:
-        """Groups whose state differs between nodes. Unavailable if they cannot be compared."""
+        """Returns a problem for each group whose state differs between nodes. Raises Unavailable if the states cannot be compared."""
         connections = {name: NodeConnection(address) for name, address in self._addresses.items()}
         try:
             return [problem for group in groups if (problem := await _difference(group, connections))]
@@ -137,6 +139,6 @@ async def _difference(group: str, connections: Mapping[str, NodeConnection]) -> 
         if len({each["index"] for each in found.values()}) == 1:
             digests = {name: str(each["digest"])[:12] for name, each in found.items()}
             differ = len(set(digests.values())) > 1
-            return f"the nodes differ in group {group} at one index: {digests}" if differ else ""
+            return f"the nodes have different states for group {group} at the same index: {digests}" if differ else ""
         await asyncio.sleep(LOOK_S)
-    raise Unavailable(f"the nodes never stood at one index of group {group}")
+    raise Unavailable(f"the nodes never reached the same index in group {group}")

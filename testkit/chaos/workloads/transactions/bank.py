@@ -1,8 +1,8 @@
-"""The workload `transactions`: clients have money moved between databases and groups of the cluster.
+"""The `transactions` workload, in which clients request transfers between databases and groups of the cluster.
 
-The rules:
-- How a transfer ended whose application died is found out at the next quiet moment, and recorded then.
-- A quiet moment is one at which no client asks. While nodes are being disturbed it may not come; at the end it must.
+- If an application dies during a transfer, the outcome is determined and recorded at the next quiescent point.
+- A quiescent point is a time at which no client has a request in progress. It may be unreachable while faults are active, but it must be
+  reached at the end of the run.
 """
 
 import asyncio
@@ -26,18 +26,18 @@ from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorde
 from quorate.testkit.checkers.verdict import Verdict
 
 ADDRESSES = {"postgresql": "QUORATE_CHAOS_POSTGRESQL", "mariadb": "QUORATE_CHAOS_MARIADB"}
-"""Environment variables with the address of a database on a server that runs already."""
+"""The environment variables that can hold the URL of a database on a server that is already running."""
 READS = 0.04
-"""The share of requests for the balances of all accounts, which lock them."""
+"""The fraction of requests that read, and therefore lock, the balances of all accounts."""
 AMOUNT_MAX = 50
 ROUND_S = 12.0
-"""Between two quiet moments while there are faults."""
+"""The interval between two quiescent points during the fault phase."""
 QUIET_S = 20.0
-"""How long such a moment is waited for."""
+"""How long to wait for a quiescent point."""
 
 
 def _databases() -> dict[str, str]:
-    """By name, the address of a given server; empty for one that the run starts. Only those that can be had."""
+    """Maps each available database to the URL of an existing server, or to an empty string if the run must start the server."""
     if find_spec("sqlalchemy") is None:
         return {}
     from quorate.testkit.databases.servers import KINDS
@@ -51,7 +51,7 @@ def _databases() -> dict[str, str]:
 
 
 class BankWorkload(TransactionsWorkload):
-    """See the top of this module."""
+    """Transfers money between accounts in different participants, and audits the accounts at quiescent points."""
 
     models = ("bank",)
 
@@ -67,7 +67,7 @@ class BankWorkload(TransactionsWorkload):
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
         self._transfers: list[Transfer] = []
-        """Since the last audit."""
+        """The transfers requested since the last audit."""
         self._numbers = count(1)
         self._audits = {"passed": 0, "not reached": 0}
 
@@ -80,7 +80,7 @@ class BankWorkload(TransactionsWorkload):
         return bank
 
     async def _open_databases(self, running: AsyncExitStack) -> dict[str, str]:
-        """The address of each, with its own accounts."""
+        """Starts the database servers if needed, and returns the URL of a dedicated database on each."""
         found = {}
         for name, address in self.databases().items():
             from quorate.testkit.chaos.workloads.transactions.databases import DatabaseBooks
@@ -104,7 +104,7 @@ class BankWorkload(TransactionsWorkload):
         return await (self._read(application, process) if rng.random() < READS else self._move(application, process, rng))
 
     async def _move(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
-        """False if its outcome is not known yet."""
+        """Requests a transfer. Returns False if its outcome is not known yet."""
         places = rng.sample([books.name for books in self._books], 2)
         source, target = (rng.choice(account_names(place)) for place in places)
         transfer = Transfer(next(self._numbers), source, target, rng.randint(1, AMOUNT_MAX))
@@ -126,10 +126,10 @@ class BankWorkload(TransactionsWorkload):
         if outcome is Outcome.OK and isinstance(result, list):
             process.ok(tuple((str(account), int(balance)) for account, balance in result))
         else:
-            process.fail(str(result))  # whatever became of it, nobody has seen anything
+            process.fail(str(result))  # Whatever the outcome was, the client observed nothing.
         return True
 
-    # Quiet moments
+    # Quiescent points
 
     async def disturb(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
         loop = asyncio.get_running_loop()
@@ -139,19 +139,19 @@ class BankWorkload(TransactionsWorkload):
             await disturbance.run(min(left, ROUND_S))
             if until - loop.time() > ROUND_S / 2:
                 await self.stop()
-                report_progress(f"quiet moment: {await self._look_through(QUIET_S) or 'all is right'}")
+                report_progress(f"audit: {await self._look_through(QUIET_S) or 'passed'}")
                 self.start()
 
     async def _look_through(self, within_s: float) -> str:
-        """Audit what was done since the last time. Why that is not possible yet, or what is wrong."""
+        """Audits the transfers since the last audit. Returns the violations or the reason why no audit was possible, or else ""."""
         if left := await self._audit.unfinished(within_s):
             self._audits["not reached"] += 1
-            return f"not reached within {within_s:g} s, {left}"
+            return f"quiescence was not reached within {within_s:g} s: {left}"
         try:
             problems = await self._audit.check(self._transfers)
         except QuorateError as error:
             self._audits["not reached"] += 1
-            return f"not reached, {error.message}"
+            return f"the audit could not be completed: {error.message}"
         self._transfers.clear()
         self._audits["passed"] += not problems
         self._problems += problems
@@ -160,4 +160,4 @@ class BankWorkload(TransactionsWorkload):
     def verdicts(self) -> Sequence[Verdict]:
         places = ", ".join(books.name for books in self._books)
         facts: dict[str, int | float | str] = {"places": places, **{f"quiet moments {how}": count for how, count in self._audits.items()}}
-        return self._judged(f"every transfer between {places} is whole, and nothing is left prepared or locked.", facts)
+        return self._judged(f"every transfer between {places} was atomic, and nothing is left prepared or locked.", facts)

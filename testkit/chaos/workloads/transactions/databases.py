@@ -1,4 +1,4 @@
-"""Accounts that are rows of a database."""
+"""Accounts that are stored as rows in a SQL database."""
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
@@ -17,7 +17,7 @@ from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.dialect import Failure
 
 FORGOTTEN_MAX = 1_000
-"""Rows that one statement names."""
+"""The maximum number of receipts that one statement deletes."""
 
 
 class DatabaseAccounts(Accounts):
@@ -38,7 +38,7 @@ class DatabaseAccounts(Accounts):
             changed = await session.execute(text(change), {"amount": amount, "account": account})
             assert isinstance(changed, CursorResult), changed
             if not changed.rowcount:
-                raise Overdrawn(f"{account} has less than {-amount}")
+                raise Overdrawn(f"the balance of {account} is less than {-amount}")
             await session.execute(text("INSERT INTO receipt VALUES (:transfer)"), {"transfer": transfer})
 
     async def balances(self) -> dict[str, int]:
@@ -48,10 +48,10 @@ class DatabaseAccounts(Accounts):
 
 
 class DatabaseBooks(Books):
-    """In a new database of a server, because a database remembers the one coordinator that decides there."""
+    """A ledger in a newly created database. It must be new because a database remembers the one coordinator that it belongs to."""
 
     def __init__(self, name: str, server: str) -> None:
-        """`server`: the address of any of its databases."""
+        """Creates a ledger. `server` is the URL of any database on the server."""
         self.name = name
         self._server = make_url(server)
         self._url = self._server.set(database=f"quorate_chaos_{token_hex(4)}")
@@ -72,12 +72,14 @@ class DatabaseBooks(Books):
                 )
 
     async def drop(self) -> None:
-        """Remove the database, also from under applications that were killed and are connected still."""
+        """Drops the database, even if killed applications still have connections to it."""
         force = " WITH (FORCE)" if self._server.get_backend_name() == "postgresql" else ""
         try:
             await self._administer(self._server, f"DROP DATABASE {self._url.database}{force}")
-        except QuorateError as error:  # it holds a prepared branch, say, which somebody may want to look at
-            structlog.get_logger().warning("a database of the run is left behind", database=self._url.database, reason=error.message)
+        except QuorateError as error:  # For example, the database may hold a prepared branch that is worth inspecting.
+            structlog.get_logger().warning(
+                "failed to drop a database created by the run", database=self._url.database, reason=error.message
+            )
 
     async def _administer(self, url: URL, statement: str) -> None:
         server = SqlDatabase(self.name, url)

@@ -1,4 +1,4 @@
-"""Faults of what takes part beside the nodes: applications, workers and databases are killed and paused, as the seed says."""
+"""Kills and pauses the processes other than nodes (applications, workers and databases), as determined by the seed."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -12,13 +12,13 @@ if TYPE_CHECKING:
     from quorate.testkit.databases.servers import Server
 
 FOR_S = (0.2, 3.0)
-"""How long one lasts: shorter than a transaction's timeout, and longer."""
+"""The range of a fault's duration. It includes values both shorter and longer than a transaction's timeout."""
 PAUSE_S = (0.2, 2.0)
-"""Between two."""
+"""The range of the pause between two faults."""
 
 
 class Disturbance:
-    """One fault at a time, beside those of the nodes."""
+    """Injects one fault at a time, in addition to the faults on the nodes."""
 
     def __init__(
         self,
@@ -28,7 +28,7 @@ class Disturbance:
         now_ms: Callable[[], float],
         report_progress: Callable[[str], None],
     ) -> None:
-        """`servers`: those that the run has started, by the names of their databases."""
+        """Creates a nemesis. `servers` holds the database servers that the run started, keyed by database name."""
         self._applications = applications
         self._servers = servers
         self._rng = rng
@@ -37,7 +37,7 @@ class Disturbance:
         self.bands: list[FaultBand] = []
 
     async def run(self, duration_s: float) -> None:
-        """When it returns, or is cancelled, everything runs again."""
+        """Injects faults for `duration_s`. When this method returns or is cancelled, all processes are running again."""
         loop, rng = asyncio.get_running_loop(), self._rng
         until = loop.time() + duration_s
         while True:

@@ -1,4 +1,4 @@
-"""Accounts and lists that are keys of a group."""
+"""Accounts and lists that are stored as keys in a group."""
 
 import asyncio
 from collections.abc import Collection
@@ -12,7 +12,7 @@ from quorate.transactions.client.keys import GroupKeys, Keys
 WRITE_S = 2.0
 """The timeout of a plain write to an account."""
 LOCKED_TRIES, LOCKED_PAUSE_S = 10, 0.2
-"""An account counts as locked if this many consecutive writes are refused because of a lock."""
+"""An account counts as locked if this many consecutive writes are rejected because of a lock."""
 
 
 def account_key(prefix: str, account: str) -> str:
@@ -34,7 +34,7 @@ class GroupAccounts(Accounts):
         assert item is not None, key
         balance = int(item.value) + amount
         if balance < 0:
-            raise Overdrawn(f"{account} has less than {-amount}")
+            raise Overdrawn(f"the balance of {account} is less than {-amount}")
         await self._keys.put(key, str(balance))
         await self._keys.put(receipt_key(self._prefix, transfer), "")
 
@@ -45,14 +45,14 @@ class GroupAccounts(Accounts):
 
 
 class GroupLists:
-    """Of numbers. Used inside `async with tx.begin()`."""
+    """Accesses lists of numbers inside a global transaction."""
 
     def __init__(self, keys: Keys, prefix: str) -> None:
         self._keys = keys
         self._prefix = prefix
 
     async def take_step(self, name: str, number: int | None) -> list[int]:
-        """What the list holds; `number` is then appended to it."""
+        """Returns the current contents of a list, and then appends `number` to it unless it is None."""
         key = f"{self._prefix}list/{name}"
         item = await self._keys.get(key)
         text = item.text if item is not None else ""
@@ -95,7 +95,7 @@ class GroupBooks(Books):
         return ""
 
     async def _lock_on(self, account: str, balance: str) -> str:
-        """Probe for a lock with a compare-and-swap. A put that got no answer could still be applied later and undo a transfer."""
+        """Probes for a lock with a compare-and-swap. A put without a response could still be applied later and undo a transfer."""
         swap = commands.encode(commands.compare_and_swap(account_key(self._prefix, account), balance, balance))
         for _ in range(LOCKED_TRIES):
             refusal = decoding.error_of(await self._client.propose(swap, timeout=WRITE_S))
@@ -106,4 +106,4 @@ class GroupBooks(Books):
         return refusal.message
 
     async def close(self) -> None:
-        """The client belongs to the run."""
+        """Does nothing, because the run owns the client."""

@@ -1,7 +1,6 @@
-"""The workload `transactions-lists`: transactions append numbers to lists in several groups of the cluster, and read them.
+"""The `transactions-lists` workload, in which transactions read and append to lists in several groups of the cluster.
 
-Each list tells the order of what was appended to it, so from what was read `quorate verify` finds out whether one order of all transactions
-explains everything: strict serializability.
+Each list reveals the order of its appends. From the reads, `quorate verify` determines whether the history is strictly serializable.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,18 +18,18 @@ from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorde
 from quorate.testkit.checkers.verdict import Verdict
 
 LIST_COUNT = 12
-"""In each group at one time: few enough that transactions meet, and enough that most do not."""
+"""The number of active lists per group. It is small enough for transactions to conflict and large enough that most do not."""
 STEPS_OF_A_LIST = 1_200
-"""After so many steps of transactions there are new lists: each append writes a whole one, which must not grow for ever."""
+"""The number of transaction steps after which new lists are used. Each append rewrites a whole list, so lists must not grow forever."""
 STEPS_MAX = 3
 PLACES = [(group, name) for group in GROUPS for name in range(LIST_COUNT)]
 
 Step = tuple[str, str, int | None]
-"""A group, a list, and the number that is appended; None to read it."""
+"""A group, a list, and the number to append, or None for a read."""
 
 
 class ListsWorkload(TransactionsWorkload):
-    """See the top of this module."""
+    """Runs list-append transactions across groups."""
 
     models = ("list-append",)
 
@@ -51,7 +50,7 @@ class ListsWorkload(TransactionsWorkload):
         return True
 
     async def _run(self, application: ApplicationProcess, process: RecordedProcess, steps: Sequence[Step]) -> Outcome:
-        """One transaction, recorded."""
+        """Runs and records one transaction."""
         told = [("r" if number is None else "append", f"{group}/{name}", number) for group, name, number in steps]
         process.invoke("txn", None, tuple(told))
         is_write = any(number is not None for _, _, number in steps)
@@ -67,7 +66,7 @@ class ListsWorkload(TransactionsWorkload):
         return outcome
 
     async def _look_through(self, within_s: float) -> str:
-        """Read every list: an append that was acknowledged and lost shows at the latest now."""
+        """Reads every list, which reveals any acknowledged append that was lost."""
         application, process = self._applications[0], self._recorder.client()
         await application.wait_ready()
         for age in range(self._step_count // STEPS_OF_A_LIST + 1):

@@ -1,4 +1,4 @@
-"""An application process as the run sees it: asked for transactions, killed, paused and started again."""
+"""The run's handle for an application process, used to request transactions and to kill, pause and restart the process."""
 
 import asyncio
 import json
@@ -19,15 +19,15 @@ LOG_TAIL = 500
 
 class Reply(NamedTuple):
     outcome: str
-    """Of the transaction, as quorate.transactions.Outcome has it."""
+    """The outcome of the transaction, as a value of `quorate.transactions.Outcome`."""
     result: object
 
 
 class ApplicationProcess:
-    """One after another under the same name."""
+    """A named application process that can be restarted."""
 
     def __init__(self, name: str, program: str, bank: Bank, log: Path | None) -> None:
-        """`program`: the module that is run. `log`: gets what it writes on its standard error."""
+        """Creates a handle. `program` is the module to run, and `log` is the file that receives its standard error."""
         self.name = name
         self.is_ready = asyncio.Event()
         self._program = program
@@ -43,7 +43,7 @@ class ApplicationProcess:
         return f"<ApplicationProcess {self.name} {'ready' if self.is_ready.is_set() else 'not ready'}>"
 
     async def start(self) -> None:
-        """It is ready some time later."""
+        """Starts the process without waiting for it to become ready."""
         assert self._process is None, self
         with (self._log or Path("/dev/null")).open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
@@ -54,14 +54,15 @@ class ApplicationProcess:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,
                 limit=LINE_BYTES_MAX,
-                start_new_session=True,  # Ctrl-C goes to the run, which ends its processes in order
+                start_new_session=True,  # Ctrl-C goes only to the run, which then stops its processes in an orderly way.
             )
         self._send(self._bank.to_json())
         self._reading = asyncio.create_task(self._read(self._process))
-        self._is_expected_to_end = False  # not before: `check` would take the end of the last process for that of this one
+        # This must come last, or `check` would mistake the exit of the previous process for an exit of this one.
+        self._is_expected_to_end = False
 
     async def wait_ready(self) -> None:
-        """Unavailable if it ends instead, or takes too long."""
+        """Waits until the process is ready. Raises Unavailable if it exits or the wait times out."""
         assert self._reading is not None, self
         ready = asyncio.create_task(self.is_ready.wait())
         await asyncio.wait([ready, self._reading], timeout=START_S_MAX, return_when=asyncio.FIRST_COMPLETED)
@@ -71,7 +72,7 @@ class ApplicationProcess:
             raise Unavailable(f"application {self.name} was not ready within {START_S_MAX:g} s")
 
     async def ask(self, function: str, arguments: Sequence[object], *, timeout: float, patience: float) -> Reply | None:
-        """None if it was killed before it answered, or does not answer within `patience` seconds."""
+        """Sends a request. Returns None if the process is killed before it replies or does not reply within `reply_timeout` seconds."""
         id = next(self._ids)
         reply: asyncio.Future[Reply | None] = asyncio.get_running_loop().create_future()
         self._asked[id] = reply
@@ -85,7 +86,7 @@ class ApplicationProcess:
             del self._asked[id]
 
     async def kill(self) -> None:
-        """kill -9."""
+        """Kills the process with SIGKILL and waits for it to exit."""
         if self._process is None:
             return
         self._is_expected_to_end = True
@@ -104,10 +105,10 @@ class ApplicationProcess:
         self._signal(signal.SIGCONT)
 
     def check(self) -> None:
-        """Unavailable if it ended by itself."""
+        """Raises Unavailable if the process exited unexpectedly."""
         if self._reading is not None and self._reading.done() and not self._is_expected_to_end:
             said = self._log.read_text("utf-8", "replace")[-LOG_TAIL:].strip() if self._log is not None else ""
-            raise Unavailable(f"application {self.name} ended by itself{f': {said}' if said else ''}")
+            raise Unavailable(f"application {self.name} exited unexpectedly{f': {said}' if said else ''}")
 
     def _signal(self, number: signal.Signals) -> None:
         if self._process is not None and self._process.returncode is None:
@@ -121,7 +122,7 @@ class ApplicationProcess:
         assert process.stdout is not None, process
         while line := await process.stdout.readline():
             if not line.endswith(b"\n"):
-                break  # killed in the middle of it
+                break  # The process was killed in the middle of the line.
             id, outcome, result = json.loads(line)
             if id == 0:
                 self.is_ready.set()

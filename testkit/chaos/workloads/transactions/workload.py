@@ -1,8 +1,7 @@
-"""Workloads whose clients have application processes do transactions: what the bank and the lists have in common.
+"""The base class of the bank and list workloads, whose clients ask application processes to run transactions.
 
-The rules:
-- Who asks is never killed, who does it is: so the history knows of every transaction before it begins.
-- In the end every transaction has to be finished everywhere, and all nodes have to hold the same.
+- Only the applications are killed, never the clients, so every transaction is in the history before it begins.
+- At the end, every transaction must have finished at every participant, and all nodes must have the same state.
 """
 
 import asyncio
@@ -37,27 +36,27 @@ if TYPE_CHECKING:
 SECOND_GROUP = "savings"
 GROUPS = [DEFAULT_GROUP, SECOND_GROUP]
 APPLICATION_COUNT = 3
-"""That do transactions. One more is a worker: it only finishes what these have left."""
+"""The number of applications that run transactions. One more process is a worker that only finishes abandoned transactions."""
 PATIENCE_S = 45.0
-"""For an application's answer, beyond the transaction's timeout: it asks for the decision, and carries it out."""
+"""The time allowed for an application's reply beyond the transaction's timeout, in which it obtains and applies the decision."""
 IDLE_S = 0.05
-"""While no application is ready."""
+"""How long a client sleeps when no application is ready."""
 PREFIX = "chaos/"
 MODEL = "transactions"
 
 
 class TransactionsWorkload(ClientTasks):
-    """See the top of this module."""
+    """A workload whose clients ask application processes to run transactions."""
 
-    acknowledged_min = 200  # each is a transaction over several places
-    patience_s = None  # every request has a limit of its own: PATIENCE_S
+    acknowledged_min = 200  # Each operation is a transaction across several participants.
+    patience_s = None  # Every request has its own timeout, REPLY_GRACE_S.
     settings: ClassVar[Settings] = {"groups": {SECOND_GROUP: {}}}
     scenario = str(Path(__file__).with_name("transactions.yaml"))
     program: ClassVar[str] = "quorate.testkit.chaos.workloads.transactions.application"
     """The module that application processes run."""
 
     finished_within_s: ClassVar[float] = 90.0
-    """In the end, for every branch: a database that was away is tried again after half a minute at the latest."""
+    """The time allowed at the end for all branches to finish. An unavailable database is retried at least every 30 seconds."""
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
@@ -65,7 +64,7 @@ class TransactionsWorkload(ClientTasks):
         self._prefix = f"{PREFIX}{secrets.token_hex(4)}/"
         self._running = AsyncExitStack()
         self._servers: dict[str, Server] = {}
-        """Those that the run has started, by the names of their databases."""
+        """The database servers that the run started, keyed by database name."""
         self._books: list[Books] = []
         self._applications: list[ApplicationProcess] = []
         self._audit: Audit
@@ -75,21 +74,24 @@ class TransactionsWorkload(ClientTasks):
         self._problems: list[str] = []
         self._final: asyncio.Task[None] | None = None
         self._is_complete = False
-        """The final look came to a result."""
+        """True once the final audit has produced a result."""
 
     @abstractmethod
     async def _open(self, running: AsyncExitStack) -> Bank:
-        """Make what the applications work with, and fill `_books`."""
+        """Creates the resources that the applications use, and fills `_ledgers`."""
 
     @abstractmethod
     async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
-        """One transaction, recorded. False if it stays open in the history."""
+        """Runs and records one transaction. Returns False if its operation stays open in the history."""
 
     @abstractmethod
     async def _look_through(self, within_s: float) -> str:
-        """Once every transaction has ended: what is wrong, added to `_problems`, or why that cannot be found out."""
+        """Audits the data once all transactions have ended, and adds violations to `_problems`.
 
-    # Life
+        Returns the violations or the reason why no audit was possible, or an empty string if the audit passed.
+        """
+
+    # Lifecycle
 
     async def __aenter__(self) -> "TransactionsWorkload":
         async with AsyncExitStack() as running:
@@ -125,7 +127,7 @@ class TransactionsWorkload(ClientTasks):
         super().check()
 
     async def _ask_often(self, rng: Random) -> None:
-        """One client."""
+        """Runs the request loop of one client."""
         process = self._recorder.client()
         async for _ in self.turns(rng):
             ready = [each for each in self._applications[:APPLICATION_COUNT] if each.is_ready.is_set()]
@@ -147,7 +149,7 @@ class TransactionsWorkload(ClientTasks):
                 case errors.Outcome.ROLLED_BACK | errors.Outcome.ROLLING_BACK:
                     outcome = Outcome.FAILED
                 case errors.Outcome.MIXED:
-                    self._problems.append(f"a participant did otherwise than decided: {reply.result}")
+                    self._problems.append(f"a participant did not follow the decision (heuristic outcome): {reply.result}")
         self.meter.add(called_ns, self._clock.now_ns(), outcome, is_write=is_write)
         return outcome, reply.result if reply is not None else None
 
@@ -165,17 +167,17 @@ class TransactionsWorkload(ClientTasks):
     def bands(self) -> Sequence[FaultBand]:
         return [band for disturbance in self._disturbances for band in disturbance.bands]
 
-    # The end
+    # Final audit
 
     async def read_back(self, name: str, timeout_s: float) -> None:
-        """One look at everything at every node serves all of them."""
+        """Runs the final audit. It covers all nodes, so the calls for the individual nodes share one audit."""
         if self._final is None:
             self._final = asyncio.create_task(self._look_through_finally())
         await self._final
 
     async def _look_through_finally(self) -> None:
         if left := await self._audit.unfinished(self.finished_within_s):
-            self._problems.append(f"not finished {self.finished_within_s:g} s after the last request: {left}")
+            self._problems.append(f"transactions were still unfinished {self.finished_within_s:g} s after the last request: {left}")
         elif said := await self._look_through(self.finished_within_s):
             if not self._problems:
                 raise Unavailable(said)
@@ -189,5 +191,5 @@ class TransactionsWorkload(ClientTasks):
             more = f" (and {len(self._problems) - 1} more)" if len(self._problems) > 1 else ""
             return (Verdict(MODEL, Answer.INVALID, f"{self._problems[0]}{more}.", findings, facts),)
         if not self._is_complete:
-            return (Verdict(MODEL, Answer.UNKNOWN, "what the transactions have left was not looked through at the end.", facts=facts),)
+            return (Verdict(MODEL, Answer.UNKNOWN, "the final audit of the transactions did not complete.", facts=facts),)
         return (Verdict(MODEL, Answer.VALID, what_is_right, facts=facts),)
