@@ -128,7 +128,7 @@ class Place:
     @property
     def _shown(self) -> str:
         if isinstance(self._node, yaml.MappingNode):
-            return "fields"
+            return "a mapping"
         return "a list" if isinstance(self._node, yaml.SequenceNode) else repr(self._node.value)[:80]
 
 

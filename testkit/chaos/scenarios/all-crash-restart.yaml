@@ -1,5 +1,5 @@
 name: all-crash-restart
-doc: The power fails everywhere at once, in the middle of writing, and comes back. What was acknowledged is there.
+doc: All nodes lose power in the middle of writing and then restart. Every acknowledged write must survive.
 duration: 20s
 schedule:
   - {at: 2s, for: 1s, fault: kill all}

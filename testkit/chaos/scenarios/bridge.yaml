@@ -1,5 +1,5 @@
 name: bridge
-doc: Two halves that meet in one node alone, which sees a majority of either side. The leader stands in one half; terms must not run away.
+doc: Two halves are connected only through one node, which forms a majority with either half. The leader is in one half, and terms must not keep increasing.
 duration: 20s
 cluster: {nodes: 5}
 schedule:

@@ -1,5 +1,5 @@
 name: clock-jumps
-doc: Clocks jump ahead and back and run at the wrong speed; leases must not outlive what they promise.
+doc: Clocks jump forward and backward and run at the wrong speed. Leases must remain safe.
 duration: 22s
 load: {lease_reads: 40%}
 schedule:

@@ -1,5 +1,5 @@
 name: control-log-shipping
-doc: Must fail. Log shipping acknowledges what no other node has; its primary is cut off, and a replica is promoted by hand.
+doc: Must fail. Log shipping acknowledges unreplicated writes. Its primary is isolated, and a replica is promoted manually.
 engine: logship
 duration: 6s
 schedule:

@@ -1,5 +1,5 @@
 name: control-lying-disks
-doc: Must fail. Every disk says that it has synced and has not, and then the power fails everywhere; acknowledged writes are gone.
+doc: Must fail. Every disk acknowledges fsync without syncing, and then all nodes lose power. Acknowledged writes are lost.
 duration: 8s
 schedule:
   - {at: 0s, for: 8s, fault: lying-disk all}

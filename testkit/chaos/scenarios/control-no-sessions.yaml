@@ -1,5 +1,5 @@
 name: control-no-sessions
-doc: Must fail. Clients send again what was uncertain, as a new command and without a session; some of it takes effect twice.
+doc: Must fail. Clients without sessions retry uncertain writes as new commands, so some writes take effect twice.
 duration: 9s
 load: {exactly_once: false}
 schedule:

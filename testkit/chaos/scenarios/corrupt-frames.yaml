@@ -1,5 +1,5 @@
 name: corrupt-frames
-doc: Bytes are changed in payloads, which their checksums show, and in headers, where the reader loses its place.
+doc: Bytes are corrupted in payloads, where checksums detect them, and in headers, where the reader loses the frame boundary.
 duration: 20s
 schedule:
   - {at: 0s, for: 6s, fault: corrupt 1%}

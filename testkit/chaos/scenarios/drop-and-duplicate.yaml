@@ -1,5 +1,5 @@
 name: drop-and-duplicate
-doc: Frames are lost and doubled, both ways.
+doc: Frames are dropped and duplicated in both directions.
 duration: 20s
 schedule:
   - {at: 0s, for: 6s, fault: drop 5% + duplicate 5%}

@@ -1,5 +1,5 @@
 name: everything
-doc: A mix of all faults that three nodes survive, chosen by the seed, one or two at a time.
+doc: The seed chooses from all faults that three nodes can survive, one or two at a time.
 duration: 30s
 random:
   every: 1s..4s

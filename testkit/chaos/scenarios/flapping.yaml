@@ -1,5 +1,5 @@
 name: flapping
-doc: The leader's links go down and come back several times a second, so that every election and every stream is cut short.
+doc: The leader's links go down and come back up several times a second, which interrupts every election and every stream.
 duration: 20s
 schedule:
   - {at: 0s, for: 5s, fault: "flapping 150ms --link leader>*"}

@@ -1,5 +1,5 @@
 name: full-disk
-doc: A follower's disk is full, then the leader's. A node that cannot write stops and says so; nothing is acknowledged that it did not keep.
+doc: A follower's disk fills up, then the leader's. A node that cannot write must stop and report it, and must not acknowledge unsaved data.
 duration: 20s
 schedule:
   - {at: 0s, for: 4s, fault: full-disk one-follower}

@@ -1,5 +1,5 @@
 name: jitter-and-reorder
-doc: Every frame is late by another time, and many overtake others.
+doc: Every frame is delayed by a random time, and many frames are reordered.
 duration: 20s
 schedule:
   - {at: 0s, for: 6s, fault: jitter 10ms±10ms + reorder 20% 30ms}

@@ -1,5 +1,5 @@
 name: majorities-ring
-doc: Every node sees a majority, and no two see the same one. Whoever leads, leads by a majority that others do not see.
+doc: Every node can reach a majority, but no two nodes reach the same one. Any leader depends on a majority that the others do not see.
 duration: 20s
 cluster: {nodes: 5}
 schedule:

@@ -1,5 +1,5 @@
 name: majority-partition
-doc: Three parts of which none is a majority. Nobody may answer; when they meet again, somebody must.
+doc: The cluster is split into three or more parts, none of which is a majority. No node may serve requests until the partition heals, and then service must resume.
 duration: 20s
 cluster: {nodes: 5}
 schedule:

@@ -1,5 +1,5 @@
 name: membership-churn
-doc: Members are taken out and brought back under load, the leader among them, and the leadership is handed over.
+doc: Members, including the leader, are removed and added back under load, and leadership is transferred.
 duration: 24s
 cluster: {nodes: 5}
 schedule:

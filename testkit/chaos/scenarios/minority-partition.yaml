@@ -1,5 +1,5 @@
 name: minority-partition
-doc: The leader is in a minority. It must not answer; the others elect another and go on.
+doc: The leader is partitioned into a minority. It must stop serving requests, and the majority must elect a new leader and continue.
 duration: 20s
 cluster: {nodes: 5}
 schedule:

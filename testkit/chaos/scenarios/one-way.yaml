@@ -1,5 +1,5 @@
 name: one-way
-doc: The leader is heard and hears nothing; then it hears and is not heard; then a follower.
+doc: The leader can send but not receive, and then it can receive but not send. The same then happens to a follower's link with the leader.
 duration: 24s
 schedule:
   - {at: 0s, for: 4s, fault: one-way follower / leader}

@@ -1,5 +1,5 @@
 name: rolling-pause
-doc: One node after another stands still for longer than an election takes, and then goes on as if nothing had happened.
+doc: Each node in turn is paused for longer than an election takes, and then resumes unaware of the pause.
 duration: 20s
 schedule:
   - {at: 0s, for: 2.5s, fault: pause n1}

@@ -1,5 +1,5 @@
 name: slow-disk
-doc: Every fsync of the leader is slow, then every fsync of a follower, then the leader's disk stalls.
+doc: Every fsync is slow on the leader, then on a follower. Finally, the leader's disk stalls.
 duration: 22s
 schedule:
   - {at: 0s, for: 5s, fault: slow-disk leader 100ms}

@@ -1,5 +1,5 @@
 name: snapshot-catch-up
-doc: A follower is down, or loses its disk, while the others throw away the log that it would need. It must catch up by a snapshot.
+doc: A follower is down or loses its disk while the others discard the log entries that it needs. It must catch up from a snapshot.
 duration: 24s
 cluster:
   settings: {log: {segment_mib: 1, snapshot_mib: 1, keep_mib: 0}}

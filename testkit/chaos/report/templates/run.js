@@ -1,5 +1,5 @@
 
-// The moment of the square of links, which a line in the drawing of the run shows too.
+// Controls the time shown by the reachability matrix, which a line in the overview also marks.
 {
   const square = document.getElementById("reachability");
   const { times, links, roles } = JSON.parse(square.dataset.moments);
@@ -13,7 +13,7 @@
 
   const written = (ms) => (ms >= 1000 ? `${(ms / 1000).toLocaleString("en", { maximumFractionDigits: 3 })} s` : `${ms} ms`);
 
-  // The last place in a sorted list whose value is not later; -1 before the first.
+  // Returns the last index in a sorted list whose value is not after the given time, or -1.
   function last(list, ms) {
     let low = 0, high = list.length;
     while (low < high) {

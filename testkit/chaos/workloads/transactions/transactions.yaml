@@ -1,5 +1,5 @@
 name: transactions
-doc: Nodes are killed and paused, one or two at a time, while transactions go over databases and groups.
+doc: Nodes are killed and paused, one or two at a time, while transactions span databases and groups.
 duration: 40s
 load: {clients: 12, rate: 300, timeout: 3s}
 random:
