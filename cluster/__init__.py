@@ -1,1 +1,1 @@
-"""The runtime: nodes, their storage and connections, the key-value service, and its client."""
+"""The cluster runtime: nodes, storage, networking, the key-value service and the client."""

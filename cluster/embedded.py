@@ -1,7 +1,7 @@
-"""A node inside a program: a cluster of one member in this process and its running event loop, and the client that speaks to it.
+"""An embedded node: a single-member cluster that runs in the program's own process and event loop, together with its client.
 
-The rule: nothing listens, and nothing that belongs to the process is changed: no signal handler, no setting of the interpreter, no logging.
-Client and node speak over a pair of connected sockets, so what a client can do with a cluster it can do here.
+The node does not listen on any port. It also leaves process-wide state unchanged, including signal handlers, interpreter settings and
+logging. The client and the node communicate over a socket pair, so the client has the same features as with a real cluster.
 """
 
 import asyncio
@@ -41,29 +41,43 @@ from quorate.protocols.core import Configuration, Core, Idling, Recovered
 from quorate.protocols.raft import RaftOptions, raft
 
 NAME = "embedded"
-"""Of the cluster and of its node. Data directories carry it: it never changes."""
+"""The name of the cluster and of its node. It is stored in data directories and must never change."""
 PLACE = f"{NAME}:1"
-"""Stands where configurations need addresses; nothing listens there."""
+"""A placeholder for the addresses that the configuration requires. Nothing listens on it."""
 LOG = LogConfig(segment_mib=4, snapshot_mib=8, keep_mib=0)
-"""Segments are reserved whole, and a program's own data is small. There are no followers to keep anything for."""
+"""Small log settings, because segments are preallocated and a program's own data is small. No entries are retained for followers."""
 
 TIMER_TICKS = 10
-"""A tenth of a second: there are no peers, so only leases and other deadlines wait for the timer."""
+"""The timer interval, which is a tenth of a second. There are no peers, so only leases and other deadlines depend on the timer."""
 T = TypeVar("T")
 
 
 def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_once: bool = True, quota_mib: int | None = None) -> Client:
-    """A node in this process, with its data in the directory `data`, and a client of it.
+    """Creates a client for a single-node cluster that runs inside this process.
 
-        async with embedded("./.quorate") as client:
+    Use the result in `async with`, or await it and call `close` when you are done. The node runs until the client is closed. The data
+    directory is created on the first start, and its contents survive restarts and crashes. Only one process can use the directory at a
+    time. In any other process, starting the client raises `DirectoryInUse`, which identifies the owning process.
+
+    Args:
+        data: The data directory. A leading `~` is expanded to the home directory, and a relative path is resolved against the working
+            directory. For a relative path, a warning is logged if the directory is not created next to the program's script, or if the
+            program already has data in another directory.
+        timeout: The default timeout of every operation, in seconds.
+        exactly_once: Whether writes use a session, which makes retries safe. See `connect`.
+        quota_mib: The storage quota in MiB, or 0 for no quota. By default, it is derived from the memory available to the process.
+
+    Returns:
+        A client whose node has not been started yet.
+
+    Raises:
+        BadRequest: An argument is invalid.
+
+    Example:
+        ```python
+        async with quorate.embedded("./.quorate") as client:
             await client.put("x", "1")
-
-    or `client = await embedded(...)` and `await client.close()`. The directory is made at the first start, and found as it was left at the
-    next, also after a crash. One process can have it at a time: DirectoryInUse names the one that has it. `timeout` and `exactly_once`
-    are as with `connect`. `quota_mib` is the storage quota in MiB: by default it is derived from the process's memory, and 0 turns it off.
-
-    A leading `~` in `data` is the home directory. A relative path starts at the working directory. A warning is logged if such a directory
-    is created anywhere but beside the program's script, or although the program has data in another directory.
+        ```
     """
     try:
         directory = data_path(data)
@@ -73,7 +87,7 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
 
 
 class EmbeddedClient(Client):
-    """Use `embedded` to make one. Its node runs from `start` to `close`."""
+    """The client that `embedded` returns. Its node runs from `start` until `close`."""
 
     def __init__(self, data: Path, *, timeout: float, exactly_once: bool, quota_mib: int | None = None) -> None:
         try:
@@ -87,10 +101,12 @@ class EmbeddedClient(Client):
         self._data = data
         self._node: Node | None = None
         self._running: asyncio.Task[None] | None = None
-        """The node's life; None before it, after it, and in a forked child."""
+        """The task that runs the node. It is None before the start, after the stop, and in a forked child."""
 
     async def start(self, *, timeout: float | None = None) -> Client:
-        """Open the data directory, which takes as long as there is data, and reach the node. A StorageError says why it cannot be used."""
+        """Starts the node and connects to it. The startup time grows with the amount of data. Raises StorageError if the directory cannot
+        be used.
+        """
         if self._network.is_closed:
             await self._stop_node()
             self._reopen_if_closed()
@@ -106,7 +122,7 @@ class EmbeddedClient(Client):
             if not hosts_or_ended.done():
                 hosts_or_ended.set_result(None)
 
-        # Not the caller's context: the node would keep what is in it for as long as it runs.
+        # Use an empty context. The node would keep the values in the caller's context alive for as long as it runs.
         context = Context()
         context.run(logs.use_application_logging)
         around = Environment(make_core=_make_core, has_ports=False, timer_ticks=TIMER_TICKS, on_hosting=tell)
@@ -123,26 +139,30 @@ class EmbeddedClient(Client):
             raise
 
     async def close(self) -> None:
-        """End the session, the connection and the node; then the directory is free for another process."""
+        """Closes the session and the connection, and stops the node. Another process can then use the data directory."""
         try:
             await super().close()
         finally:
             await self._stop_node()
 
     async def _run(self, node: Node) -> None:
-        """The node's life. Whatever ends it, the end of the event loop included, ends the client first, which would look for it again."""
+        """Runs the node. On any exit, including the shutdown of the event loop, the client is closed first so that it does not try to
+        reconnect.
+        """
         running = asyncio.create_task(node.run())
         try:
             await asyncio.wait([running])
         finally:
-            self._network.closed_because = "this client is closed, and its node has ended; begin anew"
+            self._network.closed_because = (
+                "this client is closed and its embedded node has stopped; reopen it with `await client` or `async with client`"
+            )
             self.abort()
             node.stop()
             await wait_until_ended(running)
         try:
             running.result()
         except ExceptionGroup as group:
-            # The node's task group wraps what ended it; the first cause is the one to tell.
+            # The node's task group wraps the error. Report the first cause.
             raise group.exceptions[0] from None
 
     async def _stop_node(self) -> None:
@@ -151,7 +171,7 @@ class EmbeddedClient(Client):
             self._node.stop()
             await wait_until_ended(running)
             if not running.cancelled():
-                running.exception()  # whoever waited for the node was told
+                running.exception()  # Any error has already been reported to the task that was waiting for the node.
 
     async def _connect_pair(self, make_protocol: Callable[[], Connection], _: Sequence[Address]) -> tuple[asyncio.Transport, Connection]:
         if self._node is None or self._running is None or self._running.done():
@@ -171,22 +191,24 @@ class EmbeddedClient(Client):
             self._running = None
             self._node.leave_to_parent()
             self._network.closed_because = (
-                "this client and its node began before fork(), and run in the parent process; "
-                "in the child, begin anew with another data directory"
+                "this client and its node were started before fork() and run in the parent process; in the child, call "
+                "embedded() again with a different data directory"
             )
 
 
 def _warn_of_relative_path(config: NodeConfig) -> None:
-    """Unlike a node, a program is not refused, because it may keep separate data in each working directory on purpose."""
+    """Warns about a suspicious relative path. A standalone node would refuse to start, but a program may intentionally keep separate data
+    in each working directory.
+    """
     main_file = getattr(sys.modules.get("__main__"), "__file__", None)
     script = Path(main_file).resolve() if main_file else None
     location = DataLocation(config, str(config.data), script)
-    # An interactive session, a notebook or `python -c` has no script, so the working directory is the only place that it belongs to.
+    # An interactive session, a notebook or `python -c` has no script, so the working directory is the only sensible location.
     is_at_home = script is None or script.parent == Path.cwd()
     warning, elsewhere = location_warning(config.data), location.data_elsewhere()
     if warning and (elsewhere or not is_at_home or has_data(config.data)):
         logs.application_logger().warning(
-            "check the data directory", what=f"{warning}; there is data in {elsewhere}" if elsewhere else warning
+            "check the data directory", what=f"{warning}; existing data was found in {elsewhere}" if elsewhere else warning
         )
     if not is_at_home:
         location.record()
@@ -208,10 +230,11 @@ def _configuration(data: Path, store: StoreConfig) -> NodeConfig:
 
 
 def _make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
-    """Raft that leads at once.
+    """Creates a Raft core that becomes the leader immediately.
 
-    After a restart a voter helps nobody to lead, itself included, until the lease is over that it may have promised to the leader before.
-    The only leader that there ever was is this node in an earlier life, which is over: so that time counts as passed."""
+    After a restart, a voter does not vote for any node, including itself, until the lease that it may have promised to the previous leader
+    has expired. Here the only possible previous leader is an earlier run of this node, which has exited, so the wait can be skipped.
+    """
     options = engines.options_of(config)
     assert isinstance(options, RaftOptions), options
     options = replace(options, storage=recovered.storage)

@@ -1,4 +1,4 @@
-"""What everything above the runtime builds on: a replicated log, local (Replica) or remote (Client)."""
+"""The replicated log interface that all higher layers build on. Replica implements it locally, and Client implements it remotely."""
 
 from collections.abc import AsyncIterator
 from enum import IntEnum
@@ -7,55 +7,93 @@ from typing import NamedTuple, Protocol
 from quorate.protocols.core import MembershipChange
 
 DEFAULT_GROUP = "default"
-"""The group that serves where no other is named, and that defines who belongs to the cluster. Its leader is "the leader"."""
+"""The group that is used when no other is named. It defines the cluster's membership, and its leader is the cluster's leader."""
 
 OWN_GROUP = "_"
-"""With it begin the names of groups that services bring; configurations cannot name such a group."""
+"""The name prefix of groups that belong to services. A configuration cannot declare a group with this prefix."""
 
 ACCESS_GROUP = "_access"
-"""Holds users and roles."""
+"""The group that stores users and roles."""
 
 BUILT_IN_GROUPS = (ACCESS_GROUP, "_topics", "_transactions")
-"""The groups of Quorate's own services. Other groups that begin with OWN_GROUP belong to services of other packages."""
+"""The groups of Quorate's built-in services. Other groups with the OWN_GROUP prefix belong to third-party services."""
 
 COMMANDS_VERSION = 2
-"""Names the replicated commands of this release: those of the key-value service, and the envelopes of replica/group_machine.py. A release
-that adds commands or groups, or changes what a command does, raises it together with PROTOCOL_VERSION (peers/hello.py). 0 stands for the
-releases without versions."""
+"""The version of this release's replicated commands, which are the key-value commands and the envelopes in replica/group_machine.py.
+
+A release that adds commands or groups, or changes the effect of a command, increments it together with PROTOCOL_VERSION (peers/hello.py).
+Version 0 represents the releases that predate versioning.
+"""
 
 OLDER_COMMANDS_VERSION = 1
 OLDER_OWN_GROUPS = ("_topics", "_transactions")
-"""What the release before this one knows: no log goes beyond it until the upgrade is finished (node/upgrade.py)."""
+"""The command version and the service groups of the previous release. No log uses newer ones until the upgrade is finished
+(node/upgrade.py).
+"""
 
 COMMAND_BYTES_MAX = 2 * 1_048_576
-"""The largest command: a value of the key-value service and everything around it, well below the wire's frame limit."""
+"""The maximum size of a command. It fits the largest key-value value with its envelope, and is well below the frame size limit."""
 
 
 class Consistency(IntEnum):
-    """What a read promises. The number goes on the wire."""
+    """The consistency level of a read."""
 
     LINEARIZABLE = 0
-    """Sees every write that was acknowledged before the read began. Any node answers, after a read barrier."""
+    """The read sees every write that was acknowledged before it started. Any node can serve it after passing a read barrier."""
     LEADER = 1
-    """The same, answered by the leader from its lease without asking the others; relies on bounded clock drift."""
+    """The leader serves the read under its lease without contacting the other nodes. The read is linearizable if clock drift is bounded."""
     LOCAL = 2
-    """Whatever the asked node has applied, with its revision; may be stale."""
+    """The queried node serves the read from its local state. The result may be stale, and includes that node's revision."""
 
 
 class Leadership(NamedTuple):
-    """Whether the node asked leads, and under which term."""
+    """The leadership state of a node in one term."""
 
     term: int
+    """The term."""
     is_leader: bool
+    """True if the node is the leader in this term. It is always false for a client."""
 
 
 class ReplicatedLog(Protocol):
-    """Commands in one order on every member. Timeouts are in seconds; errors are `QuorateError`s, `definite` or not."""
+    """A log that applies commands in the same order on every member. `Client` and `Replica` implement this protocol.
 
-    async def propose(self, command: bytes, *, timeout: float) -> bytes: ...
+    Failures raise a `QuorateError`. If its `definite` attribute is false, the operation may still take effect.
+    """
 
-    async def query(self, query: bytes, *, timeout: float, consistency: Consistency = Consistency.LINEARIZABLE) -> bytes: ...
+    async def propose(self, command: bytes, *, timeout: float) -> bytes:
+        """Proposes a command and waits until it is applied.
 
-    async def reconfigure(self, change: MembershipChange, *, timeout: float) -> None: ...
+        Args:
+            command: The encoded command.
+            timeout: The timeout in seconds.
 
-    def leadership(self) -> AsyncIterator[Leadership]: ...
+        Returns:
+            The result that the state machine returned.
+        """
+
+    async def query(self, query: bytes, *, timeout: float, consistency: Consistency = Consistency.LINEARIZABLE) -> bytes:
+        """Runs a read-only query on the state machine.
+
+        Args:
+            query: The encoded query.
+            timeout: The timeout in seconds.
+            consistency: The consistency level of the read.
+
+        Returns:
+            The result that the state machine returned.
+        """
+
+    async def reconfigure(self, change: MembershipChange, *, timeout: float) -> None:
+        """Makes one membership change and waits until it takes effect.
+
+        Args:
+            change: The membership change.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ChangeRefused: The change was rejected.
+        """
+
+    def leadership(self) -> AsyncIterator[Leadership]:
+        """Returns an asynchronous iterator that yields the current leadership state and then each change."""

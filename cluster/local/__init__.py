@@ -1,16 +1,10 @@
-"""A cluster of real node processes on this machine: used by `quorate up`, the process tests and the scripts.
+"""Runs a cluster of real node processes on this machine. It is used by `quorate up`, the process tests and the scripts.
 
-    with LocalCluster.create(tmp_path, settings={"timing": {"lease_ms": 200}}) as cluster:
-        cluster.start()
-        cluster.wait_ready()
-        cluster.kill(cluster.wait_leader())       # kill -9
-        ...                                       # connect(cluster.endpoints)
+`LocalCluster.create` chooses the node names, the ports and a cluster name, and writes them to `cluster.json`. `LocalCluster.open` loads an
+existing cluster. All calls block, so an asynchronous test should run the slow ones with `asyncio.to_thread`.
 
-`create` chooses names, ports and a cluster id, and writes cluster.json and one configuration file per node; `open` loads them again.
-Leaving the `with` block kills every node; the directory stays, for its logs, unless `destroy` is called. All calls block; an async test
-calls the slow ones through `asyncio.to_thread`.
-
-Names are imported on first use, because most commands only read cluster.json."""
+The names in this package are imported lazily, because most commands only read `cluster.json`.
+"""
 
 import lazy_loader
 

@@ -1,7 +1,8 @@
-"""LocalCluster: nodes as real processes on this machine, started, stopped, killed, paused and watched.
+"""LocalCluster, which starts, stops, kills, pauses and monitors nodes that run as real processes on this machine.
 
-Attached nodes (the default) end with this process, however it ends; detached ones (`quorate up --detach`) keep running and are found again
-through cluster.json."""
+Attached nodes (the default) exit when this process exits, for any reason. Detached nodes (`quorate up --detach`) keep running and can be
+found again through cluster.json.
+"""
 
 import secrets
 import shutil
@@ -47,24 +48,46 @@ from quorate.inputs.files import expand_path
 from quorate.inputs.values import merged
 
 READY_S = 30.0
-"""Three Python processes on a busy machine with two cores, and a log to read."""
+"""The default readiness timeout. It allows three Python processes to start and replay their logs on a busy two-core machine."""
 STOP_S = 15.0
-"""For a leadership transfer, a flush and the end of the process; after that it is killed."""
+"""The time that a node has to transfer leadership, flush and exit before it is killed."""
 KILL_S = 5.0
-"""The kernel ends a killed process at once, unless a disk holds it."""
+"""The time to wait for a killed process. It normally exits immediately, unless it is blocked on disk I/O."""
 POLL_S = 0.05
-"""Between two status requests to nodes that are not ready yet."""
+"""The interval between status requests to nodes that are not ready yet."""
 PAUSE_POLL_S = 0.001
-"""A stop takes effect within a scheduler tick."""
+"""The interval for checking whether a process has paused. SIGSTOP takes effect within a scheduler tick."""
 SILENT_S = 10.0
-"""A node that does not answer for so long hangs, even on a busy machine."""
+"""A node that does not respond for this long is considered hung, even on a busy machine."""
 LOG_TAIL_LINES = 5
-"""Of a node that does not start, shown in the error."""
+"""The number of log lines to include in the error when a node fails to start."""
 
 
 class LocalCluster:
-    """Real nodes in one directory. Names are n1, n2, ...; methods without a name mean every node, and those that start nodes every one that
-    was not taken out of the cluster."""
+    """A cluster of real node processes on this machine, with all of its files in one directory.
+
+    Use `create` or `open` to get an instance. The nodes are named `n1`, `n2` and so on. Methods that take `*names` apply to all nodes if no
+    name is given, except that nodes that were removed from the cluster are started only when they are named. An unknown name raises
+    `LocalError`. All methods block.
+
+    Exiting a `with` block kills every node. The directory, including the logs, is kept unless you call `destroy`.
+
+    Args:
+        directory: The cluster's directory.
+        attached: Whether the nodes exit when this process exits. Detached nodes keep running.
+        command: A function that returns the command line for a node, given the path of its configuration file. By default, nodes run
+            `quorate node` with the current Python interpreter.
+
+    Example:
+        ```python
+        with LocalCluster.create(tmp_path, settings={"timing": {"lease_ms": 200}}) as cluster:
+            cluster.start()
+            cluster.wait_ready()
+            old_leader = cluster.wait_leader()
+            cluster.kill(old_leader)
+            cluster.wait_leader(other_than=old_leader)
+        ```
+    """
 
     def __init__(self, directory: Directory, *, attached: bool, command: Callable[[Path], list[str]] | None = None) -> None:
         self._directory = directory
@@ -73,7 +96,7 @@ class LocalCluster:
         self.proxy = LocalProxy(directory, attached=attached)
         self.endings = Endings(directory.log_path)
         self._wanted: set[str] = set()
-        """Started here, and neither stopped nor killed here: if one of these does not run, it has failed."""
+        """The nodes that this object started and has not stopped or killed. If one of them is not running, it has failed."""
         self._command = command or (lambda config: node_command(config, attached=attached))
         self._ends_with_block = True
         call_in_forked_child(self)
@@ -90,11 +113,27 @@ class LocalCluster:
         command: Callable[[Path], list[str]] | None = None,
         proxied: bool = False,
     ) -> "LocalCluster":
-        """A new cluster; nothing runs yet. `settings` go to every node, nested as in its configuration file, for instance
-        {"timing": {"lease_ms": 200}, "faults": {"files": True}}. `command` gives what runs a configuration file, if not quorate.
-        `proxied`: a fault proxy stands between all nodes."""
+        """Creates the files of a new cluster and reserves its ports. No node is started.
+
+        Args:
+            directory: The directory for the cluster's files. It is created if necessary.
+            nodes: The number of nodes, from 1 to 15.
+            engine: The name of the consensus engine.
+            settings: Settings for every node, nested as in the configuration file. An example is `{"timing": {"lease_ms": 200}, "faults":
+                {"files": True}}`.
+            attached: Whether the nodes exit when this process exits. Detached nodes keep running.
+            command: A function that returns the command line for a node, given the path of its configuration file. By default, nodes run
+                `quorate node` with the current Python interpreter.
+            proxied: Whether all traffic between the nodes goes through a fault proxy.
+
+        Returns:
+            The new cluster.
+
+        Raises:
+            LocalError: `nodes` is out of range, or the directory is unusable or already contains a cluster.
+        """
         if not 1 <= nodes <= NODES_MAX:
-            raise LocalError(f"a local cluster has 1 to {NODES_MAX} nodes, not {nodes}")
+            raise LocalError(f"nodes must be from 1 to {NODES_MAX} for a local cluster, got {nodes}")
         place = Directory(expand_path(directory, marker="cluster.json"))
 
         def make() -> ClusterRecord:
@@ -108,91 +147,127 @@ class LocalCluster:
 
     @classmethod
     def open(cls, directory: Path | str, *, attached: bool = True, command: Callable[[Path], list[str]] | None = None) -> "LocalCluster":
-        """The cluster that a directory holds, running or not; NoLocalCluster if there is none."""
+        """Opens an existing cluster, whether or not it is running.
+
+        Args:
+            directory: The directory that contains `cluster.json`.
+            attached: Whether the nodes that this object starts exit when this process exits.
+            command: A function that returns the command line for a node. See `create`.
+
+        Returns:
+            The cluster.
+
+        Raises:
+            NoLocalCluster: The directory does not contain a cluster.
+        """
         place = Directory(expand_path(directory, marker="cluster.json"))
         place.read()
         return cls(place, attached=attached, command=command)
 
     def _on_forked(self) -> None:
-        """In a forked child: leaving the `with` block there must not end the nodes, which belong to the parent."""
+        """Detaches from the nodes in a forked child. They belong to the parent, so exiting the `with` block in the child must not kill
+        them.
+        """
         self._ends_with_block = False
         self.proxy.leave_to_parent()
         for child in self._children.values():
             leave_to_parent(child)
         self._children.clear()
 
-    # -- properties
+    # Properties
 
     @property
     def directory(self) -> Directory:
+        """The cluster's directory. Its `path` attribute is the absolute path."""
         return self._directory
 
     @property
     def record(self) -> ClusterRecord:
-        """cluster.json as it is now."""
+        """The current contents of `cluster.json`. Its `nodes` attribute maps each node name to a `NodeRecord`."""
         return self._directory.read()
 
     @property
     def names(self) -> tuple[str, ...]:
+        """The names of all nodes, including any that were removed from the cluster."""
         return tuple(self.record.nodes)
 
     @property
     def endpoints(self) -> str:
-        """The client addresses of all nodes that were not taken out, as `connect` takes them."""
+        """The client addresses of all nodes that have not been removed, in the format that `connect` accepts."""
         return ",".join(node.client for node in self.record.remaining.values())
 
     @property
     def credentials(self) -> Credentials:
-        """With all rights, as `connect` takes them."""
+        """The administrator's credentials, to pass to `connect`. They are empty if the cluster does not use TLS."""
         return self.record.credentials
 
     def client_address(self, name: str) -> str:
+        """Returns the client address of the node `name`, as `host:port`."""
         return self._node(name).client
 
     def http_address(self, name: str) -> str:
+        """Returns the HTTP address of the node `name`, as `host:port`."""
         return self._node(name).http
 
     def data_path(self, name: str) -> Path:
+        """Returns the path of the data directory of the node `name`."""
         return self._directory.data_path(name)
 
     def log_path(self, name: str) -> Path:
+        """Returns the path of the log file of the node `name`."""
         return self._directory.log_path(name)
 
     def is_running(self, name: str) -> bool:
+        """Returns whether the node `name` has a live process. A paused node counts as running."""
         return self._node(name).running
 
     def pid(self, name: str) -> int:
-        """The running process; 0 if there is none."""
+        """Returns the process ID of the node `name`, or 0 if the node is not running."""
         node = self._node(name)
         return node.pid if node.running else 0
 
     def exit_code(self, name: str) -> int | None:
-        """Of a node that this object started and that has ended; negative: the signal that killed it."""
+        """Returns the exit code of the node `name`, or `None` if the node is still running or was not started by this object.
+
+        A negative value is the negated number of the signal that killed the process.
+        """
         child = self._children.get(name)
         return child.poll() if child is not None else None
 
     def _node(self, name: str) -> NodeRecord:
         nodes = self.record.nodes
         if name not in nodes:
-            raise LocalError(f"no node {name!r} in this cluster; it has {', '.join(nodes)}")
+            raise LocalError(f"unknown node {name!r}; the nodes of this cluster are {', '.join(nodes)}")
         return nodes[name]
 
-    # -- operations
+    # Operations
 
     def configure(self, name: str, settings: Settings) -> None:
-        """Settings of one node over those of the cluster, from its next start on."""
+        """Changes the settings of one node. The change takes effect the next time the node starts.
+
+        Args:
+            name: The name of the node.
+            settings: The settings to merge in, nested as in the configuration file. They override the cluster-wide settings.
+        """
         self._node(name)
         with self._directory.changing() as record:
             node = record.nodes[name]
             node.settings = merged(node.settings, settings)
 
     def configure_all(self, settings: Settings) -> None:
-        """Settings of every node, from their next start on."""
+        """Changes the cluster-wide settings. The change takes effect the next time each node starts.
+
+        Args:
+            settings: The settings to merge in, nested as in the configuration file.
+        """
         with self._directory.changing() as record:
             record.settings = merged(record.settings, settings)
 
     def secure(self) -> None:
-        """Make certificates for the nodes and for the user `admin`, and require TLS and users from the next start on."""
+        """Enables TLS and access control, which take effect the next time each node starts.
+
+        This method creates certificates for the nodes and for the user `admin`. Use `credentials` to connect as that user.
+        """
         if self.record.certificates is None:
             _make_certificates(self._directory.certificates_path, self.names, [ADMINISTRATOR])
         authority = TlsFiles.in_directory(self._directory.certificates_path, ADMINISTRATOR).authority
@@ -200,12 +275,24 @@ class LocalCluster:
         self.configure_all({"tls": {"mode": "required", "authority": str(authority)}, "access": access})
 
     def add_node(self, settings: Settings | None = None) -> str:
-        """One more node, which waits to be added to the running cluster (`quorate member add`). Gives its name; start it."""
+        """Defines an additional node without starting it. Once started, the node waits to be added with `quorate member add`.
+
+        Args:
+            settings: Settings for the new node, which override the cluster-wide settings.
+
+        Returns:
+            The name of the new node.
+
+        Raises:
+            LocalError: The cluster already has 15 nodes, or it uses a fault proxy.
+        """
         with self._directory.changing() as record:
             if record.proxy is not None:
-                raise LocalError("this cluster stands behind a fault proxy, whose links are those of its first nodes: it cannot grow")
+                raise LocalError(
+                    "cannot add a node to a cluster with a fault proxy, because the proxy has links only for the original nodes"
+                )
             if len(record.nodes) >= NODES_MAX:
-                raise LocalError(f"a local cluster has at most {NODES_MAX} nodes")
+                raise LocalError(f"a local cluster can have at most {NODES_MAX} nodes")
             number = max(node.number for node in record.nodes.values()) + 1
             name = f"n{number}"
             record.nodes[name] = new_node(number, iter(free_ports(3, self._directory.lock_path)), join=True)
@@ -215,7 +302,15 @@ class LocalCluster:
         return name
 
     def start(self, *names: str, environment: Mapping[str, str] | None = None) -> tuple[str, ...]:
-        """Start the nodes that do not run; gives their names. Returns before they are ready. `environment` is added to theirs."""
+        """Starts the nodes that are not running. It does not wait for them to become ready.
+
+        Args:
+            *names: The nodes to start. Defaults to all nodes that have not been removed.
+            environment: Additional environment variables for the nodes.
+
+        Returns:
+            The names of the nodes that were started.
+        """
         started = []
         with self._directory.changing() as record:
             self.proxy.start(record)
@@ -237,8 +332,17 @@ class LocalCluster:
         return tuple(started)
 
     def bring_back(self, *names: str, silent_s: float = SILENT_S) -> tuple[str, ...]:
-        """Start the nodes that do not run, restart those whose process lives but no longer works, and resume paused ones; gives their
-        names. Returns before they are ready. A node that accepts a connection and does not answer for `silent_s` does not work."""
+        """Starts stopped nodes, resumes paused nodes, and restarts nodes that are hung or have a failed replica.
+
+        It does not wait for the nodes to become ready.
+
+        Args:
+            *names: The nodes to check. Defaults to all nodes that have not been removed.
+            silent_s: A node that accepts a connection but does not respond within this many seconds is considered hung.
+
+        Returns:
+            The names of the nodes that were started, resumed or restarted.
+        """
         chosen = self._to_start(names)
         paused = {name for name in chosen if self._node(name).paused}
         for name in paused:
@@ -251,7 +355,7 @@ class LocalCluster:
         return tuple(name for name in chosen if name in paused or name in started)
 
     def _is_working(self, name: str, silent_s: float) -> bool:
-        """False if this node needs a new process. One that does not listen yet may be reading a long log."""
+        """Returns False if the node's process must be restarted. A node that is not listening yet may still be replaying a long log."""
         try:
             return not self.is_running(name) or not has_stopped(self.status(name, timeout_s=silent_s))
         except Silent:
@@ -263,13 +367,18 @@ class LocalCluster:
         directory = self._directory.node_path(name)
         directory.mkdir(parents=True, exist_ok=True)
         config = self._directory.config_path(name)
-        head = "# Made from cluster.json at every start: changes here are lost.\n"
+        head = "# Generated from cluster.json on every start. Do not edit.\n"
         config.write_text(head + tomli_w.dumps(node_settings(record, name, self.data_path(name))), "utf-8", "backslashreplace")
         reap(self._children.pop(name, None))
         return spawn(self._command(config), log=self.log_path(name), directory=directory, attached=self._attached, environment=environment)
 
     def stop(self, *names: str, timeout_s: float = STOP_S) -> None:
-        """SIGTERM and wait; a paused node is resumed for it; what has not ended by then is killed."""
+        """Stops nodes gracefully with SIGTERM and waits for them to exit. A paused node is resumed so that it can shut down.
+
+        Args:
+            *names: The nodes to stop. Defaults to all nodes and the fault proxy.
+            timeout_s: The time in seconds after which any remaining nodes are killed.
+        """
         chosen = self._chosen(names)
         self._wanted.difference_update(chosen)
         for name in chosen:
@@ -286,7 +395,14 @@ class LocalCluster:
             self.proxy.stop()
 
     def kill(self, *names: str) -> None:
-        """kill -9, and wait until the process is gone."""
+        """Kills nodes with SIGKILL and waits for them to exit.
+
+        Args:
+            *names: The nodes to kill. Defaults to all nodes.
+
+        Raises:
+            LocalError: A process did not exit within 5 seconds.
+        """
         chosen = self._chosen(names)
         self._wanted.difference_update(chosen)
         for name in chosen:
@@ -295,7 +411,7 @@ class LocalCluster:
         for name in chosen:
             identity = self._node(name).identity
             if identity is not None and not wait_gone(identity, self._children.get(name), deadline):
-                raise LocalError(f"{name} (pid {identity.pid}) does not end although it was killed; is its disk stuck?")
+                raise LocalError(f"{name} (pid {identity.pid}) did not exit after SIGKILL; it may be blocked on disk I/O")
         self._close(chosen)
 
     def _close(self, names: Iterable[str]) -> None:
@@ -305,35 +421,68 @@ class LocalCluster:
                 child.stdin.close()
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        """Any signal to one running node."""
+        """Sends a signal to a node.
+
+        Args:
+            name: The name of the node.
+            number: The signal to send.
+
+        Raises:
+            LocalError: The node is not running.
+        """
         if not send(self._node(name).identity, number):
             raise LocalError(f"{name} is not running; start it with `quorate start {name}`")
 
     def pause(self, name: str) -> None:
-        """SIGSTOP, and wait until the process has stopped; its connections stay open."""
+        """Pauses a node with SIGSTOP and waits until the signal has taken effect. The node's connections stay open.
+
+        Args:
+            name: The name of the node.
+
+        Raises:
+            LocalError: The node is not running.
+        """
         self.signal(name, signal.SIGSTOP)
         deadline = monotonic() + KILL_S
-        # The kernel stops a process a moment after the signal: until then it may still answer.
+        # The signal takes effect asynchronously, and the node may still respond until it does.
         while not (node := self._node(name)).paused and node.running and monotonic() < deadline:
             sleep_blocking(PAUSE_POLL_S)
 
     def resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Resumes a paused node with SIGCONT.
+
+        Args:
+            name: The name of the node.
+
+        Raises:
+            LocalError: The node is not running.
+        """
         self.signal(name, signal.SIGCONT)
 
     def restart(self, *names: str) -> None:
-        """A graceful stop, then a start."""
+        """Stops nodes gracefully and starts them again. It does not wait for them to become ready.
+
+        Args:
+            *names: The nodes to restart. Defaults to all nodes.
+        """
         self.stop(*names)
         self.start(*names)
 
     def wipe(self, name: str) -> None:
-        """Delete the data of a node that does not run."""
+        """Deletes the data directory of a stopped node.
+
+        Args:
+            name: The name of the node.
+
+        Raises:
+            LocalError: The node is running.
+        """
         if self._node(name).running:
-            raise LocalError(f"{name} runs; stop it first with `quorate kill {name}`")
+            raise LocalError(f"{name} is running; stop it first with `quorate kill {name}`")
         remove_at_once(self.data_path(name))
 
     def destroy(self) -> None:
-        """Kill all processes and remove the cluster's files. Other files stay."""
+        """Kills all processes and removes the cluster's files. Other files in the directory are kept."""
         self.kill()
         self.proxy.destroy()
         for name in self.names:
@@ -350,18 +499,46 @@ class LocalCluster:
     def _to_start(self, names: tuple[str, ...]) -> tuple[str, ...]:
         return self._chosen(names) if names else tuple(self.record.remaining)
 
-    # -- status
+    # Status
 
     def status(self, name: str, *, timeout_s: float = TIMEOUT_S) -> NodeStatus:
-        """A node's own status; Unavailable if it does not answer."""
+        """Returns the status of one node.
+
+        Args:
+            name: The name of the node.
+            timeout_s: The timeout in seconds.
+
+        Raises:
+            Unavailable: The node is unreachable or did not respond in time.
+        """
         return status(self.client_address(name), timeout_s=timeout_s, credentials=self.credentials)
 
     def call(self, name: str, method: str, *params: object, timeout_s: float = TIMEOUT_S) -> object:
-        """Any method of a node's client port."""
+        """Calls an RPC method on a node's client port.
+
+        Args:
+            name: The name of the node.
+            method: The name of the method.
+            *params: The parameters, which must be serializable with MessagePack.
+            timeout_s: The timeout in seconds.
+
+        Returns:
+            The result of the method.
+
+        Raises:
+            Unavailable: The node is unreachable or did not respond in time.
+        """
         return call(self.client_address(name), method, *params, timeout_s=timeout_s, credentials=self.credentials)
 
     def statuses(self, *, timeout_s: float = TIMEOUT_S) -> dict[str, NodeStatus | None]:
-        """Of all nodes, asked at once; None for one that does not answer."""
+        """Queries the status of all nodes concurrently.
+
+        Args:
+            timeout_s: The timeout in seconds.
+
+        Returns:
+            The status of each node, keyed by name. The value is `None` if the node did not respond.
+        """
         nodes = self.record.nodes
 
         def ask(name: str) -> NodeStatus | None:
@@ -376,7 +553,10 @@ class LocalCluster:
             return dict(zip(nodes, asking.map(ask, nodes)))
 
     def leader(self) -> str | None:
-        """The node that leads in the highest term, if any reports that it leads."""
+        """Returns the name of the default group's leader, or `None` if there is none.
+
+        If several nodes claim to be the leader, the one with the highest term is returned.
+        """
         leading = [
             (group.term, name)
             for name, reply in self.statuses().items()
@@ -385,7 +565,18 @@ class LocalCluster:
         return max(leading)[1] if leading else None
 
     def wait_leader(self, *, other_than: str = "", timeout_s: float = READY_S) -> str:
-        """The leader, once there is one (and it is not `other_than`)."""
+        """Waits until the default group has a leader.
+
+        Args:
+            other_than: The name of a node that does not count as the leader. Use it to wait for a failover.
+            timeout_s: The timeout in seconds.
+
+        Returns:
+            The name of the leader.
+
+        Raises:
+            NotReady: No suitable leader was elected before the timeout.
+        """
         found: str | None = None
 
         def there_is_one() -> bool:
@@ -398,7 +589,15 @@ class LocalCluster:
         return found
 
     def wait_ready(self, *names: str, timeout_s: float = READY_S) -> None:
-        """Until every named node (by default, every one that runs or was started here) knows a leader and has caught up."""
+        """Waits until the nodes know a leader and have caught up with it.
+
+        Args:
+            *names: The nodes to wait for. Defaults to all nodes that are running, or that this object has started and not stopped.
+            timeout_s: The timeout for each node, in seconds.
+
+        Raises:
+            NotReady: A node exited or did not become ready in time. The message includes the reason or the end of the node's log.
+        """
         chosen = names or tuple(name for name in self.record.remaining if name in self._wanted or self.is_running(name))
         for name in chosen:
             self._wait(lambda name=name: self._is_ready(name), "is not ready", (name,), timeout_s)  # type: ignore[misc]
@@ -410,9 +609,9 @@ class LocalCluster:
             return False
 
     def _unready_reason(self, name: str) -> str:
-        """Why it is not ready, as far as it is known."""
+        """Returns the best available explanation of why a node is not ready."""
         try:
-            return self.proxy.end_reason or self.status(name).ready_detail or "it became so just now"
+            return self.proxy.end_reason or self.status(name).ready_detail or "the node has only just become ready"
         except QuorateError as error:
             return f"{error.message}; {self._log_tail(name)}"
 
@@ -422,7 +621,7 @@ class LocalCluster:
             for name in names:
                 code = self.exit_code(name)
                 if code is not None and len(names) == 1:
-                    raise NotReady(f"{name} ended with {_exit_reason(code)}; {self._log_tail(name)}")
+                    raise NotReady(f"{name} exited with {_exit_reason(code)}; {self._log_tail(name)}")
             if monotonic() >= deadline:
                 if len(names) == 1:
                     raise NotReady(f"{names[0]} {what} after {timeout_s:g} s: {self._unready_reason(names[0])}")
@@ -430,7 +629,7 @@ class LocalCluster:
             sleep_blocking(POLL_S)
 
     def _log_tail(self, name: str) -> str:
-        return f"the log of {name} ({self.log_path(name)}) ends:\n" + "\n".join(
+        return f"last lines of the log of {name} ({self.log_path(name)}):\n" + "\n".join(
             readable(name, line) for line in tail(self.log_path(name), LOG_TAIL_LINES)
         )
 
@@ -444,7 +643,7 @@ class LocalCluster:
 
 
 def _make_certificates(directory: Path, nodes: Iterable[str], users: list[str]) -> None:
-    from quorate.cluster.security.tls import authority  # its library takes long to import
+    from quorate.cluster.security.tls import authority  # Imported lazily, because the cryptography library is slow to import.
 
     authority.create(directory, nodes=dict.fromkeys(nodes, ("127.0.0.1", "localhost")), users=users)
 

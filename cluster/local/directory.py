@@ -1,13 +1,13 @@
-"""The files of a local cluster: cluster.json, and per node its configuration, its data and its log.
+"""The files of a local cluster: cluster.json, and the configuration, data and log of each node.
 
-DIR/cluster.json     names, ports, settings and process ids
-DIR/lock             held for the moment of a change to cluster.json
-DIR/up.lock          held by a `quorate up` in the foreground
-DIR/certificates/    with TLS: the authority, and the certificates of the nodes and of the user admin
-DIR/proxy/           of the fault proxy, if there is one: proxy.toml, generated at each start, and proxy.log
-DIR/n1/node.toml     generated at each start from cluster.json
-DIR/n1/data/         what the node keeps
-DIR/n1/node.log      JSON lines, over restarts
+DIR/cluster.json     names, ports, settings and process IDs
+DIR/lock             held while cluster.json is being changed
+DIR/up.lock          held by a foreground `quorate up`
+DIR/certificates/    with TLS: the CA and the certificates of the nodes and the user admin
+DIR/proxy/           with a fault proxy: proxy.toml, which is generated on every start, and proxy.log
+DIR/n1/node.toml     generated from cluster.json on every start
+DIR/n1/data/         the node's data directory
+DIR/n1/node.log      JSON lines, appended across restarts
 """
 
 import contextlib
@@ -27,75 +27,85 @@ from quorate.inputs.values import merged
 
 FORMAT = 1
 NODES_MAX = 15
-"""More would not make a cluster safer, only slower; odd numbers up to seven are usual."""
+"""The maximum number of nodes. More would make a cluster slower but no safer. Odd numbers up to seven are typical."""
 ADMINISTRATOR = "admin"
-"""The user that commands are, in a cluster with TLS."""
+"""The user that commands authenticate as in a cluster with TLS."""
 
 Setting = str | int | float | bool | list[str] | Mapping[str, "Setting"]
 Settings = Mapping[str, Setting]
-"""Settings of a node, nested as in its configuration file."""
+"""The settings of a node, nested as in its configuration file."""
 
 
 class LocalError(QuorateError):
-    """The local cluster cannot do this now."""
+    """The operation on the local cluster failed."""
 
 
 class NotReady(LocalError):
-    """A node ended, or did not become ready in time. Those that run were left running."""
+    """A node exited or did not become ready in time. The other nodes were left running."""
 
 
 class NoLocalCluster(LocalError):
-    """There is no local cluster in that directory."""
+    """The directory does not contain a local cluster."""
 
 
 @dataclass(slots=True)
 class NodeRecord:
-    """One node as cluster.json knows it."""
+    """The entry for one node in `cluster.json`."""
 
     number: int
+    """The node's member number."""
     peer: str
+    """The node's peer address, as `host:port`."""
     client: str
+    """The node's client address, as `host:port`."""
     http: str
+    """The node's HTTP address, as `host:port`."""
     join: bool = False
-    """Not one of the founding members: it waits to be added."""
+    """True if the node is not one of the initial members and waits to be added to the cluster."""
     removed: bool = False
-    """It was taken out of the cluster: it starts only where it is named."""
+    """True if the node was removed from the cluster. It is then started only when it is named explicitly."""
     pid: int = 0
+    """The ID of the most recently started process, or 0 if the node was never started."""
     started: str = ""
-    """With the pid, which process it was (see process.Identity)."""
+    """An opaque start time that, together with `pid`, identifies the process even if the process ID is reused."""
     started_at: str = ""
-    """For display: UTC, ISO 8601."""
+    """The start time for display, in UTC and ISO 8601 format."""
     spawning: bool = False
-    """Set right before the process is started. If the starter is killed before it writes the pid, the process is searched for."""
+    """True while the process is being started. If the starter is killed before it records `pid`, this flag triggers a search for the
+    process.
+    """
     settings: dict[str, Setting] = field(default_factory=dict)
-    """Of this node alone, over those of the cluster."""
+    """The settings of this node, which override the cluster-wide settings."""
 
     @property
     def identity(self) -> Identity | None:
+        """The process ID and start time of the most recently started process, or `None` if the node was never started."""
         return Identity(self.pid, self.started) if self.pid else None
 
     @property
     def running(self) -> bool:
+        """True if the node's process is alive, even if it is paused."""
         return is_running(self.identity)
 
     @property
     def paused(self) -> bool:
+        """True if the node's process is paused by SIGSTOP."""
         identity = self.identity
         return identity is not None and self.running and is_paused(identity)
 
 
 @dataclass(slots=True)
 class ProxyRecord:
-    """The fault proxy between all nodes."""
+    """The entry for the fault proxy in cluster.json."""
 
     control: str
-    """Of its HTTP API."""
+    """The address of the proxy's HTTP API."""
     ports: dict[str, str]
-    """By link, "n1>n2": the address at which n1 reaches n2."""
+    """The proxy address of each link. For example, "n1>n2" maps to the address at which n1 reaches n2."""
     pid: int = 0
     started: str = ""
     spawning: bool = False
-    """As of a node."""
+    """See NodeRecord.spawning."""
 
     @property
     def identity(self) -> Identity | None:
@@ -104,19 +114,19 @@ class ProxyRecord:
 
 @dataclass(slots=True)
 class ClusterRecord:
-    """cluster.json."""
+    """The contents of cluster.json."""
 
     cluster: str
     engine: str
     nodes: dict[str, NodeRecord]
     settings: dict[str, Setting] = field(default_factory=dict)
     proxy: ProxyRecord | None = None
-    """None: the nodes reach one another directly."""
+    """The fault proxy, or None if the nodes connect to each other directly."""
     format: int = FORMAT
 
     @property
     def certificates(self) -> Path | None:
-        """The directory that `LocalCluster.secure` has made, if it has."""
+        """The certificate directory that `LocalCluster.secure` created, or None if there is none."""
         match self.settings.get("tls"):
             case {"authority": str(authority)} if Path(authority).with_name(f"{ADMINISTRATOR}.pem").exists():
                 return Path(authority).parent
@@ -124,7 +134,7 @@ class ClusterRecord:
 
     @property
     def credentials(self) -> Credentials:
-        """Of its administrator; those of the environment where TLS was set up by hand."""
+        """The administrator's credentials. If TLS was configured manually, they are read from the environment."""
         tls = self.settings.get("tls")
         if not isinstance(tls, Mapping) or tls.get("mode") == "off":
             return Credentials()
@@ -135,12 +145,12 @@ class ClusterRecord:
 
     @property
     def remaining(self) -> dict[str, NodeRecord]:
-        """The nodes that were not taken out of the cluster."""
+        """The nodes that have not been removed from the cluster."""
         return {name: node for name, node in self.nodes.items() if not node.removed}
 
 
 class Directory:
-    """The files of one local cluster. Changes to cluster.json go through `changing`."""
+    """The files of one local cluster. Use `changing` to modify cluster.json."""
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
@@ -178,15 +188,17 @@ class Directory:
         except OSError as error:
             raise LocalError(f"{self.record_path}: {error.strerror}") from None
         except ValueError as error:
-            raise LocalError(f"{self.record_path} is damaged ({error}); `quorate down --wipe` removes it and all data") from None
+            raise LocalError(f"{self.record_path} is corrupt ({error}); run `quorate down --wipe` to remove it and all data") from None
         if values.get("format") != FORMAT:
-            raise LocalError(f"{self.record_path} has format {values.get('format')!r}; this version of quorate knows {FORMAT}")
+            raise LocalError(
+                f"{self.record_path} has format {values.get('format')!r}, but this version of Quorate supports only format {FORMAT}"
+            )
         try:
             nodes = {name: NodeRecord(**node) for name, node in values.pop("nodes").items()}
             proxy = values.pop("proxy", None)
             record = ClusterRecord(nodes=nodes, proxy=ProxyRecord(**proxy) if proxy is not None else None, **values)
         except (KeyError, TypeError, AttributeError) as error:
-            raise LocalError(f"{self.record_path} is damaged ({error}); `quorate down --wipe` removes it and all data") from None
+            raise LocalError(f"{self.record_path} is corrupt ({error}); run `quorate down --wipe` to remove it and all data") from None
         for name, node in record.nodes.items():
             _find_process(node, self.config_path(name))
         if record.proxy is not None:
@@ -199,7 +211,7 @@ class Directory:
         partial.replace(self.record_path)
 
     def remove(self) -> None:
-        """Forget the cluster: the record and the locks, and the directory if nothing else is in it."""
+        """Removes cluster.json and the lock files, and then the directory if it is empty."""
         for left in (self.record_path, self.lock_path, self.path / "up.lock"):
             left.unlink(missing_ok=True)
         with contextlib.suppress(OSError):
@@ -207,34 +219,36 @@ class Directory:
 
     @contextlib.contextmanager
     def changing(self) -> Iterator[ClusterRecord]:
-        """The record, under the lock; written back at the end unless an exception was raised."""
+        """Yields the record while holding the lock, and writes it back unless the block raises an exception."""
         with self._locked():
             record = self.read()
             yield record
             self.write(record)
 
     def record_removed(self, name: str, *, removed: bool) -> None:
-        """That this node was taken out of the cluster, or added to it."""
+        """Records that a node was removed from the cluster or added to it."""
         with self.changing() as record:
             if name in record.nodes:
                 record.nodes[name].removed = removed
 
     @property
     def lock_path(self) -> Path:
-        """It exists as long as the cluster."""
+        """The path of the lock file, which exists for as long as the cluster does."""
         return self.path / "lock"
 
     def create(self, make: Callable[[], ClusterRecord]) -> None:
-        """Write the record that `make` gives, if there is none yet."""
+        """Writes the record that `make` returns. Raises LocalError if the directory already contains a cluster."""
         try:
             self.path.mkdir(parents=True, exist_ok=True)
         except (FileExistsError, NotADirectoryError):
-            raise LocalError(f"{self.path}: a file stands there or on the way; give a directory with --data") from None
+            raise LocalError(f"{self.path} or one of its parents is not a directory; specify a directory with --data") from None
         except OSError as error:
             raise LocalError(f"{error.filename}: {error.strerror}; choose another directory with --data") from None
         with self._locked():
             if self.record_path.exists():
-                raise LocalError(f"{self.path} already holds a local cluster; `quorate up` resumes it, `quorate down --wipe` removes it")
+                raise LocalError(
+                    f"{self.path} already contains a local cluster; resume it with `quorate up`, or remove it with `quorate down --wipe`"
+                )
             self.write(make())
 
     @contextlib.contextmanager
@@ -252,15 +266,15 @@ class Directory:
             os.close(handle)
 
     def hold_up(self) -> None:
-        """Hold the lock of `quorate up` for this directory until `release_up` or the end of this process."""
+        """Acquires the `quorate up` lock for this directory. It is held until `release_up_lock` is called or this process exits."""
         handle = os.open(self.path / "up.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(handle)
             raise LocalError(
-                f"another `quorate up` (pid {self.up_holder() or 'unknown'}) already runs the cluster in {self.path}; "
-                "look at it with `quorate status`, stop it with `quorate down`, or give a directory of its own with --data"
+                f"another `quorate up` (pid {self.up_holder() or 'unknown'}) is already running the cluster in {self.path}; "
+                "inspect it with `quorate status`, stop it with `quorate down`, or choose another directory with --data"
             ) from None
         os.ftruncate(handle, 0)
         os.write(handle, f"{os.getpid()}\n".encode())
@@ -272,14 +286,14 @@ class Directory:
             self._up_lock = None
 
     def up_holder(self) -> int:
-        """The pid of the last holder; 0 if there was none. Valid only while the lock is held."""
+        """Returns the process ID of the lock's last holder, or 0 if there was none. The value is valid only while the lock is held."""
         try:
             return int((self.path / "up.lock").read_text("ascii"))
         except (OSError, ValueError):
             return 0
 
     def up_is_held(self) -> bool:
-        """Whether a `quorate up` in the foreground, in this process or another, runs this cluster."""
+        """Returns whether a foreground `quorate up`, in this or another process, is running this cluster."""
         try:
             handle = os.open(self.path / "up.lock", os.O_RDWR | os.O_CLOEXEC)
         except OSError:
@@ -294,13 +308,13 @@ class Directory:
 
 
 def _find_process(one: NodeRecord | ProxyRecord, config: Path) -> None:
-    """Find the process of a node or proxy whose start was interrupted."""
+    """Finds the process of a node or proxy whose start was interrupted."""
     if one.spawning and (found := process_of(config)) is not None:
         (one.pid, one.started), one.spawning = found, False
 
 
 def checked_settings(values: Mapping[str, object]) -> dict[str, Setting]:
-    """Nested settings of plain values; LocalError names a value that is not one."""
+    """Validates that nested settings contain only plain values. Raises LocalError with the name of an invalid setting."""
     result: dict[str, Setting] = {}
     for name, value in values.items():
         if isinstance(value, Mapping):
@@ -308,7 +322,7 @@ def checked_settings(values: Mapping[str, object]) -> dict[str, Setting]:
         elif isinstance(value, (str, int, float, bool)) or (isinstance(value, list) and all(isinstance(each, str) for each in value)):
             result[name] = value
         else:
-            raise LocalError(f"{name}: a setting is a text, a list of texts, a number, true or false, not {value!r:.80}")
+            raise LocalError(f"{name} must be a string, a list of strings, a number or a boolean, got {value!r:.80}")
     return result
 
 
@@ -318,7 +332,7 @@ def new_node(number: int, ports: Iterator[int], *, join: bool) -> NodeRecord:
 
 
 def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
-    """The whole configuration of one node."""
+    """Returns the complete configuration of one node."""
     node = record.nodes[name]
     founders: Settings = {
         other: {"number": each.number, "peer": each.peer, "client": each.client} for other, each in record.nodes.items() if not each.join
@@ -344,7 +358,7 @@ def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
 
 
 def remove_at_once(folder: Path) -> None:
-    """Remove a folder atomically, even if this process is killed meanwhile: a partly deleted one is damaged."""
+    """Removes a directory atomically, even if this process is killed, because a partly deleted data directory would be corrupt."""
     leaving = folder.with_name(f"{folder.name}.leaving")
     shutil.rmtree(leaving, ignore_errors=True)
     if folder.exists():

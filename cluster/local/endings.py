@@ -1,7 +1,8 @@
-"""Finds nodes that ended unexpectedly: processes that ended without being told to, and replicas that stopped while their process runs.
+"""Detects nodes that exit unexpectedly, and replicas that stop while their process keeps running.
 
-A process counts once, by its identity, and only if it was seen running. Call `expected` before ending a process, and `check` before
-starting another in its place, so that no end is missed between two checks."""
+Each process is reported at most once, and only if it was seen running. Call `expect_exit` before stopping a process, and `check` before
+starting its replacement, so that no exit is missed between two checks.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -13,26 +14,26 @@ from quorate.cluster.local.logs import is_error, readable, tail
 from quorate.cluster.local.process import Identity, is_running
 
 LINES = 8
-"""Lines of its log: enough for the last error, its context, and the lost connections after it."""
+"""The number of log lines to keep. It is enough for the last error, its context, and the connection losses that follow it."""
 LINE_CHARS_MAX = 500
-"""A line may hold a whole traceback."""
+"""The maximum length of a kept log line. A single line can contain a whole traceback."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """One unexpected end."""
+    """An unexpected exit of a node's process, or the failure of one of its replicas."""
 
     node: str
     at_ns: int
-    """When it was seen, by BootClock."""
+    """The time at which the exit was detected, according to BootClock."""
     what: str
-    """The end of a sentence: "its process ended", "its replica stopped: ..."."""
+    """A description that completes a sentence: "its process ended" or "its replica stopped: ..."."""
     log: tuple[str, ...]
-    """The last lines of its log at that moment; if there is an error among them, up to that."""
+    """The last lines of the node's log at that time. If they contain an error, they end with the last error."""
 
 
 class Endings:
-    """`log_path` gives the path of a node's log."""
+    """Tracks node processes and records their unexpected exits. `log_path` returns the path of a node's log."""
 
     def __init__(self, log_path: Callable[[str], Path]) -> None:
         self._log_path = log_path
@@ -43,11 +44,11 @@ class Endings:
 
     @property
     def unexpected(self) -> tuple[Ending, ...]:
-        """In the order in which they were seen."""
+        """The unexpected exits, in the order in which they were detected."""
         return tuple(self._found.values())
 
     def check(self, name: str, identity: Identity | None) -> None:
-        """Check the process that a node's record names."""
+        """Checks whether a node's recorded process has exited."""
         if identity is None or identity in self._expected or identity in self._found:
             return
         if is_running(identity):
@@ -56,24 +57,24 @@ class Endings:
             self._add(name, identity, "its process ended")
 
     def check_all(self, nodes: Mapping[str, NodeRecord]) -> None:
-        """Check all of them. Call it once at the beginning: processes that were never seen running are not reported."""
+        """Checks all nodes. Call it once at the start, because a process that was never seen running is not reported."""
         for name, node in nodes.items():
             self.check(name, node.identity)
 
     def began(self, name: str, identity: Identity | None) -> None:
-        """It has just been started."""
+        """Records that a node's process has just been started."""
         if identity is not None:
             self._running[name] = identity
 
     def expected(self, name: str, identity: Identity | None) -> Identity | None:
-        """Note that this process is about to be ended; returns it."""
+        """Records that a process is about to be stopped on purpose, and returns its identity."""
         self.check(name, identity)
         if identity is not None:
             self._expected.add(identity)
         return identity
 
     def stopped(self, name: str, identity: Identity | None, why: str) -> None:
-        """The process runs, but reports that its replica has stopped."""
+        """Records that a running process has reported a stopped replica."""
         if identity is not None and identity not in self._expected and identity not in self._found:
             self._add(name, identity, f"its replica stopped: {why.strip('.')}")
 
@@ -81,5 +82,5 @@ class Endings:
         lines = tail(self._log_path(name), LINES)
         until = max((at for at, line in enumerate(lines, 1) if is_error(line)), default=len(lines))
         words = tuple(" ".join(readable(name, line).split())[:LINE_CHARS_MAX] for line in lines[:until])
-        # Several threads may find the same end: only the first one counts.
+        # Several threads may detect the same exit. Only the first report counts.
         self._found.setdefault(identity, Ending(name, self._clock.now_ns(), what, words))

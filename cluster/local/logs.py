@@ -1,4 +1,4 @@
-"""Readable node logs: JSON lines of several nodes, merged by time, one readable line each."""
+"""Reads the JSON logs of several nodes, merges them by time, and formats each entry as one readable line."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -6,23 +6,23 @@ from pathlib import Path
 from typing import NamedTuple
 
 LINE_BYTES = 4096
-"""The assumed maximum of a log line when the last ones are read; with longer ones fewer lines are found."""
+"""The maximum line length that `tail` assumes. If the lines are longer, it returns fewer of them."""
 FIRST_KEYS = ("timestamp", "level", "event", "node")
-"""Shown in their own columns; everything else follows as name=value."""
+"""The fields that have their own columns. All other fields follow as name=value."""
 
 
 class LogLine(NamedTuple):
-    """One line of one node's log. Sorts by time, then in the order of the file."""
+    """One line of a node's log. Lines sort by time, and then by node and position in the file."""
 
     timestamp: str
     node: str
     position: int
     text: str
-    """As written."""
+    """The unmodified text of the line."""
 
 
 def tail(path: Path, lines: int) -> list[str]:
-    """The last lines of a file, without reading all of it; none if it is not there."""
+    """Returns the last lines of a file without reading all of it, or an empty list if the file does not exist."""
     if lines <= 0:
         return []
     try:
@@ -34,14 +34,16 @@ def tail(path: Path, lines: int) -> list[str]:
     except OSError:
         return []
     if start and found:
-        del found[0]  # it begins in the middle
+        del found[0]  # The first line is incomplete.
     if rest and (_fields(rest) or not rest.startswith("{")):
-        found.append(rest)  # the last output of a process that died; but an incomplete JSON line is still being written
+        found.append(rest)  # Keep the last output of a crashed process, but not an incomplete JSON line, which is still being written.
     return found[-lines:]
 
 
 def merged(texts: Mapping[str, list[str]]) -> list[LogLine]:
-    """The lines of several nodes in the order of time. A line without one (a traceback) stays behind the line before it."""
+    """Merges the lines of several nodes by time. A line without a timestamp, such as part of a traceback, stays after the
+    preceding line.
+    """
     found = []
     for node, lines in texts.items():
         timestamp = ""
@@ -52,7 +54,7 @@ def merged(texts: Mapping[str, list[str]]) -> list[LogLine]:
 
 
 def readable(node: str, text: str) -> str:
-    """ "12:03:04.123 n1 warning became leader  term=7" of a JSON line; other lines as they are, with the node's name."""
+    """Formats a JSON log line as "12:03:04.123 n1 warning became leader  term=7". Other lines are only prefixed with the node's name."""
     fields = _fields(text)
     if not fields:
         return f"{'':12} {node:<4} {text}"
@@ -64,12 +66,14 @@ def readable(node: str, text: str) -> str:
 
 
 def is_error(text: str) -> bool:
-    """An error, or output that is no log line, as a traceback."""
+    """Returns whether a line is an error entry or is not a log entry at all, such as part of a traceback."""
     return _fields(text).get("level", "error") in ("error", "critical")
 
 
 def follow(paths: Mapping[str, Path]) -> Iterator[tuple[str, str]]:
-    """(node, line) for lines written from now on; ends a round with ("", "") so that the caller can wait. Never ends by itself."""
+    """Yields (node, line) for each newly written line, forever. After each pass over the files it yields ("", ""), so that the caller can
+    sleep.
+    """
     positions = {node: path.stat().st_size if path.exists() else 0 for node, path in paths.items()}
     pieces: dict[str, bytes] = dict.fromkeys(paths, b"")
     while True:
@@ -77,7 +81,7 @@ def follow(paths: Mapping[str, Path]) -> Iterator[tuple[str, str]]:
             try:
                 size = path.stat().st_size
                 if size < positions[node]:
-                    positions[node], pieces[node] = 0, b""  # the log was rotated
+                    positions[node], pieces[node] = 0, b""  # The log was rotated.
                 with path.open("rb") as file:
                     file.seek(positions[node])
                     data = pieces[node] + file.read()

@@ -1,7 +1,8 @@
-"""The fault proxy of a local cluster: one process between all nodes, started before them and ended after them.
+"""The fault proxy of a local cluster. One process relays all traffic between the nodes. It starts before them and stops after them.
 
-A node is configured with one route for each peer: a port of the proxy that only this pair uses. Only the proxy knows the nodes' direct
-addresses."""
+Each node is configured with one route per peer, which is a proxy port that only this pair uses. Only the proxy connects to the nodes' real
+peer addresses.
+"""
 
 import shutil
 import signal
@@ -19,12 +20,12 @@ from quorate.cluster.local.process import identity_of, is_running, leave_to_pare
 from quorate.cluster.security.tls.credentials import VARIABLES
 
 STOP_S = 5.0
-"""It has nothing to flush."""
+"""The time to wait for the proxy to exit. It is short, because the proxy has nothing to flush."""
 CLIENT = "client"
 
 
 def ports_needed(nodes: int) -> int:
-    """One for each ordered pair, one for each node's clients, one for control."""
+    """Returns the number of proxy ports: one per ordered pair of nodes, one for each node's clients, and one for the control API."""
     return nodes * (nodes - 1) + nodes + 1
 
 
@@ -35,7 +36,7 @@ def new_proxy(names: Sequence[str], ports: Iterator[int]) -> ProxyRecord:
 
 
 def proxy_settings(record: ClusterRecord) -> Settings:
-    """The proxy's whole configuration."""
+    """Returns the complete configuration of the proxy."""
     assert record.proxy is not None, record
     nodes: Settings = {name: {"peer": node.peer, "client": node.client} for name, node in record.nodes.items()}
     tls: Settings = {} if record.certificates is None else {"certificates": str(record.certificates)}
@@ -51,20 +52,22 @@ class LocalProxy:
 
     @property
     def pid(self) -> int:
-        """The running process; 0 if there is none."""
+        """The process ID of the proxy, or 0 if it is not running."""
         proxy = self._directory.read().proxy
         return proxy.pid if proxy is not None and is_running(proxy.identity) else 0
 
     @property
     def end_reason(self) -> str:
-        """Why no node reaches another: the cluster's proxy has ended. Empty if it has none, or it runs."""
+        """A message saying that the proxy has exited, which explains why the nodes cannot connect. It is empty if the proxy is running or
+        not configured.
+        """
         if self._directory.read().proxy is None or self.pid:
             return ""
         log = self._place / "proxy.log"
-        return f"the fault proxy between the nodes has ended; its log ({log}) ends: {' '.join(tail(log, 1))}"
+        return f"the fault proxy between the nodes has exited; last line of its log ({log}): {' '.join(tail(log, 1))}"
 
     def start(self, record: ClusterRecord) -> None:
-        """Unless it runs, or the cluster has none. `record` is being changed by the caller."""
+        """Starts the proxy unless it is running or not configured. The caller must have obtained `record` from `Directory.changing`."""
         proxy = record.proxy
         if proxy is None or is_running(proxy.identity):
             return
@@ -72,12 +75,11 @@ class LocalProxy:
         place = self._place
         place.mkdir(parents=True, exist_ok=True)
         config = self._directory.proxy_config_path
-        config.write_text(
-            "# Made from cluster.json at every start: changes here are lost.\n" + tomli_w.dumps(proxy_settings(record)), "utf-8"
-        )
+        config.write_text("# Generated from cluster.json on every start. Do not edit.\n" + tomli_w.dumps(proxy_settings(record)), "utf-8")
         command = [sys.executable, "-m", "quorate.cluster.cli.main", "proxy", str(config), "--json"]
         command += ["--until-stdin-closes"] if self._attached else []
-        credentials = dict.fromkeys(VARIABLES.values(), "") | record.credentials.as_environment()  # it asks the nodes who leads
+        # The proxy needs credentials to query the nodes for the leader.
+        credentials = dict.fromkeys(VARIABLES.values(), "") | record.credentials.as_environment()
         proxy.spawning = True
         self._directory.write(record)
         self._child = spawn(command, log=place / "proxy.log", directory=place, attached=self._attached, environment=credentials)
@@ -85,20 +87,20 @@ class LocalProxy:
         proxy.pid, proxy.started, proxy.spawning = self._child.pid, identity.started if identity else "", False
 
     def leave_to_parent(self) -> None:
-        """Call it in a forked child."""
+        """Detaches from the proxy process in a forked child."""
         child, self._child = self._child, None
         if child is not None:
             leave_to_parent(child)
 
     def kill(self) -> None:
-        """kill -9: the nodes' connections close, and they reach no peer until it is started again."""
+        """Kills the proxy with SIGKILL. The nodes lose their connections and cannot reach each other until it is restarted."""
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:
         self._end(signal.SIGTERM)
 
     def destroy(self) -> None:
-        """End it, and remove its files."""
+        """Kills the proxy and removes its files."""
         self.kill()
         shutil.rmtree(self._place, ignore_errors=True)
 

@@ -1,1 +1,1 @@
-"""TLS, and access control with users and roles."""
+"""TLS and role-based access control."""

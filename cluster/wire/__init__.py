@@ -1,1 +1,1 @@
-"""What goes over a connection: the message codec, msgpack-RPC, and the limits and permissions of requests."""
+"""The wire protocol: the message codec, msgpack-RPC, and the size limits and permissions of requests."""

@@ -1,9 +1,12 @@
-"""Messages as bytes: the msgpack array [tag, *fields], checked on decode for tag, arity and every field's type.
+"""Encodes a message as the msgpack array [tag, *fields], and validates the tag, the arity and every field's type when decoding.
 
-Encoding does not check values. Decoding does: whatever the bytes, it returns a well-typed message or raises ValueError.
-A field may be int, bool, str, bytes, None in a union, an enum, a tuple of such, or a dataclass of such (an array of its fields).
-A last field that was added later (LATE) is left out while it has its default, so that older releases can read rows without it.
-Schemas are worked out once per class from its annotations. One thread only: the packer is shared.
+Encoding does not validate values. For any input, decoding either returns a well-typed message or raises ValueError.
+
+A field can be an int, bool, str, bytes, None in a union, an enum, or a tuple or dataclass of these. A dataclass is encoded as an array of
+its fields. A final field that was added later (LATE) is omitted while it has its default value, so that older releases can read the
+message.
+
+The schema of each class is derived once from its annotations. This module is not thread-safe, because the packer is shared.
 """
 
 from collections.abc import Callable
@@ -20,9 +23,11 @@ from msgpack import Packer, unpackb
 from quorate.protocols.core import TAGS, Message
 
 ACCEPTED_ROWS_MAX = 64
-"""A class with many optional fields would have 2**n accepted rows of types; beyond this it is checked field by field."""
+"""The maximum number of precomputed type combinations. A class with n optional fields has 2**n, and above this limit it is validated field
+by field.
+"""
 QUOTE_CHARACTERS_MAX = 40
-"""How much of a wrong value an error quotes: enough to recognise it, never a whole batch of entries."""
+"""The maximum length of an invalid value that an error quotes. It is enough to recognize the value, but never a whole batch of entries."""
 
 PLAIN_TYPES: tuple[type, ...] = (int, bool, str, bytes, NoneType)
 
@@ -32,13 +37,13 @@ _pack: Callable[[object], bytes] = Packer(use_bin_type=True).pack
 
 
 def encode(message: Message) -> bytes:
-    """The message on the wire."""
+    """Encodes a message for the wire."""
     schema = schema_of(type(message))
     return _pack((message.tag, *schema.row(message)))
 
 
 def decode(data: bytes) -> Message:
-    """The message that `data` is; ValueError names the message, the field, what came and what was expected."""
+    """Decodes a message. Raises ValueError with the message class, the field, and the expected and actual values."""
     try:
         row = unpackb(data, use_list=False, raw=False)
     except ValueError as problem:
@@ -53,12 +58,12 @@ def decode(data: bytes) -> Message:
 
 
 def pack_value(value: object) -> bytes:
-    """A dataclass that is no message (a snapshot mark, a configuration) as bytes: the array of its fields."""
+    """Encodes a dataclass that is not a message, such as a snapshot mark or a configuration, as an array of its fields."""
     return _pack(schema_of(type(value)).row(value))
 
 
 def unpack_value(kind: type[T], data: bytes) -> T:
-    """What `pack_value` wrote, checked like a message."""
+    """Decodes the output of `pack_value`, with the same validation as for a message."""
     try:
         row = unpackb(data, use_list=False, raw=False)
     except ValueError as problem:
@@ -67,27 +72,27 @@ def unpack_value(kind: type[T], data: bytes) -> T:
 
 
 class FieldType:
-    """The type of one field: what may stand there, and how it goes on the wire."""
+    """Validates and encodes the values of one field."""
 
     __slots__ = ()
 
     @property
     def types(self) -> frozenset[type]:
-        """Types of which every value is right as it is; empty if a value must be looked into."""
+        """The types whose values are valid without further checks. The set is empty if each value must be inspected."""
         return frozenset()
 
     def accept(self, value: object) -> object:
-        """The value to construct with. ValueError says what was expected."""
+        """Validates a decoded value and returns the constructor argument. Raises ValueError with the expected type."""
         raise NotImplementedError
 
     def plain(self, value: object) -> object:
-        """The value as msgpack takes it."""
+        """Converts a value to a form that msgpack can encode."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True, slots=True)
 class Primitive(FieldType):
-    """int, bool, str, bytes or None: exactly that type, so that True is no int."""
+    """A field of type int, bool, str, bytes or None. The type must match exactly, so True is not accepted as an int."""
 
     kind: type
 
@@ -106,7 +111,7 @@ class Primitive(FieldType):
 
 @dataclass(frozen=True, slots=True)
 class UnionOf(FieldType):
-    """A union; the first alternative that accepts."""
+    """A field with a union type. The first matching alternative is used."""
 
     choices: tuple[FieldType, ...]
 
@@ -133,7 +138,7 @@ class UnionOf(FieldType):
 
 @dataclass(frozen=True, slots=True)
 class ArrayOf(FieldType):
-    """tuple[X, ...]"""
+    """A field of type tuple[X, ...]."""
 
     element: FieldType
 
@@ -151,13 +156,13 @@ class ArrayOf(FieldType):
 
 @dataclass(frozen=True, slots=True)
 class TupleOf(FieldType):
-    """tuple[X, Y, Z]"""
+    """A field of type tuple[X, Y, Z]."""
 
     elements: tuple[FieldType, ...]
 
     def accept(self, value: object) -> object:
         if type(value) is not tuple or len(value) != len(self.elements):
-            raise _Mismatch(f"an array of {len(self.elements)}", value)
+            raise _Mismatch(f"an array of length {len(self.elements)}", value)
         return tuple([field_type.accept(element) for field_type, element in zip(self.elements, value, strict=True)])
 
     def plain(self, value: object) -> object:
@@ -166,7 +171,7 @@ class TupleOf(FieldType):
 
 @dataclass(frozen=True, slots=True)
 class EnumValue(FieldType):
-    """An enum, as its value."""
+    """An enum field, which is encoded as the member's value."""
 
     enum: type[Enum]
 
@@ -182,7 +187,7 @@ class EnumValue(FieldType):
 
 @dataclass(frozen=True, slots=True)
 class NestedDataclass(FieldType):
-    """A dataclass inside: the array of its fields."""
+    """A dataclass field, which is encoded as an array of the dataclass's fields."""
 
     kind: type
 
@@ -194,7 +199,7 @@ class NestedDataclass(FieldType):
 
 
 class _Mismatch(ValueError):
-    """A value of the wrong type; `expected` in words."""
+    """A value has the wrong type. `expected` describes the correct type."""
 
     def __init__(self, expected: str, value: object) -> None:
         super().__init__(f"expected {expected}, got {_quote(value)}")
@@ -202,7 +207,7 @@ class _Mismatch(ValueError):
 
 
 class Schema(Generic[T]):
-    """How one class goes to a row of plain values and back. Made by `schema_of`, once per class."""
+    """Converts between instances of one class and rows of plain values. `schema_of` creates one schema per class."""
 
     __slots__ = ("accepted", "field_types", "kind", "late", "names", "row")
 
@@ -212,13 +217,13 @@ class Schema(Generic[T]):
         made = [field for field in fields(cast(type, kind)) if field.init]
         self.names = tuple(field.name for field in made)
         self.late = made[-1].default if made and made[-1].metadata.get("late") else None
-        """The default of a last field that may be missing; None if none may."""
+        """The default value of an optional final field, or None if the class has no such field."""
         self.field_types = tuple(_field_type(hints[name], f"{kind.__name__}.{name}") for name in self.names)
         self.accepted = self._accepted_rows()
         self.row = self._row_getter()
 
     def build(self, row: object) -> T:
-        """An instance from the plain values of its fields; ValueError if they do not fit."""
+        """Builds an instance from the plain values of its fields. Raises ValueError if they do not match the schema."""
         if self.late is not None and type(row) is tuple and len(row) == len(self.names) - 1:
             row = (*row, self.late)
         if type(row) is not tuple or len(row) != len(self.names):
@@ -234,7 +239,7 @@ class Schema(Generic[T]):
         return self.kind(*values)
 
     def _accepted_rows(self) -> frozenset[tuple[type, ...]]:
-        """Rows of types that need no further look: one set lookup field_types most messages."""
+        """Returns the type combinations that need no further checks, so that one set lookup validates most messages."""
         choices = [field_type.types for field_type in self.field_types]
         count = 1
         for choice in choices:
@@ -266,12 +271,12 @@ class Schema(Generic[T]):
 @cache
 def _schema_of(kind: type) -> Schema[object]:
     if not is_dataclass(kind):
-        raise TypeError(f"{kind.__name__} is no dataclass")
+        raise TypeError(f"{kind.__name__} is not a dataclass")
     return Schema(kind)
 
 
 def schema_of(kind: type[T]) -> Schema[T]:
-    """The schema of a message or value class. TypeError if a field's type cannot go on the wire."""
+    """Returns the schema of a message or value class. Raises TypeError if a field's type cannot be encoded."""
     return cast(Schema[T], _schema_of(cast(type, kind)))
 
 
@@ -289,19 +294,19 @@ def _field_type(hint: object, where: str) -> FieldType:
         return EnumValue(hint)
     if isinstance(hint, type) and is_dataclass(hint):
         return NestedDataclass(hint)
-    raise TypeError(f"{where}: {hint} cannot go on the wire")
+    raise TypeError(f"{where}: the type {hint} cannot be encoded")
 
 
 def _quote(value: object) -> str:
-    """What came, in a few characters; never walks into nested arrays, which a peer may nest deep."""
+    """Describes a received value briefly. It never descends into arrays, because a peer can nest them deeply."""
     match value:
         case None | bool() | int() | float():
             return f"{type(value).__name__} {value!r}" if value is not None else "None"
         case str() | bytes() if len(value) <= QUOTE_CHARACTERS_MAX:
             return f"{type(value).__name__} {value!r}"
         case tuple():
-            return f"an array of {len(value)}"
+            return f"an array of length {len(value)}"
         case str() | bytes() | dict():
-            return f"{type(value).__name__} of {len(value)}"
+            return f"{type(value).__name__} of length {len(value)}"
         case _:
             return type(value).__name__

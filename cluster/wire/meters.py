@@ -1,7 +1,7 @@
-"""Counts the requests that a node serves, and times a sample of them.
+"""Counts the requests that a node serves, and measures the latency of a sample of them.
 
-Every request is counted, but only every `stride`-th one reads the clock. A timed request stands for all since the previous timed one, so
-the histogram keeps the proportions of the real load while its cost does not grow with the load.
+Every request is counted, but only one in every `stride` is timed. Each timed request is weighted by the number of requests since the
+previous one. The histogram therefore reflects the real load, while its cost does not grow with the load.
 """
 
 from bisect import bisect_left
@@ -11,13 +11,13 @@ from typing import NamedTuple
 LATENCY_NS_BOUNDS = (*(step * 10**power for power in range(4, 9) for step in (10, 15, 20, 30, 50, 70)), 10**10)
 """The upper bounds of the histogram's buckets, from 0.1 ms to 10 s."""
 TIMED_COUNT = 500
-"""About this many requests are timed between two calls of `adapt`, which is enough for a 99th percentile."""
+"""The target number of timed requests between two calls of `adapt`. It is enough to estimate the 99th percentile."""
 NEVER = 1 << 62
 
 WRITE_METHODS = ("propose", "transactions_write", "topics_write")
 READ_METHODS = ("query",)
 MONITORING_METHODS = ("ping", "identity", "status", "status_of", "login", "dashboard_activity")
-"""These are not counted, so that an idle cluster looks idle while somebody watches it."""
+"""The methods that are not counted, so that an idle cluster still appears idle while it is being monitored."""
 
 
 class Meter:
@@ -28,7 +28,7 @@ class Meter:
     def __init__(self, now_ns: Callable[[], int], *, is_timed: bool = True) -> None:
         self.count = 0
         self.next_timed_count = 1 if is_timed else NEVER
-        """The caller increments `count`, and calls `start` once it has reached this."""
+        """The count at which the next request is timed. The caller increments `count` and calls `start` when it reaches this value."""
         self.bucket_counts = [0] * (len(LATENCY_NS_BOUNDS) + 1)
         self.sum_ns = 0
         self._now_ns = now_ns
@@ -48,14 +48,16 @@ class Meter:
         self.sum_ns += elapsed_ns * timing.weight
 
     def adapt(self) -> None:
-        """Sets the stride by the load since the last call. It is odd, so that it does not always hit the same position of a batch."""
+        """Adjusts the stride to the load since the last call. The stride is odd, so that it does not always sample the same position in a
+        batch.
+        """
         self._stride = (self.count - self._adapted_count) // TIMED_COUNT | 1
         self._adapted_count = self.count
         self.next_timed_count = self._timed_count + self._stride
 
 
 class Timing(NamedTuple):
-    """A request that is being timed, and that stands for `weight` requests."""
+    """A request that is being timed. It represents `weight` requests in the histogram."""
 
     meter: Meter
     started_ns: int
@@ -63,7 +65,7 @@ class Timing(NamedTuple):
 
 
 class RequestMeters:
-    """The meters of one node. Requests other than reads and writes are not timed, because some of them wait on purpose."""
+    """The meters of one node. Only reads and writes are timed, because some other requests block by design."""
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self.writes = Meter(now_ns)

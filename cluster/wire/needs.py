@@ -1,4 +1,4 @@
-"""What a request needs of its user's rights. Every method says so; cluster/security/access decides."""
+"""The permissions that a request requires. Every RPC method declares them, and cluster/security/access enforces them."""
 
 from collections.abc import Callable, Iterable
 from enum import StrEnum
@@ -6,62 +6,100 @@ from typing import NamedTuple
 
 
 class Verb(StrEnum):
-    """What a role allows. `administer` includes the others."""
+    """The kind of action that a role allows."""
 
     READ = "read"
+    """Allows reading and watching keys."""
     WRITE = "write"
+    """Allows writing and deleting keys."""
     OPERATE = "operate"
+    """Allows operational tasks, such as leadership transfers, snapshots and compaction."""
     ADMINISTER = "administer"
+    """Allows managing users and roles, and includes all other verbs."""
 
 
 class Permission(NamedTuple):
-    """One right. To read or write, it is for the keys [start, end) of a group, where an empty `end` is no bound."""
+    """A permission that a request requires.
+
+    Read and write permissions apply to the keys in the range `[start, end)` of one group.
+
+    Example:
+        ```python
+        Permission(Verb.READ, "default", b"config/", b"config0")
+        Permission.of_key(Verb.WRITE, "default", b"config/mode")
+        ```
+    """
 
     verb: Verb | None
-    """None: to be a user is enough."""
+    """The required verb, or `None` if any authenticated user is allowed."""
     group: str = ""
+    """The name of the group that contains the keys."""
     start: bytes | None = b""
-    """None: the right to any key of the group is enough."""
+    """The first key of the range, or `None` if permission on any one key of the group is sufficient."""
     end: bytes = b""
+    """The exclusive end of the range. If it is empty, the range has no upper bound."""
     owner: bytes = b""
-    """The user with this tag does without the right: the lease or session is its own."""
+    """The tag of the user who owns the lease or session concerned. That user does not need the permission."""
     action: str = ""
-    """What is done, where that belongs into the audit log. Never a value or a secret."""
+    """A description of the action for the audit log, or an empty string if the action is not audited. It must never contain a value or a
+    secret.
+    """
 
     @staticmethod
     def of_key(verb: Verb, group: str, key: bytes, *, owner: bytes = b"") -> "Permission":
+        """Returns a permission on a single key.
+
+        Args:
+            verb: `Verb.READ` or `Verb.WRITE`.
+            group: The name of the group that contains the key.
+            key: The key.
+            owner: The tag of a user who does not need the permission.
+        """
         return Permission(verb, group, key, key + b"\0", owner)
 
     def __str__(self) -> str:
         if self.owner and self.verb is Verb.ADMINISTER:
-            return "use a lease or session of another user"
+            return "use another user's lease or session"
         if self.verb not in (Verb.READ, Verb.WRITE):
             return self.verb or "connect"
         return f"{self.verb} {'any key' if self.start is None else describe_range(self.start, self.end)} in group {self.group:.64}"
 
 
 class NeedOfLease(Permission):
-    """A right to keys that are attached to a lease. The request has not named them, so a refusal must not name them either."""
+    """A permission on the keys attached to a lease. The request did not name these keys, so an error must not reveal them."""
 
     __slots__ = ()
 
 
 Needs = tuple[Permission, ...] | Callable[..., Iterable[Permission]]
-"""Of a method: always the same, or a function of its parameters."""
+"""The permissions that a method requires, given either as a fixed tuple or as a function of the method's parameters."""
 
 ANYBODY: tuple[Permission, ...] = ()
+"""The `needs` value for a method that can be called without authentication."""
 ANY_USER = (Permission(None),)
+"""The `needs` value for a method that any authenticated user can call."""
 OPERATOR = (Permission(Verb.OPERATE),)
+"""The `needs` value for a method that requires the `operate` permission."""
 ADMINISTRATOR = (Permission(Verb.ADMINISTER),)
+"""The `needs` value for a method that requires the `administer` permission."""
 
 
 def audited(action: str, verb: Verb = Verb.OPERATE) -> tuple[Permission, ...]:
-    """Of a request that changes the cluster, or takes all its data."""
+    """Returns the `needs` value for a method whose calls are recorded in the audit log.
+
+    Use it for methods that change the cluster or export all of its data.
+
+    Args:
+        action: The description to record. It must not contain values or secrets.
+        verb: The required verb.
+    """
     return (Permission(verb, action=action),)
 
 
 def describe_range(start: bytes, end: bytes) -> str:
-    """For people."""
+    """Returns a human-readable description of a key range. The text appears in replicated results (see accounts.py), so it must
+    not change.
+    """
     first, last = (repr(bound[:200].decode("utf-8", "backslashreplace")) for bound in (start, end))
     if not end:
         return f"the keys from {first} on" if start else "all keys"

@@ -1,15 +1,15 @@
-"""Refuses a request that is too large, or cannot be encoded, before it is copied or sent. Such an error is always definite."""
+"""Rejects a request that is too large or cannot be encoded, before it is copied or sent. These errors are always definite."""
 
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
 from quorate.units import format_size
 
 UNENCODABLE = (OverflowError, TypeError, ValueError)
-"""What msgpack raises for an integer beyond 64 bits, an unknown type, invalid Unicode or too deep a nesting."""
+"""The exceptions that msgpack raises for an integer larger than 64 bits, an unknown type, invalid Unicode or excessive nesting."""
 
 
 def exceeds(value: object, bytes_max: int) -> bool:
-    """Whether a value certainly encodes to more than `bytes_max` bytes. It copies nothing, and stops at the limit."""
+    """Returns whether a value's encoding is certain to exceed `bytes_max` bytes. It copies no data and stops at the limit."""
     left, waiting = bytes_max, [value]
     while waiting and left >= 0:
         each = waiting.pop()
@@ -23,7 +23,7 @@ def exceeds(value: object, bytes_max: int) -> bool:
 
 
 def check_size(value: object, what: str, bytes_max: int = COMMAND_BYTES_MAX) -> None:
-    """Raises TooLarge if `exceeds` holds. `what` names the value in the error."""
+    """Raises TooLarge if `exceeds` returns True. `what` describes the value in the error message."""
     if exceeds(value, bytes_max):
         raise too_large(what, bytes_max)
 
@@ -33,7 +33,7 @@ def too_large(what: str, bytes_max: int) -> TooLarge:
 
 
 def unencodable(error: Exception) -> BadRequest:
-    """Returns the caller's error for one of UNENCODABLE."""
+    """Converts one of the UNENCODABLE exceptions to the error that the caller sees."""
     if isinstance(error, OverflowError):
-        return BadRequest("a number in the request is out of range: ids, revisions and counts are integers from 0 to 2**63 - 1")
+        return BadRequest("a number in the request is out of range: IDs, revisions and counts must be integers from 0 to 2**63 - 1")
     return BadRequest(f"the request cannot be encoded: {error!s:.200}")

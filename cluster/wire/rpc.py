@@ -1,7 +1,7 @@
-"""msgpack-RPC over a stream: [0, id, method, params], [1, id, error, result], [2, method, params].
+"""msgpack-RPC over a stream. The frames are [0, id, method, params], [1, id, error, result] and [2, method, params].
 
-One C unpacker decodes a connection and is discarded after any error: the connection closes, the process lives on.
-Everything written in one turn of the event loop leaves in one write.
+Each connection has its own C unpacker, which is discarded after any error. Invalid input closes the connection but never stops the process.
+All frames that are sent in one event loop iteration go out in a single write.
 """
 
 import asyncio
@@ -23,51 +23,57 @@ from quorate.errors import BadRequest, Overloaded, ProtocolError, QuorateError, 
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
 CLOSING_ID = -1
-"""No request has this id: it marks the error that tells a client why its connection is about to be closed."""
+"""The ID of the error response that tells a client why its connection is being closed. No request uses this ID."""
 
 CLIENT_FRAME_MAX = 4 << 20
-"""A client frame: the largest request plus its envelope (service limits keep a request under 2 MiB)."""
+"""The maximum size of a client frame. It fits the largest request, which services limit to 2 MiB, plus its envelope."""
 PEER_FRAME_MAX = 32 << 20
-"""A peer frame: one append (its blob is bounded by the engine, its largest entry by the service) or one snapshot chunk."""
+"""The maximum size of a peer frame. It fits one snapshot chunk or one append, whose size is bounded by the engine and the service."""
 WRITE_HIGH_WATER = 1 << 20
-"""Unsent bytes at which a connection stops reading requests until its peer takes its replies."""
+"""The amount of unsent data at which a connection stops reading requests until the peer reads its responses."""
 WRITE_BUFFER_MAX = 256 << 20
-"""Unsent bytes at which a peer that takes nothing is given up: replies that could not be held back."""
+"""The amount of unsent data at which a connection is aborted. It bounds the responses that backpressure could not prevent."""
 DECODER_BYTES = 64 << 10
-"""What a decoder has room for at first; it makes more where a frame needs it. Left to itself it takes 1 MiB for each connection, and all of
-that is in memory as soon as so much has passed."""
+"""The initial size of a decoder's buffer, which grows as needed. The default of 1 MiB per connection would become resident as soon as that
+much data had been received.
+"""
 CLIENT_ELEMENTS_MAX = 256
-"""Elements of one array or map of a client's frame: parameters are few, and commands are bytes. The decoder makes room for
-as many as a header announces, and arrays nest a thousand deep: without this bound 5 KB of headers would hold 80 MB."""
+"""The maximum number of elements in an array or map in a client frame. Methods have few parameters, and commands are bytes.
+
+The decoder allocates as many elements as a header declares, and arrays can nest a thousand levels deep. Without this limit, 5 KB of headers
+could allocate 80 MB.
+"""
 IN_FLIGHT_MAX = 8192
-"""Requests of one connection that may wait for their reply."""
+"""The maximum number of requests in flight on one connection."""
 CLIENT_SILENT_S = 60
-"""A client that acknowledges nothing for so long is gone: its place, its watches and its unsent replies are given up."""
+"""A client that acknowledges no data for this long is disconnected, which frees its connection slot, its watches and its unsent
+responses.
+"""
 FEED_BYTES_MAX = 1 << 20
-"""The decoder gets no more at once, or it would take many frames that arrive together for one that is too large."""
+"""The maximum amount of data fed to the decoder at once. With more, it would mistake many small frames for one oversized frame."""
 HEAD_BYTES = 16
-"""Enough of a request to read its id."""
+"""The number of bytes at the start of a request that are needed to read its ID."""
 LINGER_S = 0.25
-"""Between the refusal of an oversized request and the end of its connection."""
+"""The delay between rejecting an oversized request and closing its connection."""
 TLS_RECORD = b"\x16\x03"
-"""With these bytes a TLS handshake begins (RFC 8446, section 5.1), and no frame."""
-UNEXPECTED_TLS = 'it speaks TLS, but tls.mode is "off" here'
+"""The first bytes of a TLS handshake (RFC 8446, section 5.1). No valid frame starts with them."""
+UNEXPECTED_TLS = 'the remote end is using TLS, but this node has tls.mode = "off"'
 
 pack: Callable[[object], bytes] = msgpack.Packer(autoreset=True).pack
 
 
 def closing_frame(error: QuorateError) -> bytes:
-    """Tells a client why its connection is about to be closed."""
+    """Returns the frame that tells a client why its connection is being closed."""
     return pack((RESPONSE, CLOSING_ID, to_wire(error), None))
 
 
 class Flushable(Protocol):
     def flush(self) -> None:
-        """Write what this turn has queued, or give it to a stream."""
+        """Writes the data queued in this loop iteration, or passes it to a stream."""
 
 
 class Outbox:
-    """The streams that have something to write in this turn. Whoever ends a turn flushes it; the loop does so at the latest."""
+    """The streams that have data to write in this loop iteration. They are flushed explicitly, or at the latest by a scheduled callback."""
 
     def __init__(self) -> None:
         self._streams: list[Flushable] = []
@@ -85,9 +91,9 @@ class Outbox:
 
 
 class Stream(asyncio.Protocol):
-    """One framed connection, either side. A subclass takes frames in `_on_frame` and the end in `_on_closed`.
+    """Either side of a framed connection. A subclass handles frames in `_on_frame` and the disconnect in `_on_closed`.
 
-    Streams that share an Outbox are flushed together, by whoever knows that the turn is over.
+    Streams that share an Outbox are flushed together when the work of a loop iteration is done.
     """
 
     def __init__(self, *, frame_size_max: int, elements_max: int | None = None, outbox: Outbox | None = None) -> None:
@@ -112,13 +118,13 @@ class Stream(asyncio.Protocol):
         self._paused = False
         self._outbox = outbox or Outbox()
         self.closed_because = ""
-        """Why this side closed the connection; empty if the other side did."""
+        """The reason why this side closed the connection. It is empty if the peer closed it."""
         self._received_bytes = 0
         self._frame_begins_at = 0
         self._frame_head = b""
         """The first bytes of the frame that is being received."""
         self._is_refusing = False
-        """True while the rest of an oversized frame is discarded, until the connection closes."""
+        """True while the rest of an oversized frame is being discarded, until the connection closes."""
         self._unfinished_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -132,23 +138,25 @@ class Stream(asyncio.Protocol):
 
     @property
     def descriptor(self) -> int:
-        """The number of its socket among the open files; -1 if it has none."""
+        """The file descriptor of the socket, or -1 if there is none."""
         return -1 if self._transport is None else descriptor(self._transport)
 
     @property
     def unsent_size(self) -> int:
-        """Bytes written but not yet taken by the kernel."""
+        """The number of bytes that have been queued but not yet passed to the kernel."""
         if self._transport is None:
             return 0
         return self._transport.get_write_buffer_size() + self._outgoing_size
 
     @property
     def takes_more(self) -> bool:
-        """Whether what is unsent is little enough to add to it."""
+        """True if the amount of unsent data is small enough to queue more."""
         return not self._paused and self._outgoing_size < WRITE_HIGH_WATER
 
     def defer(self, work: Callable[[], None]) -> None:
-        """Do `work`, which sends, once this connection takes more; dropped when it closes. Bounded by who calls."""
+        """Runs `work`, which sends data, once the connection can take more. The work is dropped if the connection closes. The caller must
+        bound the amount of deferred work.
+        """
         self._deferred.append(work)
 
     @property
@@ -157,7 +165,7 @@ class Stream(asyncio.Protocol):
         return join_address(name[0], name[1]) if isinstance(name, tuple) else "unknown"
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast, not a check: the TCP transports of uvloop are no subclasses of asyncio's.
+        # Use a cast instead of a check, because uvloop's TCP transports do not subclass asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self._loop = asyncio.get_running_loop()
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_WATER)
@@ -186,7 +194,7 @@ class Stream(asyncio.Protocol):
             self._on_oversized_frame()
         except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as error:
             # msgpack's own format errors are ValueErrors; UnicodeDecodeError is one too.
-            self.close(f"not msgpack-RPC: {error!r}")
+            self.close(f"invalid msgpack-RPC data: {error!r}")
 
     def _on_unfinished_frame(self, data: bytes) -> None:
         size = self._received_bytes - self._frame_begins_at
@@ -194,21 +202,24 @@ class Stream(asyncio.Protocol):
             self._frame_head = data[len(data) - size :][:HEAD_BYTES]
         else:
             self._frame_head += data[: HEAD_BYTES - len(self._frame_head)]
-        # The decoder's own limit applies to each element, so an array of many would grow without bound.
+        # The decoder's own limit applies per element, so an array with many elements could grow without bound.
         if size > self._frame_size_max:
             self._on_oversized_frame()
 
     def _on_oversized_frame(self) -> None:
-        self.close(f"a frame larger than {self._frame_size_max} bytes")
+        self.close(f"received a frame larger than {self._frame_size_max} bytes")
 
     def end_if_unfinished(self, within_s: float, unfinished_at: int = -1) -> None:
-        """Close once two checks, so far apart, find the same frame unfinished. The decoder would take everything that follows for
-        part of a frame whose length was damaged on the way, on a connection that seems to work."""
+        """Aborts the connection if the same frame is incomplete in two checks `within_s` seconds apart.
+
+        If a frame's length is corrupted in transit, the decoder treats all later data as part of that frame while the connection appears
+        healthy.
+        """
         assert self._loop is not None, "not connected yet"
         begins_at = self._unpacker.tell()
         missing = self._received_bytes - begins_at
         if missing and begins_at == unfinished_at:
-            self.abort(f"a frame of which {missing} bytes have come is unfinished after {within_s:g} s; was its length damaged?")
+            self.abort(f"a frame is still incomplete after {within_s:g} s ({missing} bytes received); its length field may be corrupt")
             return
         self._unfinished_timer = self._loop.call_later(within_s, self.end_if_unfinished, within_s, begins_at if missing else -1)
 
@@ -216,10 +227,12 @@ class Stream(asyncio.Protocol):
         raise NotImplementedError
 
     def _on_closed(self, error: Exception | None) -> None:
-        """The connection is gone."""
+        """Called when the connection has closed."""
 
     def send(self, frame: bytes) -> None:
-        """Queue one packed frame; it leaves with all others of this turn. Dropped if the connection is closed."""
+        """Queues a packed frame, to be written with the other frames of this loop iteration. The frame is dropped if the connection is
+        closed.
+        """
         if self._transport is None or self._loop is None:
             return
         if not self._outgoing:
@@ -228,7 +241,7 @@ class Stream(asyncio.Protocol):
         self._outgoing_size += len(frame)
 
     def flush(self) -> None:
-        """Write what this turn has queued."""
+        """Writes the queued frames."""
         if not self._outgoing or self._transport is None:
             self._outgoing.clear()
             return
@@ -238,11 +251,11 @@ class Stream(asyncio.Protocol):
         try:
             self._transport.write(b"".join(outgoing) if len(outgoing) > 1 else outgoing[0])
         except RuntimeError:
-            # uvloop closes a connection whose dialling was cancelled without telling its protocol.
+            # If a connection attempt is cancelled, uvloop closes the connection without notifying its protocol.
             self._transport = None
             return
         if self._transport.get_write_buffer_size() > WRITE_BUFFER_MAX:
-            self.abort("the other side does not take what it asked for")
+            self.abort("the peer is not reading its responses")
         elif self._deferred and not self._paused and self._loop is not None:
             self._loop.call_soon(self._catch_up)
 
@@ -252,7 +265,7 @@ class Stream(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._paused = True
-        # Back-pressure: a peer that does not read its replies may not send more requests.
+        # Backpressure: a peer that does not read its responses cannot send more requests.
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
 
@@ -263,29 +276,29 @@ class Stream(asyncio.Protocol):
             self._transport.resume_reading()
 
     def close(self, because: str) -> None:
-        """Write out what is queued, then close."""
+        """Flushes the queued frames and closes the connection."""
         if self._transport is not None and not self._transport.is_closing():
             self.closed_because = because
             self.flush()
             self._transport.close()
 
     def abort(self, because: str) -> None:
-        """Close at once, dropping what is unsent."""
+        """Closes the connection immediately and discards unsent data."""
         if self._transport is not None:
             self.closed_because = self.closed_because or because
             self._transport.abort()
 
     def leave_to_parent(self, because: str) -> None:
-        """This is a forked child: end the connection here, and leave it open for the parent.
+        """Closes the connection in a forked child while leaving it open for the parent.
 
-        An unconnected socket takes the place of the shared one first. To take that one out of the event loop would take it out of
-        the parent's loop too, for the two share one epoll instance.
+        The shared socket is first replaced with an unconnected one. Removing the shared socket from the event loop would also remove it
+        from the parent's loop, because both use the same epoll instance.
         """
         shared = self._transport.get_extra_info("socket") if self._transport is not None and self.is_open else None
         if shared is not None and shared.fileno() >= 0:
             with socket.socket() as unconnected:
                 os.dup2(unconnected.fileno(), shared.fileno(), inheritable=False)
-            with suppress(RuntimeError):  # the loop is closed, or ran in a thread that the child does not have
+            with suppress(RuntimeError):  # The loop is closed, or it ran in a thread that does not exist in the child.
                 self.abort(because)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -299,34 +312,62 @@ class Stream(asyncio.Protocol):
 
 
 class Method(NamedTuple):
-    """A registered method: `handler(connection, id, *params)` replies, fails or raises; `types` are the exact parameter types."""
+    """The definition of an RPC method that a service provides.
+
+    Example:
+        ```python
+        def echo(connection, request_id, text):
+            connection.reply(request_id, text)
+
+        methods = {"echo": Method(echo, (str,), needs=ANY_USER)}
+        ```
+    """
 
     handler: Callable[..., None]
+    """The function that handles a request, called as `handler(connection, request_id, *params)`. It must either raise a `QuorateError`, or
+    call `connection.reply` or `connection.fail` exactly once, now or later.
+    """
     types: tuple[type, ...]
+    """The exact type of each parameter. A request with other types is rejected with `BadRequest`."""
     needs: Needs | None = None
-    """The rights of whoever may call it. A node does not start with a method that leaves this out."""
+    """The permissions that a caller must have, as a tuple or as a function of the parameters. A node refuses to start if this is `None`."""
     claim: Callable[..., list[object]] | None = None
-    """`claim(owner, *params)` gives the parameters for the handler, changed so that what the request makes belongs to its user."""
+    """An optional function, called as `claim(owner, *params)`, that returns the parameters for the handler. It rewrites them so that
+    whatever the request creates belongs to the calling user.
+    """
     written_key: Callable[..., tuple[str, bytes] | None] | None = None
-    """An optimisation. `written_key(owner, *params)` gives a group and a key if the right to write that is all that this user needs, and
-    nothing is to be claimed; else None."""
+    """An optional fast path for authorization, called as `written_key(owner, *params)`. It returns a group and a key if the request
+    requires only write permission on that key and needs no `claim`. Otherwise it returns `None`.
+    """
 
 
 class Caller(Protocol):
-    """Who is at the other end of a connection, where access is controlled."""
+    """The client of a connection, when access control is enabled."""
 
     owner: bytes
-    """The tag of its user; empty without one."""
+    """The tag of the client's user. It is empty for an anonymous client."""
 
     def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
-        """The parameters for the handler, or the QuorateError that refuses the request."""
+        """Authorizes a request and returns the parameters for the handler. Raises a QuorateError if the request is denied."""
 
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
-        """Whether an answer may name the key `start`, or with `end` the keys of that range."""
+        """Returns whether a response may reveal the key `start` or, if `end` is given, the keys in [start, end)."""
 
 
 class ServerConnection(Stream):
-    """The serving side: looks the method up, checks the parameters, lets the handler reply now or later."""
+    """The server side of a client connection. Each RPC handler receives it as its first argument.
+
+    The connection looks up the method of each request, validates the parameters, and calls the handler. The handler responds with `reply`
+    or `fail`, either immediately or later. The node creates these objects, so services do not need to.
+
+    Args:
+        methods: The available methods, keyed by name.
+        frame_size_max: The maximum size of a request, in bytes.
+        outbox: An outbox that flushes the writes of several connections together.
+        on_open: A callback that runs when the connection is established.
+        on_closed: A callback that runs when the connection has closed.
+        meters: The meters that count and time the requests.
+    """
 
     def __init__(
         self,
@@ -345,15 +386,19 @@ class ServerConnection(Stream):
         self._meters = meters
         self._meter_of = (meters.by_method if meters is not None else {}).get
         self._timings: dict[int, Timing] = {}
-        """The requests in flight that are being timed, by id."""
+        """The requests in flight that are being timed, keyed by request ID."""
         self._has_grown = False
         self.caller: Caller | None = None
         self.in_flight = 0
-        """Requests read and not yet answered."""
+        """The number of requests that have been received but have no response yet."""
         self.at_end: list[Callable[[], None]] = []
-        """Called when the connection is gone."""
+        """Callbacks that run when the connection has closed. A service can append a function to release its per-connection state."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Implements `asyncio.Protocol.connection_made`.
+
+        :meta private:
+        """
         super().connection_made(transport)
         end_if_silent(transport, CLIENT_SILENT_S)
         if self._opened is not None:
@@ -364,18 +409,18 @@ class ServerConnection(Stream):
             self._ended(self)
         for told in self.at_end:
             told()
-        self.at_end.clear()  # they refer to this connection, and a node hardly ever collects cycles
+        self.at_end.clear()  # The callbacks refer to this connection, and a node rarely runs the cyclic garbage collector.
 
     def _on_frame(self, frame: object) -> None:
         if type(frame) is not list or len(frame) != 4 or frame[0] != REQUEST:
-            # Nor a notification: a handler's reply to one would free a place among those that wait which it never took.
-            raise ProtocolError(f"a request is [0, id, method, params], not {frame!r:.100}")
+            # Notifications are rejected too. A handler's response to one would decrement `in_flight` without a matching increment.
+            raise ProtocolError(f"a request must be [0, id, method, params], got {frame!r:.100}")
         request_id, name, params = frame[1], frame[2], frame[3]
         if type(request_id) is not int or type(params) is not list:
-            raise ProtocolError(f"a request is [0, id, method, params], not {frame!r:.100}")
+            raise ProtocolError(f"a request must be [0, id, method, params], got {frame!r:.100}")
         self.in_flight += 1
         if self.in_flight > IN_FLIGHT_MAX:
-            self.fail(request_id, Overloaded(f"more than {IN_FLIGHT_MAX} requests of this connection wait for their reply"))
+            self.fail(request_id, Overloaded(f"more than {IN_FLIGHT_MAX} requests are in flight on this connection"))
             return
         method = self._methods.get(name) if type(name) is str else None
         if method is None:
@@ -387,7 +432,7 @@ class ServerConnection(Stream):
                 self._timings[request_id] = meter.start()
         if tuple(map(type, params)) != method.types:
             want, got = (", ".join(kind.__name__ for kind in kinds) for kinds in (method.types, map(type, params)))
-            self.fail(request_id, BadRequest(f"{name} takes ({want}), not ({got})"))
+            self.fail(request_id, BadRequest(f"{name} expects parameters of types ({want}), got ({got})"))
             return
         try:
             if self.caller is not None:
@@ -397,33 +442,50 @@ class ServerConnection(Stream):
             self.fail(request_id, error)
 
     def data_received(self, data: bytes) -> None:
+        """Implements `asyncio.Protocol.data_received`.
+
+        :meta private:
+        """
         buffered_bytes = self._received_bytes - self._frame_begins_at + len(data)
         super().data_received(data)
         self._has_grown = self._has_grown or buffered_bytes > DECODER_BYTES
         if self._has_grown and self._frame_begins_at == self._received_bytes:
-            # A decoder never shrinks: each client that has once sent a large value would keep megabytes of the node's memory.
+            # Replace the decoder, because its buffer never shrinks. Otherwise every client that once sent a large value would pin
+            # megabytes.
             self._unpacker, self._has_grown = self._new_unpacker(), False
             self._received_bytes = self._frame_begins_at = 0
 
     def _on_oversized_frame(self) -> None:
-        """Answers the request with a definite error. The connection closes a moment later: closing it while the client still sends would
-        reset it, and the client would lose the answer."""
+        """Responds to an oversized request with a definite error, and closes the connection shortly afterwards.
+
+        Closing it while the client is still sending would reset the connection, and the client would lose the response.
+        """
         head = msgpack.Unpacker()
         head.feed(self._frame_head)
         with suppress(ValueError, msgpack.exceptions.UnpackException):
             if head.read_array_header() == 4 and head.unpack() == REQUEST and type(request_id := head.unpack()) is int:
-                self.send(pack((RESPONSE, request_id, to_wire(too_large("a request", self._frame_size_max)), None)))
+                self.send(pack((RESPONSE, request_id, to_wire(too_large("the request", self._frame_size_max)), None)))
         self._is_refusing = True
         asyncio.get_running_loop().call_later(LINGER_S, super()._on_oversized_frame)
 
     def close(self, because: str) -> None:
-        """Tell the client why, write out what is queued, then close."""
+        """Sends the reason to the client, flushes the queued responses, and closes the connection.
+
+        Args:
+            because: The reason, which the client reports in its error messages.
+        """
         if self.is_open:
             self.send(closing_frame(Unavailable(because)))
         super().close(because)
 
     def reply(self, request_id: int, result: object) -> None:
-        # Packed first: a result that cannot be packed has not been answered yet, and whoever made it may say so.
+        """Sends a successful response to a request.
+
+        Args:
+            request_id: The request ID that the handler received.
+            result: The result, which must be serializable with MessagePack.
+        """
+        # Pack first. If the result cannot be packed, the request is still in flight and the handler can report the error.
         frame = pack((RESPONSE, request_id, None, result))
         self.in_flight -= 1
         if request_id in self._timings:
@@ -431,6 +493,12 @@ class ServerConnection(Stream):
         self.send(frame)
 
     def fail(self, request_id: int, error: QuorateError) -> None:
+        """Sends an error response to a request.
+
+        Args:
+            request_id: The request ID that the handler received.
+            error: The error to raise in the client.
+        """
         self.in_flight -= 1
         if request_id in self._timings:
             self._stop_timing(request_id)
@@ -443,4 +511,10 @@ class ServerConnection(Stream):
         timing.meter.stop(timing)
 
     def notify(self, method: str, params: list[object]) -> None:
+        """Sends a notification to the client. The notification is dropped if the connection is closed.
+
+        Args:
+            method: The name of the notification. For `Client.subscribe`, use the name of the method that started the subscription.
+            params: The parameters, which must be serializable with MessagePack. For `Client.subscribe`, the first is the subscription ID.
+        """
         self.send(pack((NOTIFICATION, method, params)))

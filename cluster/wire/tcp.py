@@ -1,10 +1,10 @@
-"""TCP: addresses as people write them, names and what they resolve to, connecting, and connections whose other end is gone.
+"""TCP support: address parsing, name resolution, connecting, and detection of dead connections.
 
-The rule: a look-up has a thread of its own, which nothing waits for at exit. A name server that does not answer occupies such a
-thread for half a minute; in the threads that asyncio and libuv share it would hold up every other look-up, and the end of the process.
+Each DNS lookup runs in its own daemon thread. An unresponsive DNS server blocks a thread for half a minute. In the shared thread pools of
+asyncio and libuv, that would delay all other lookups and the exit of the process.
 
-A machine that loses power sends no FIN, and a partition lets none through. Without `end_if_silent` such a connection stays open for a
-quarter of an hour with what it holds, and a peer that came back is written to on it in vain.
+A machine that loses power sends no FIN, and a network partition drops it. Without `set_keepalive`, such a connection would keep its
+resources for a quarter of an hour, and data for a peer that has recovered would still be written to the dead connection.
 """
 
 import asyncio
@@ -22,75 +22,77 @@ from quorate.clock import monotonic
 from quorate.forks import call_in_forked_child
 
 NEXT_ADDRESS_S = 0.25
-"""The next address of a name is tried while the one before it has been silent for so long: RFC 8305, section 8."""
+"""The delay before trying a host's next address while the previous attempt is still pending (RFC 8305, section 8)."""
 LOOKUP_S_MAX = 5.0
-"""After this a look-up counts as failed and the next one asks anew: the name may be back long before the resolver gives up."""
+"""The timeout of a lookup. The next attempt starts a new lookup, because the name may become resolvable long before the
+resolver gives up.
+"""
 LOOKUPS_MAX = 256
-"""Look-ups at the same time, those given up included; far more than any cluster needs."""
-SILENT = "the name server does not answer"
+"""The maximum number of concurrent lookups, including those that have timed out. It is far more than any cluster needs."""
+SILENT = "the DNS server is not responding"
 PROBE_COUNT = 3
-"""Unanswered probes after which the kernel closes a connection."""
+"""The number of unanswered keepalive probes after which the kernel closes a connection."""
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Address = tuple[socket.AddressFamily, socket.SocketKind, int, str, SocketAddress]
-"""As `socket.getaddrinfo` gives it."""
+"""An entry in the result of `socket.getaddrinfo`."""
 Resolve = Callable[[str, int], Awaitable[Sequence[Address]]]
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.BaseProtocol)
 Connect = Callable[[Callable[[], AnyProtocol], Sequence[Address]], Awaitable[tuple[asyncio.Transport, AnyProtocol]]]
-"""As `connect`: another one brings a client to its nodes by another way than TCP."""
+"""The signature of `connect`. Another implementation can connect a client to its nodes without TCP."""
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """ "host:port" or "[v6]:port"; ValueError says what is wrong."""
+    """Parses "host:port" or "[v6]:port". Raises ValueError if the address is invalid."""
     host, separator, port = address.rpartition(":")
     if not separator or not port.isdecimal() or len(port) > 20 or not 0 <= int(port) <= 65535:
-        raise ValueError(f"an address is host:port with a port of 0 to 65535, not {address!r}")
+        raise ValueError(f"an address must be host:port with a port from 0 to 65535, got {address!r}")
     return host.strip("[]") or "0.0.0.0", int(port)
 
 
 def join_address(host: str, port: int) -> str:
-    """The text that `split_address` takes."""
+    """Formats an address in the form that `split_address` accepts."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def checked_host(host: str) -> str:
-    """In lower case. ValueError if it is none."""
+    """Validates a host and returns it in lower case. Raises ValueError if it is invalid."""
     if not re.fullmatch(r"[A-Za-z0-9._-]+|[0-9A-Fa-f.]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*", host):
-        raise ValueError(f'a host is a name or an address without a port, like "quorate.example.com", not {host!r:.80}')
+        raise ValueError(f'a host must be a name or an IP address without a port, such as "quorate.example.com", got {host!r:.80}')
     return host.lower()
 
 
 class NotResolved(OSError):
-    """The name has no address, or the name server cannot be asked."""
+    """The host name has no address, or the DNS server is unreachable."""
 
 
 class _LookUps:
-    """Those under way, for all event loops of this process. Whoever asks for a name that is being looked up waits for the same answer."""
+    """The DNS lookups in progress, shared by all event loops in this process. Concurrent requests for the same name share one lookup."""
 
     def __init__(self) -> None:
         self._latest: dict[str, tuple[Future[list[Address]], float]] = {}
-        """With the time at which each began."""
+        """The latest lookup for each host, and its start time."""
         self._unfinished: set[Future[list[Address]]] = set()
         call_in_forked_child(self)
 
     def _on_forked(self) -> None:
-        """A forked child has none of the threads."""
+        """Discards all lookups in a forked child, where their threads do not exist."""
         self._latest.clear()
         self._unfinished.clear()
 
     def begin(self, host: str) -> "Future[list[Address]]":
-        """The addresses, with port 0."""
+        """Starts or joins a lookup. The returned future yields the addresses, with port 0."""
         running, began_s = self._latest.get(host, (None, 0.0))
         if running is not None and monotonic() - began_s < LOOKUP_S_MAX:
             return running
         if len(self._unfinished) >= LOOKUPS_MAX:
-            raise NotResolved(f"{LOOKUPS_MAX} other names are being looked up already")
+            raise NotResolved(f"{LOOKUPS_MAX} other DNS lookups are already in progress")
         answer: Future[list[Address]] = Future()
-        answer.set_running_or_notify_cancel()  # several may wait for it: none of them can cancel it for the others
+        answer.set_running_or_notify_cancel()  # The future is shared, so one waiter must not be able to cancel it for the others.
         self._latest[host] = answer, monotonic()
         self._unfinished.add(answer)
         try:
-            threading.Thread(target=self._look_up, args=(host, answer), name=f"look-up of {host}", daemon=True).start()
+            threading.Thread(target=self._look_up, args=(host, answer), name=f"lookup of {host}", daemon=True).start()
         except RuntimeError as error:
             self._end(host, answer)
             raise NotResolved(str(error)) from None
@@ -116,8 +118,10 @@ _look_ups = _LookUps()
 
 
 async def resolve(host: str, port: int) -> Sequence[Address]:
-    """The addresses of a host; at once if it is one itself. NotResolved, also if that takes longer than LOOKUP_S_MAX; ValueError for
-    what cannot be a name."""
+    """Resolves a host to its addresses. A numeric address is returned immediately.
+
+    Raises NotResolved if the lookup fails or exceeds LOOKUP_S_MAX, and ValueError if `host` is not a valid name.
+    """
     if numeric := _numeric(host, port):
         return numeric
     try:
@@ -128,13 +132,13 @@ async def resolve(host: str, port: int) -> Sequence[Address]:
 
 
 async def hosts_to_listen_on(host: str, resolve: Resolve = resolve) -> list[str]:
-    """The addresses of a host of this machine, IPv4 first. NotResolved."""
+    """Resolves a local host name to the addresses to listen on, with IPv4 first. Raises NotResolved if the lookup fails."""
     addresses = sorted(await resolve(host, 0), key=lambda address: address[0] != socket.AF_INET)
     return list(dict.fromkeys(_host_of(address) for address in addresses))
 
 
 async def connect(make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]) -> tuple[asyncio.Transport, AnyProtocol]:
-    """A connection to the first of these addresses that takes one. OSError if none does; the caller limits the time."""
+    """Connects to the first address that accepts a connection. Raises OSError if none does. The caller must apply a timeout."""
     loop = asyncio.get_running_loop()
     if len(addresses) == 1:
         return await loop.create_connection(make_protocol, _host_of(addresses[0]), addresses[0][4][1])
@@ -142,15 +146,15 @@ async def connect(make_protocol: Callable[[], AnyProtocol], addresses: Sequence[
 
 
 async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
-    """As `connect`, without a protocol."""
+    """Like `connect`, but returns a bare socket."""
     try:
         return await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
-    except RuntimeError as error:  # of uvloop
+    except RuntimeError as error:  # uvloop raises RuntimeError here.
         raise OSError(str(error)) from None
 
 
 def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:
-    """For code without an event loop: each address in turn has its share of the time. OSError."""
+    """Connects without an event loop. The addresses are tried in turn, each with a share of the timeout. Raises OSError on failure."""
     deadline = monotonic() + timeout_s
     try:
         addresses = _numeric(host, port) or _with_port(_look_ups.begin(host).result(timeout_s), port)
@@ -163,11 +167,11 @@ def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:
         except OSError:
             if left == 1:
                 raise
-    raise NotResolved("the name has no address")
+    raise NotResolved("the host name has no address")
 
 
 def _numeric(host: str, port: int) -> Sequence[Address]:
-    """The address, if the host is given by one; nothing is looked up."""
+    """Parses a numeric address without a DNS lookup. The result is empty if `host` is a name."""
     try:
         return cast(list[Address], socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
     except socket.gaierror:
@@ -175,7 +179,7 @@ def _numeric(host: str, port: int) -> Sequence[Address]:
 
 
 def _host_of(address: Address) -> str:
-    """Its text, with the interface that a link-local address needs."""
+    """Returns the host of an address as text, including the interface that a link-local address needs."""
     at = address[4]
     return f"{at[0]}%{at[3]}" if len(at) == 4 and at[3] else at[0]
 
@@ -189,19 +193,19 @@ def _at_port(address: SocketAddress, port: int) -> SocketAddress:
 
 
 def descriptor(transport: asyncio.BaseTransport) -> int:
-    """The number of the open file that this connection is; -1 if it is none."""
+    """Returns the file descriptor of a connection, or -1 if it has none."""
     connection = transport.get_extra_info("socket")
     return -1 if connection is None else int(connection.fileno())
 
 
 def end_if_silent(transport: asyncio.BaseTransport, after_s: int) -> None:
-    """Let the kernel close the connection once the other side has acknowledged nothing for about `after_s` seconds."""
+    """Makes the kernel close the connection once the peer has acknowledged nothing for about `after_s` seconds."""
     connection = transport.get_extra_info("socket")
     if connection is None:
         return
-    with suppress(OSError):  # it is closed already, and its owner is about to be told
+    with suppress(OSError):  # The connection is already closed, and its owner is about to be notified.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        # Linux; elsewhere the system's own times hold.
+        # These options exist on Linux. Other systems use their default timeouts.
         for name, value in (
             ("TCP_KEEPIDLE", after_s),
             ("TCP_KEEPINTVL", max(1, after_s // PROBE_COUNT)),

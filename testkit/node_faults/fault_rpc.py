@@ -1,7 +1,7 @@
-"""Switches for chaos runs, served only where the configuration says `faults.admin`: a bad disk, a bad clock, a crash.
+"""RPC methods with which chaos runs inject disk faults, clock faults and crashes. They are available only if `faults.admin` is set.
 
-The rules: a fault with a time to live ends by itself, in this node, also when the process that set it has ended. What is set later replaces
-what was set before, with its time to live. A fault that was set with an id can be ended alone, and nothing that was set after it.
+A fault with a TTL expires inside the node, even if the process that injected it has exited. A new fault replaces the previous one and its
+TTL. A fault that has an ID can be healed by that ID, without affecting a fault that has replaced it.
 """
 
 import asyncio
@@ -19,31 +19,31 @@ from quorate.errors import BadRequest
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 
 TTL_MS_MAX = 3_600_000
-"""As the fault proxy has it."""
+"""The maximum TTL of a fault, which is the same as in the fault proxy."""
 STALL_MS_MAX = 10_000
 REPLY_S = 0.02
-"""Between the reply of a crash and the crash: the loop has to write it."""
+"""The delay between responding to a crash request and crashing, so that the event loop can write the response."""
 
 
 def fault_injection(settings: FaultConfig, clock: SkewedClock) -> tuple[FaultyFiles | None, dict[str, Method]]:
-    """Returns the file layer and the methods that the `faults` section of a node's configuration switches on."""
-    # With the faulty layer, what is not synced stays in memory: kill -9 then loses what a power cut would.
+    """Returns the file layer and the RPC methods that the `faults` section of a node's configuration enables."""
+    # FaultyFiles keeps unsynced data in memory, so kill -9 loses the same data as a power failure.
     files = FaultyFiles(RealFiles()) if settings.files else None
     return files, FaultService(clock, files).methods() if settings.admin else {}
 
 
 class _Expiry:
-    """Ends one fault when its time is over."""
+    """Heals a fault when its TTL expires."""
 
     def __init__(self) -> None:
         self._timer: asyncio.TimerHandle | None = None
         self.by = ""
-        """The id of the fault that was set last."""
+        """The ID of the most recently injected fault."""
 
     def after(self, ttl_ms: int, end: Callable[[], None], by: str = "") -> None:
-        """In place of the one before. 0: never."""
+        """Schedules `end` in place of any earlier callback. A TTL of 0 means that the fault never expires."""
         if not 0 <= ttl_ms <= TTL_MS_MAX:
-            raise BadRequest(f"ttl_ms is 0 (until it is changed) to {TTL_MS_MAX}, not {ttl_ms}")
+            raise BadRequest(f"ttl_ms must be from 0 (no expiry) to {TTL_MS_MAX}, got {ttl_ms}")
         if self._timer is not None:
             self._timer.cancel()
         self.by = by
@@ -51,15 +51,18 @@ class _Expiry:
 
     @property
     def left_ms(self) -> int:
-        """0 if nothing is to be ended, or without a time."""
+        """The time until the fault expires, or 0 if there is no fault or it has no TTL."""
         if self._timer is None or self._timer.cancelled():
             return 0
         return max(0, round((self._timer.when() - asyncio.get_running_loop().time()) * 1000))
 
 
 class FaultService:
-    """`fault_disk` sets the disk's faults, `fault_clock` moves the clock, `fault_heal` puts them right, `fault_status` reports both,
-    `fault_crash` ends the process as a power cut would."""
+    """The fault injection methods of a node.
+
+    `fault_disk` sets the disk faults, `fault_clock` skews the clock, `fault_heal` clears faults, and `fault_status` reports them.
+    `fault_crash` kills the process as a power failure would.
+    """
 
     def __init__(self, clock: SkewedClock, files: FaultyFiles | None, kill: Callable[[], None] = kill_self) -> None:
         self._skewed_clock = clock
@@ -80,20 +83,20 @@ class FaultService:
     def _files(self) -> FaultyFiles:
         files = self._faulty_files
         if files is None:
-            raise BadRequest("this node's files cannot fail: start it with faults.files = true")
+            raise BadRequest("disk fault injection is disabled on this node: start it with faults.files = true")
         return files
 
     def _disk(self, connection: ServerConnection, id: int, wanted: dict[str, object], ttl_ms: int, by: str) -> None:
-        """All faults at once: those not named are off. See cluster.storage.faulty.Faults."""
+        """Replaces all disk faults. Faults that are not named are turned off. See faulty_files.Faults."""
         files = self._files
         known = {field.name for field in fields(Faults)}
         for name, value in wanted.items():
             if name not in known:
-                raise BadRequest(f"no disk fault {name!r}; known: {', '.join(sorted(known))}")
+                raise BadRequest(f"unknown disk fault {name!r}; known faults: {', '.join(sorted(known))}")
             if value is not None and not isinstance(value, int):
-                raise BadRequest(f"disk fault {name} takes a number, not {value!r}")
+                raise BadRequest(f"disk fault {name} must be a number, got {value!r}")
         self._disk_expiry.after(ttl_ms, self._heal_disk, by)
-        files.faults = Faults(**wanted)  # type: ignore[arg-type]  # names and types are checked above
+        files.faults = Faults(**wanted)  # type: ignore[arg-type]  # The names and types are checked above.
         connection.reply(id, None)
 
     def _heal_disk(self) -> None:
@@ -101,14 +104,16 @@ class FaultService:
             self._faulty_files.faults = Faults()
 
     def _clock(self, connection: ServerConnection, id: int, offset_ms: int, drift_ppm: int, ttl_ms: int, by: str) -> None:
-        """From now on so far ahead of the true time, and fast (positive) or slow by so many parts per million."""
+        """Sets the clock `offset_ms` ahead of the true time, and makes it run fast (positive) or slow (negative) by `drift_ppm` parts per
+        million.
+        """
         clock = self._skewed_clock
         self._clock_expiry.after(ttl_ms, clock.skew, by)
         clock.skew(offset_ms=offset_ms, drift_ppm=drift_ppm)
         connection.reply(id, None)
 
     def _heal(self, connection: ServerConnection, id: int, disk: bool, clock: bool, by: str) -> None:
-        """`by`: only if that fault was set last; empty: whichever it was."""
+        """Heals the disk, the clock or both. If `fault_id` is not empty, a fault is healed only if it has that ID."""
         if disk and by in ("", self._disk_expiry.by):
             self._disk_expiry.after(0, self._heal_disk)
             self._heal_disk()
@@ -136,16 +141,19 @@ class FaultService:
         )
 
     def _crash(self, connection: ServerConnection, id: int, torn: bool, seed: int, stall_ms: int) -> None:
-        """The disk stalls for so long, so that there is something to lose; then the process ends at once. What was not synced is lost;
-        `torn`: all but the end of the last write, which the seed cuts. The answer says how many bytes were not synced."""
+        """Stalls the disk for `stall_ms` so that unsynced data accumulates, and then kills the process.
+
+        Unsynced data is lost. With `torn`, only the end of the last write is lost, at a position that the seed determines. The response
+        contains the number of unsynced bytes.
+        """
         if not 0 <= stall_ms <= STALL_MS_MAX:
-            raise BadRequest(f"stall_ms is 0 to {STALL_MS_MAX}, not {stall_ms}")
+            raise BadRequest(f"stall_ms must be from 0 to {STALL_MS_MAX}, got {stall_ms}")
         files, loop = self._files, asyncio.get_running_loop()
         self._disk_expiry.after(0, self._heal_disk)
         files.faults = Faults(stall=True)
 
         def end() -> None:
-            # Nobody may sync what is lost here: the lock is held until the process is gone.
+            # Hold the lock until the process is dead, so that no other thread syncs the data that should be lost.
             with files.lock:
                 if torn:
                     files.cut_short(Random(seed))

@@ -1,9 +1,9 @@
-"""The faulty-file layer: Files with a page cache of its own, so that what was not synced can really be lost.
+"""A fault-injecting file layer. It has its own page cache, so that unsynced data can really be lost.
 
-It stands before real files. Writes, and names made, changed or removed, stay in this process's memory until they are synced;
-only then do they reach the files below. So a process killed with -9 loses what it had not synced, which the system's own page
-cache would have kept, and a test can crash at any step, with the unsynced sectors written in part. Faults are switched by
-setting the fields of Faults, also while a node runs.
+The layer wraps real files. Writes, creations, renames and removals stay in this process's memory until they are synced, and only then reach
+the underlying files. A process that is killed with SIGKILL therefore loses its unsynced data, which the operating system's page cache would
+have kept. A test can also crash at any step, with only some of the unsynced sectors written. The fields of Faults turn faults on and off,
+and can be changed while a node is running.
 """
 
 import os
@@ -16,45 +16,46 @@ from threading import RLock
 from quorate.clock import sleep_blocking
 from quorate.cluster.storage.files import Buffer, File, Files
 
-# What a disk writes whole or not at all.
+# The unit that a disk writes atomically.
 SECTOR_BYTES = 512
-# Between two checks whether a stalled disk works again.
+# The interval for checking whether a disk stall has ended.
 STALL_POLL_S = 0.005
 
 
 @dataclass(slots=True)
 class Faults:
-    """Which faults are on. All off is a sound disk that loses unsynced data in a crash."""
+    """The active disk faults. With the defaults, the disk is healthy but still loses unsynced data in a crash."""
 
     sync_delay_ms: int = 0
-    """Every sync takes this much longer."""
+    """The additional latency of every sync."""
     fail_write: int | None = None
-    """Every write fails with this errno, half of it written."""
+    """If set, every write fails with this errno after writing half of its data."""
     fail_sync: int | None = None
-    """Every sync fails with this errno. As on Linux, what it should have synced stays readable, and no later sync makes it durable
-    unless it is written again."""
+    """If set, every sync fails with this errno. As on Linux, the affected data stays readable, but no later sync makes it durable unless it
+    is written again.
+    """
     skip_sync: bool = False
-    """The disk lies: syncs succeed and do nothing."""
+    """If true, syncs report success without making anything durable."""
     free_bytes: int | None = None
-    """Room left for files to grow; beyond it ENOSPC."""
+    """The space that is left for files to grow. Exceeding it raises ENOSPC."""
     stall: bool = False
-    """No sync ends before this is off again."""
+    """If true, file syncs block until this flag is cleared."""
 
 
 @dataclass(slots=True)
 class Suffered:
-    """How often faults have struck."""
+    """The number of operations that faults have affected."""
 
     slowed: int = 0
-    """Syncs that took longer."""
+    """The number of delayed syncs."""
     failed: int = 0
-    """Writes and syncs that were refused."""
+    """The number of failed writes and syncs."""
     skipped: int = 0
-    """Syncs that did nothing."""
+    """The number of skipped syncs."""
 
 
 class Crash(BaseException):
-    """The simulated process ends here. No part of the program under test may catch it."""
+    """A simulated process crash. The program under test must not catch it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,24 +70,24 @@ class _Resize:
 
 
 class _Contents:
-    """One file's contents: what is durable, and what was done since."""
+    """The contents of one file: the durable data and the changes made since the last sync."""
 
     __slots__ = ("base", "handle_count", "lost", "memory", "size", "unsynced")
 
     def __init__(self, base: File | None) -> None:
         self.base = base
-        """The file below; None while the name is not durable."""
+        """The underlying file, or None while the file's name is not durable."""
         self.memory = bytearray()
-        """Durable contents of a file without a durable name."""
+        """The synced contents of a file whose name is not durable yet."""
         self.unsynced: list[_Write | _Resize] = []
         self.lost: list[_Write | _Resize] = []
-        """Done, seen by readers, failed to sync: never durable."""
+        """The changes whose sync failed. Readers see them, but they never become durable."""
         self.size = 0 if base is None else base.size()
         self.handle_count = 0
 
     @property
     def idle(self) -> bool:
-        """It is not open, and the file below has the same contents."""
+        """True if the file is closed and the underlying file has the same contents."""
         return not (self.handle_count or self.unsynced or self.lost) and self.base is not None
 
     def read(self, offset: int, size: int) -> bytes:
@@ -105,7 +106,7 @@ class _Contents:
         return bytes(view)
 
     def sync(self) -> None:
-        """Everything done since the last sync becomes durable; of what an earlier sync lost, only the bytes that were written again."""
+        """Makes all changes since the last sync durable. Data from a failed sync becomes durable only where it has been written again."""
         for change in self.unsynced:
             self.persist(change)
             if self.lost:
@@ -113,7 +114,7 @@ class _Contents:
         self.unsynced.clear()
 
     def _replace_lost(self, change: _Write | _Resize) -> None:
-        """Take the bytes that `change` covers out of what was lost."""
+        """Removes the bytes that `change` covers from the lost changes."""
         kept: list[_Write | _Resize] = []
         for lost in self.lost:
             if isinstance(lost, _Resize):
@@ -141,7 +142,7 @@ class _Contents:
             self.base.write((change.data,), change.offset)
 
     def tear(self, rng: Random) -> None:
-        """Some sectors of the unsynced writes reached the disk, some did not, in no order."""
+        """Persists a random subset of the sectors of the unsynced writes."""
         chance = rng.choice((0.0, 0.5, 1.0))
         for change in self.unsynced:
             if isinstance(change, _Resize):
@@ -157,7 +158,7 @@ class _Contents:
         self.unsynced.clear()
 
     def cut_short(self, rng: Random) -> None:
-        """All unsynced changes reach the disk but the end of the last write: from its half on, wherever `rng` says."""
+        """Persists all unsynced changes, but truncates the last write at a random position in its second half."""
         *earlier, last = self.unsynced or (None,)
         for change in earlier:
             self.persist(change)
@@ -184,7 +185,7 @@ class _Remove:
 
 
 class FaultyFile(File):
-    """An open file of FaultyFiles."""
+    """An open file in FaultyFiles."""
 
     __slots__ = ("_files", "_life", "_node", "_open")
 
@@ -247,7 +248,7 @@ class FaultyFile(File):
         self._resize(size)
 
     def close(self) -> None:
-        """Closing syncs nothing."""
+        """Closes the file without syncing it."""
         if self._open and self._life == self._files.life:
             self._open = False
             self._node.handle_count -= 1
@@ -263,12 +264,12 @@ class FaultyFile(File):
 
     def _alive(self) -> _Contents:
         if self._life != self._files.life:
-            raise OSError(EIO, "opened before the crash", self.path)
+            raise OSError(EIO, "the file was opened before the crash", self.path)
         return self._node
 
 
 class FaultyFiles(Files):
-    """Files with a cache that a crash loses. `files` is where durable things go."""
+    """A file system with a cache that is lost in a crash. Durable data is written to `files`."""
 
     def __init__(
         self, files: Files, faults: Faults | None = None, *, sync_below: bool = True, sleep: Callable[[float], None] = sleep_blocking
@@ -277,20 +278,22 @@ class FaultyFiles(Files):
         self.suffered = Suffered()
         self.lock = RLock()
         self.sync_below = sync_below
-        """Whether a sync also syncs the file below; tests that never lose the machine's power do without."""
+        """True if a sync also syncs the underlying file. Tests that never cut the machine's power can turn this off."""
         self.sleep = sleep
         self.life = 1
         self.step_count = 0
         self.crash_at: int | None = None
-        """The process ends instead of its step of this number, from 0."""
+        """The number of the step, counted from 0, at which the process crashes instead of executing the step."""
         self.trace: Callable[[str], None] | None = None
-        """Called with a description of each step before the step."""
+        """A callback that receives a description of each step before the step runs."""
         self._below = files
         self._live: dict[str, _Contents | None] = {}
         self._unsynced: dict[str, list[_Link | _Rename | _Remove]] = {}
 
     def step(self, what: str) -> None:
-        """Every change to the disk passes here; also those that a dead process still tries."""
+        """Counts a disk operation, or raises Crash at the crash point. Every change calls this method, even after the process
+        has crashed.
+        """
         if self.trace is not None:
             self.trace(what)
         if self.crash_at is not None and self.step_count >= self.crash_at:
@@ -298,7 +301,7 @@ class FaultyFiles(Files):
         self.step_count += 1
 
     def wait(self) -> None:
-        """What a sync waits for besides the disk itself."""
+        """Applies the configured sync delay and stall."""
         faults = self.faults
         if faults.sync_delay_ms or faults.stall:
             self.suffered.slowed += 1
@@ -309,7 +312,7 @@ class FaultyFiles(Files):
 
     @property
     def unsynced_bytes(self) -> int:
-        """Written and not synced: what a crash would lose."""
+        """The number of bytes that are written but not synced, and that a crash would lose."""
         with self.lock:
             nodes = [node for node in self._live.values() if node is not None]
             return sum(len(change.data) for node in nodes for change in node.unsynced if isinstance(change, _Write))
@@ -322,7 +325,7 @@ class FaultyFiles(Files):
             faults.free_bytes -= size
 
     def crash(self, rng: Random | None = None) -> None:
-        """Lose what is not synced; with `rng`, any part of it may have reached the disk. Faults and crash point are off after."""
+        """Discards unsynced data. With `rng`, a random part of it is persisted instead. The faults and the crash point are then reset."""
         with self.lock:
             nodes = {id(node): node for node in self._live.values() if node is not None}
             for changes in self._unsynced.values():
@@ -331,7 +334,7 @@ class FaultyFiles(Files):
                 for node in nodes.values():
                     node.tear(rng)
                 for changes in self._unsynced.values():
-                    # A journalling file system keeps the order of changes to a directory.
+                    # A journaling file system preserves the order of changes to a directory.
                     for change in changes[: rng.randint(0, len(changes))]:
                         self._persist_name(change)
             for node in nodes.values():
@@ -344,15 +347,17 @@ class FaultyFiles(Files):
             self.crash_at = None
 
     def cut_short(self, rng: Random) -> None:
-        """Of what is unsynced, all but the end of each file's last write reaches the disk; what has no durable name yet stays lost. For the
-        moment before a process ends."""
+        """Persists all unsynced data except for the end of each file's last write. Files without a durable name are still lost.
+
+        Call this method immediately before the process exits.
+        """
         with self.lock:
             for node in self._live.values():
                 if node is not None and node.base is not None:
                     node.cut_short(rng)
 
     def flip(self, path: str, offset: int, bit: int = 0) -> None:
-        """One bit of a durable file rots."""
+        """Flips one bit in a durable file, to simulate bit rot."""
         file = self._below.open(path)
         try:
             (byte,) = file.read(offset, 1)
@@ -391,7 +396,7 @@ class FaultyFiles(Files):
             return sorted(names)
 
     def make_directory(self, path: str) -> None:
-        # Directories are made once, at first start; losing one is losing an empty disk.
+        # Directories are created only on the first start. Losing one would be the same as losing an empty disk.
         self._below.make_directory(path)
 
     def rename(self, old: str, new: str) -> None:
@@ -430,7 +435,7 @@ class FaultyFiles(Files):
         return self._below.claim(path)
 
     def sweep(self) -> None:
-        """Forget the files whose contents the ones below have."""
+        """Evicts the cached files that match their underlying files."""
         with self.lock:
             for path, node in list(self._live.items()):
                 if not self._unsynced.get(os.path.dirname(path)) and (node is None or node.idle):

@@ -1,6 +1,6 @@
-"""`python -m quorate.testkit.node_simulator --seeds 100 [--engine zab] [--first-seed 0] [--trace]`
+"""Runs simulated clusters under faults, and prints one line for each failing seed followed by a summary.
 
-One line per seed that broke, and how fast it went.
+Example: python -m quorate.testkit.node_simulator --seeds 100 --engine zab
 """
 
 import argparse
@@ -15,16 +15,18 @@ from quorate.testkit.node_simulator.settings import CONSENSUS, swarm
 from quorate.testkit.node_simulator.workload import MODEL
 
 BUDGET = Budget(seconds=10)
-"""Of one history: most take less than a tenth of a second, but many uncertain writes joined by ranges may take very long."""
+"""The time limit for checking one history. Most take under a tenth of a second, but many uncertain writes combined with range reads can
+take far longer.
+"""
 
 
 def main() -> int:
-    """0 if no seed breaks anything, 1 if one does, 2 if a history could not be judged."""
+    """Returns exit code 0 if all seeds pass, 1 if any seed fails, and 2 if the checker could not decide a history."""
     parser = argparse.ArgumentParser(prog="python -m quorate.testkit.node_simulator", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=100, help="how many")
+    parser.add_argument("--seeds", type=int, default=100, help="number of seeds to run")
     parser.add_argument("--first-seed", type=int, default=0)
-    parser.add_argument("--engine", choices=CONSENSUS, default="raft", help="what the nodes run")
-    parser.add_argument("--trace", action="store_true", help="print all that happens, line by line")
+    parser.add_argument("--engine", choices=CONSENSUS, default="raft", help="consensus engine that the nodes run")
+    parser.add_argument("--trace", action="store_true", help="print a trace of every event")
     chosen = parser.parse_args()
     say = sys.stdout.write
     began, broken, undecided, calls, virtual_ns = perf_counter(), 0, 0, 0, 0
@@ -41,7 +43,7 @@ def main() -> int:
         calls, virtual_ns = calls + result.calls, virtual_ns + result.virtual_ns
     took = perf_counter() - began
     seconds = virtual_ns / SECOND
-    say(f"{chosen.seeds} seeds, {broken} broken, {undecided} undecided; {calls} events in {seconds:.0f} virtual seconds, ")
+    say(f"{chosen.seeds} seeds, {broken} failed, {undecided} undecided; {calls} events in {seconds:.0f} virtual seconds, ")
     say(f"{calls / took:.0f} events and {seconds / took:.0f} virtual seconds per second\n")
     return 1 if broken else 2 if undecided else 0
 

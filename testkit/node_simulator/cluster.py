@@ -1,6 +1,7 @@
-"""A whole cluster in one process: real nodes, real clients, and everything around them simulated.
+"""A whole cluster in one process, with real nodes and clients in a simulated environment.
 
-A run depends only on the seed, the settings and the caller's actions."""
+A run depends only on the seed, the settings and the caller's actions.
+"""
 
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -40,7 +41,7 @@ class TimeLimitExceeded(AssertionError):
 
 
 class SimulatedTiming:
-    """The client's time."""
+    """A client's clock and timers in virtual time."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
@@ -53,13 +54,17 @@ class SimulatedTiming:
 
 
 class SimulatedCluster:
-    """Hosts "n1", "n2", ...; clients "c1", "c2", ... Use it as a context manager: it replaces the logging configuration of the process."""
+    """A simulated cluster with hosts "n1", "n2", ... and clients "c1", "c2", ...
+
+    Use it as a context manager, because it replaces the logging configuration of the process.
+    """
 
     def __init__(self, seed: int, settings: RunSettings | None = None, *, core: MakeCore = make_core, trace: bool = False) -> None:
         self.seed = seed
         self.settings = settings or RunSettings()
         self.schedule = Schedule(Random(f"{seed}/schedule"))
-        self.loop = SimulatedLoop(self.schedule)  # type: ignore[abstract]  # what asyncio leaves open, the fence closes
+        # loop.py fills in the remaining abstract methods with stubs that raise NotSimulated.
+        self.loop = SimulatedLoop(self.schedule)  # type: ignore[abstract]
         self.trace = Trace(self.schedule, on=trace)
         self.streams = SimulatedStreams(seed, self.loop, self.settings.rule, self.trace.arrives)
         self.loop.streams = self.streams
@@ -78,7 +83,7 @@ class SimulatedCluster:
         self.loop.close()
         structlog.configure(**self._logging)
 
-    # Actions of tests and of the nemesis.
+    # Actions for tests and the nemesis
 
     def start(self) -> None:
         for host in self.hosts.values():
@@ -91,14 +96,14 @@ class SimulatedCluster:
         self.streams.network.set(pairs, rule)
 
     def restore(self, pairs: list[Pair] | None = None) -> None:
-        """Give these links between nodes, or all, their initial rule again."""
+        """Restores the initial rule on the given links between nodes, or on all of them."""
         self.streams.network.set(self.links() if pairs is None else pairs, self.settings.rule)
 
     def links(self) -> list[Pair]:
         return [(one, other) for one in self.hosts for other in self.hosts if one != other]
 
     def heal(self) -> None:
-        """Make every node run on a healthy disk and reach all others. Failed nodes are restarted."""
+        """Heals all network and disk faults, resumes paused nodes, and restarts failed ones."""
         sound = Rule(self.settings.rule.delay_ns, self.settings.rule.jitter_ns)
         self.streams.network.set(self.links(), sound)
         for host in self.hosts.values():
@@ -111,7 +116,7 @@ class SimulatedCluster:
                 host.start()
 
     def client(self, name: str, *, exactly_once: bool = True) -> tuple[Client, Process]:
-        """A client on its own machine, whose links lose nothing."""
+        """Creates a client on its own machine, with lossless links to the nodes."""
         rng = Random(f"{self.seed}/{name}")
         for host in self.hosts:
             self.streams.network.set([(name, host), (host, name)], QUIET)
@@ -130,7 +135,7 @@ class SimulatedCluster:
         self.clients[name] = client
         return client, process
 
-    # Time.
+    # Time
 
     def run(self, work: Coroutine[object, object, T]) -> T:
         return self.loop.run_until_complete(work)
@@ -139,7 +144,7 @@ class SimulatedCluster:
         self.run_until(lambda: False, ns)
 
     def run_until(self, is_over: Callable[[], bool], limit_ns: int) -> bool:
-        """Run until the condition holds, or until the limit; whether it holds."""
+        """Runs until the condition is true or the time limit is reached. Returns whether the condition is true."""
 
         async def wait() -> bool:
             until = self.loop.now_ns + limit_ns
@@ -153,20 +158,20 @@ class SimulatedCluster:
 
         return self.run(wait())
 
-    # State of the cluster.
+    # Cluster state
 
     @property
     def groups(self) -> tuple[str, ...]:
         return DEFAULT_GROUP, *self.settings.group_names, *(group for group in groups_of_services() if group != ACCESS_GROUP)
 
     def replicas(self, group: str = DEFAULT_GROUP) -> Iterator[Replica]:
-        """Of the nodes that serve."""
+        """Yields the group's replica on each running node."""
         for host in self.hosts.values():
             if host.is_up and host.node is not None and group in host.node.groups:
                 yield host.node.groups[group]
 
     def leader(self, group: str = DEFAULT_GROUP) -> NodeId | None:
-        """The leader of the highest term, if there is one."""
+        """Returns the leader with the highest term, or None if there is no leader."""
         leading = [replica for replica in self.replicas(group) if not replica.failure and replica.core.leader == replica.node]
         return max(leading, key=lambda replica: replica.core.status.term).node if leading else None
 
@@ -175,7 +180,7 @@ class SimulatedCluster:
         return next((replica.failure for replica in replicas if replica.failure), "")
 
     def has_converged(self) -> bool:
-        """All nodes serve, and have applied the same in every group."""
+        """Returns whether all nodes are running and have applied the same entries in every group."""
         return all(self._has_converged(group) for group in self.groups)
 
     def _has_converged(self, group: str) -> bool:
@@ -183,7 +188,7 @@ class SimulatedCluster:
         return len(applied) == len(self.hosts) and len({index for pair in applied for index in pair}) == 1
 
     def states(self) -> dict[NodeId, str]:
-        """The hash of each node's state, as a snapshot would hold it."""
+        """Returns a hash of each node's state in snapshot form."""
         images = dict.fromkeys(self.hosts, b"")
         for group in self.groups:
             for replica in self.replicas(group):
@@ -193,7 +198,7 @@ class SimulatedCluster:
 
 @contextmanager
 def quiet_cluster(seed: int, settings: RunSettings | None = None) -> Iterator[SimulatedCluster]:
-    """A started cluster that has a leader."""
+    """Yields a running cluster that has elected a leader."""
     with SimulatedCluster(seed, settings) as cluster:
         cluster.start()
         if not cluster.run_until(lambda: cluster.leader() is not None, 30 * SECOND):

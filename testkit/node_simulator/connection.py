@@ -1,7 +1,8 @@
-"""One end of a simulated TCP connection: the program's side and the kernel's side.
+"""One end of a simulated TCP connection, including both the application side and the kernel side.
 
-Written data arrives completely and in order or not at all, even if single frames are lost. The kernel's side continues while the process is
-paused, and delivers what a killed process had sent."""
+Data is delivered in order and without gaps, even if individual frames are lost. The kernel side keeps running while the process is paused,
+and still delivers data that a killed process had sent.
+"""
 
 import asyncio
 import socket
@@ -16,12 +17,12 @@ from quorate.protocols.core import Message, NodeId
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.loop import Process
 
-# Linux waits at least 200 ms for an acknowledgement, and twice as long each time. It goes up to two minutes, by which time all callers here
-# have given up.
+# The retransmission timeout on Linux starts at 200 ms and doubles each time. Its real maximum is two minutes, but all callers here time out
+# before that.
 RTO_NS_MIN, RTO_NS_MAX = 200 * MILLISECOND, 6_400 * MILLISECOND
-# A connection without an answer fails after about two minutes on Linux; the callers here give up long before.
+# On Linux, an unanswered connection attempt fails after about two minutes. The callers here time out much earlier.
 CONNECT_NS_MAX = 20 * SECOND
-# The size of the send buffer, above which the program is told to pause, and of the receive buffer.
+# The sizes of the send buffer, above which the application is asked to pause writing, and of the receive buffer.
 SEND_BUFFER_BYTES = 256 << 10
 RECEIVE_BUFFER_BYTES = 1 << 20
 
@@ -34,16 +35,16 @@ class Segment(Message):
 
     kind: str
     id: int
-    """Of the connection."""
+    """The connection ID."""
     number: int = 0
-    """Counts the data of one direction; of an acknowledgement: the one expected next."""
+    """The sequence number of a data segment in its direction. In an acknowledgement, it is the next expected number."""
     data: bytes = b""
     is_last: bool = False
     port: int = 0
 
 
 class Kernel(Protocol):
-    """What a connection's end needs of its machine."""
+    """The machine services that one end of a connection uses."""
 
     ends: "dict[tuple[str, int], StreamEnd]"
     after: Callable[..., None]
@@ -52,19 +53,19 @@ class Kernel(Protocol):
     def now(self) -> int: ...
 
     def cut(self, size: int) -> int:
-        """The size of the next segment."""
+        """Returns the size of the next segment."""
 
     def send(self, source: NodeId, destination: NodeId, segment: Segment) -> None: ...
 
 
 class SimulatedSocket:
-    """As much of a socket as `quorate.cluster.wire.tcp` uses."""
+    """The subset of the socket interface that `quorate.cluster.wire.tcp` uses."""
 
     def __init__(self, end: "StreamEnd") -> None:
         self._end = end
 
     def fileno(self) -> int:
-        return -1  # no open file
+        return -1  # There is no real file descriptor.
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
         if (level, option) == (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
@@ -84,19 +85,19 @@ class StreamEnd(asyncio.Transport):
         self.connected: asyncio.Future[None] | None = None
         self._closing = False
         self._lost = False
-        # Out.
+        # Sending state
         self._unacked: deque[Segment] = deque()
         self._unacked_bytes = 0
         self._numbers = count(1)
         self._oldest_ns = 0
-        """When the oldest unacknowledged segment was first sent, or its predecessor acknowledged."""
+        """The time at which the oldest unacknowledged segment was first sent, or at which its predecessor was acknowledged."""
         self._rto_ns = RTO_NS_MIN
         self._timer_due = False
         self._retransmit_until = 0
-        """The last segment that had been sent when the timeout struck."""
+        """The number of the last segment that had been sent when the retransmission timer fired."""
         self._full_bytes = SEND_BUFFER_BYTES
         self._is_full = False
-        # In.
+        # Receiving state
         self._expected = 1
         self._out_of_order: dict[int, Segment] = {}
         self._inbox: list[bytes] = []
@@ -115,10 +116,10 @@ class StreamEnd(asyncio.Transport):
         self._kernel.send(self.process.name, self.remote, segment)
         return segment
 
-    # The program's side.
+    # Application side
 
     def begin(self, protocol: asyncio.Protocol) -> None:
-        """The connection is open: deliver received data from now on."""
+        """Attaches the protocol to the established connection and starts delivering received data."""
         self.protocol = protocol
         protocol.connection_made(self)
         self.resume_reading()
@@ -152,7 +153,7 @@ class StreamEnd(asyncio.Transport):
         return self._closing or self._lost
 
     def close(self) -> None:
-        """The kernel still sends the unsent data, then the end of the stream."""
+        """Closes the connection. The kernel still sends the remaining data, followed by the end of the stream."""
         if not self._closing and not self._lost:
             self._closing = True
             self._queue(b"", is_last=True)
@@ -177,13 +178,13 @@ class StreamEnd(asyncio.Transport):
         return self._is_reading
 
     def end_if_silent(self, after_ns: int) -> None:
-        """End the connection if data stays unacknowledged for so long, and probe the other side if it is silent for so long."""
+        """Closes the connection if data stays unacknowledged for `after_ns`, and probes a peer that is silent for that long."""
         if not self._timeout_ns:
             self._last_received_ns = self._kernel.now
             self._kernel.after(after_ns, self._check_silence)
         self._timeout_ns = after_ns
 
-    # The kernel's side: out.
+    # Kernel side: sending
 
     def _arm(self) -> None:
         if not self._timer_due:
@@ -196,7 +197,7 @@ class StreamEnd(asyncio.Transport):
             return
         waited = self._kernel.now - self._oldest_ns
         if waited < self._rto_ns:
-            # Something was acknowledged meanwhile.
+            # A segment was acknowledged in the meantime.
             self._timer_due = True
             self._kernel.after(self._rto_ns - waited, self._on_timer)
             return
@@ -218,7 +219,7 @@ class StreamEnd(asyncio.Transport):
             self._unacked_bytes -= len(unacked.popleft().data)
         self._oldest_ns, self._rto_ns = self._kernel.now, RTO_NS_MIN
         if unacked and unacked[0].number <= self._retransmit_until:
-            # Sent before the timeout, and probably lost like the one before it.
+            # This segment was sent before the timeout, so it was probably lost like its predecessor.
             self._kernel.send(self.process.name, self.remote, unacked[0])
         if self._is_full and self.get_write_buffer_size() <= self._full_bytes // 4:
             self._is_full = False
@@ -231,12 +232,12 @@ class StreamEnd(asyncio.Transport):
             self.protocol.resume_writing()
 
     def connect(self) -> None:
-        """Send the connection request."""
+        """Sends the connection request."""
         self._unacked.append(self._send(SYN))
         self._oldest_ns = self._kernel.now
         self._arm()
 
-    # The kernel's side: in.
+    # Kernel side: receiving
 
     def receive(self, segment: Segment) -> None:
         self._last_received_ns = self._kernel.now
@@ -253,7 +254,7 @@ class StreamEnd(asyncio.Transport):
             case "probe":
                 self._send(ACK, self._expected)
             case "syn":
-                self._send(ACCEPT)  # the first answer was lost
+                self._send(ACCEPT)  # The first ACCEPT was lost.
 
     def _on_accept(self) -> None:
         if self.connected is not None:
@@ -264,7 +265,7 @@ class StreamEnd(asyncio.Transport):
 
     def _on_data(self, segment: Segment) -> None:
         if segment.number >= self._expected and self._inbox_bytes + len(segment.data) > RECEIVE_BUFFER_BYTES:
-            return  # the program does not read: the segment is dropped and will be sent again
+            return  # The application is not reading, so the segment is dropped and will be retransmitted.
         if segment.number >= self._expected:
             self._out_of_order[segment.number] = segment
         while (segment := self._out_of_order.pop(self._expected, segment)).number == self._expected:
@@ -292,7 +293,7 @@ class StreamEnd(asyncio.Transport):
             self.close()
 
     def _check_silence(self) -> None:
-        """Keep-alive, with few events."""
+        """Implements TCP keepalive with as few simulation events as possible."""
         if self._lost or self._closing:
             return
         quiet = self._kernel.now - self._last_received_ns
@@ -304,7 +305,7 @@ class StreamEnd(asyncio.Transport):
         self._kernel.after(max(self._timeout_ns // 3, self._timeout_ns - quiet), self._check_silence)
 
     def lose(self, error: OSError) -> None:
-        """End the connection, and report the error to this end."""
+        """Terminates the connection and reports the error to this end."""
         if self._lost:
             return
         if self.connected is not None:

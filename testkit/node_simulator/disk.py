@@ -1,7 +1,8 @@
-"""A simulated machine's disk: the real faulty-file layer over files in memory, and an fsync that takes virtual time.
+"""The disk of a simulated machine: the real fault-injecting file layer on top of in-memory files, with an fsync that takes virtual time.
 
-At a power loss the seed decides which part of the unsynced data survives; and nothing that a killed process would still write reaches the
-disk."""
+On power loss, the seed determines which part of the unsynced data survives. Nothing that a killed process writes afterwards reaches the
+disk.
+"""
 
 import os
 from collections.abc import Callable, Sequence
@@ -14,12 +15,13 @@ from quorate.cluster.storage.journal import Journal
 from quorate.testkit.node_faults.faulty_files import Crash, FaultyFiles
 from quorate.testkit.node_simulator.loop import SimulatedLoop
 
-# From just before a write to just after its sync: a crash between two steps of one write has the most possible outcomes.
+# The crash points range from just before a write to just after its sync, because a crash in the middle of a write has the most possible
+# outcomes.
 INTERRUPTED_STEPS_MAX = 3
 
 
 class MemoryFile(File):
-    """An open file of MemoryFiles: every write is durable at once."""
+    """An open file in MemoryFiles. Every write is immediately durable."""
 
     __slots__ = ("_data",)
 
@@ -53,7 +55,7 @@ class MemoryFile(File):
 
 
 class MemoryFiles(Files):
-    """A file system in memory."""
+    """An in-memory file system."""
 
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
@@ -88,7 +90,7 @@ class MemoryFiles(Files):
     def sync_directory(self, directory: str) -> None: ...
 
     def sync_method(self, directory: str) -> str:
-        return "nothing: this is memory"
+        return "none (in-memory files)"
 
     def claim(self, path: str) -> Callable[[], None]:
         # The simulated machine ensures that only one process at a time uses its disk.
@@ -96,7 +98,7 @@ class MemoryFiles(Files):
 
 
 class SimulatedDisk(FaultyFiles):
-    """One machine's disk. It survives crashes. `on_crash` ends the process at the step at which it crashes."""
+    """The disk of one machine, which survives crashes. `on_crash` is called to kill the process when the crash point is reached."""
 
     def __init__(self, rng: Random, on_crash: Callable[[], None]) -> None:
         super().__init__(MemoryFiles(), sync_below=False, sleep=lambda seconds: None)
@@ -111,20 +113,20 @@ class SimulatedDisk(FaultyFiles):
             raise
 
     def crash_within(self, steps: int) -> None:
-        """Lose power at one of the next steps."""
+        """Schedules a power loss after this many more disk operations."""
         self.crash_at = self.step_count + steps
 
     def freeze(self) -> None:
-        """The process has ended: ignore its further writes."""
+        """Rejects all further writes from a process that has been killed."""
         self.crash_at = 0
 
     def restart(self) -> None:
-        """Prepare the disk for the next process."""
+        """Prepares the disk for the next process."""
         self.crash(self._rng)
 
 
 class JournalSteps:
-    """Replaces the log's thread: one write and sync at a time, each `latency` ns after there was something to write."""
+    """Replaces the log's writer thread. It performs one write and sync at a time, `latency` ns after data is queued."""
 
     def __init__(self, loop: SimulatedLoop, latency: Callable[[], int]) -> None:
         self._loop = loop
@@ -132,7 +134,7 @@ class JournalSteps:
         self._writing: Journal | None = None
 
     def put(self, journal: Journal) -> None:
-        """Something is queued."""
+        """Schedules a write, because the journal has queued data."""
         if self._writing is None:
             self._writing = journal
             self._loop.after(self._latency(), self._step)
@@ -148,7 +150,7 @@ class JournalSteps:
             pass
 
     def interrupt(self, disk: SimulatedDisk, rng: Random) -> None:
-        """Lose power during a write, if one is under way."""
+        """Randomly crashes in the middle of the current write, if there is one."""
         if self._writing is not None and rng.random() < 0.5:
             disk.crash_within(rng.randrange(INTERRUPTED_STEPS_MAX))
             with suppress(Crash):

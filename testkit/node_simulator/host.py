@@ -1,6 +1,7 @@
-"""A simulated machine that runs one node: its disk, its clock and its power.
+"""A simulated machine that runs one real node, with its own disk, clock and power supply.
 
-Only the disk's contents and the clock survive a crash. The node is the real one."""
+Only the disk's contents and the clock survive a crash.
+"""
 
 from errno import EIO
 from pathlib import Path
@@ -25,14 +26,14 @@ from quorate.testkit.node_simulator.trace import Trace
 
 PEER_PORT, CLIENT_PORT = 7000, 7001
 EPOCH_MS = 1_700_000_000_000
-"""The time of day at which every run begins."""
+"""The wall-clock time at which every run starts."""
 # Each reading of the work clock advances it by this much, so that time slices end after a few steps, as on a busy machine.
 WORK_STEP_S = 0.0007
 POWER_LOSS_STEPS_MAX = 12
 
 
 class HostClock:
-    """The machine's clock, as the port `Clock`."""
+    """The machine's clock, which implements the `Clock` interface."""
 
     def __init__(self, loop: SimulatedLoop, rng: Random) -> None:
         self._loop = loop
@@ -46,7 +47,7 @@ class HostClock:
 
 
 class WorkClock:
-    """Advances with each reading instead of with time."""
+    """A clock that advances each time it is read, independently of virtual time."""
 
     def __init__(self) -> None:
         self._work_reads = 0
@@ -66,16 +67,16 @@ class Host:
         self.node: Node | None = None
         self.process: Process | None = None
         self.failure = ""
-        """Why the node ended unexpectedly."""
+        """The reason why the node exited unexpectedly."""
         self.has_slow_disk = False
         self.free_bytes = 1 << 40
         self.memory_limits: list[MemoryLimit] = []
-        """Read when the node starts. Without any, the node has no storage quota."""
+        """The memory limits that the node reads on startup. If the list is empty, the node has no storage quota."""
         self.wall_clock_offset_ms = 0
-        """How far this machine's time of day is ahead of the true time."""
+        """The offset of this machine's wall clock from the true time."""
         self.life = 0
         self._is_killed = False
-        """True while a killed process interrupts a write: the machine keeps running."""
+        """True while a write is being interrupted by a process kill rather than by a power loss."""
         self._loop, self._streams, self._trace, self._settings, self._make_core = loop, streams, trace, settings, core
         self.rng = Random(f"{seed}/{self.name}")
         self.clock = HostClock(loop, self.rng)
@@ -113,7 +114,7 @@ class Host:
         return f"{self.name}:{CLIENT_PORT}"
 
     def start(self) -> None:
-        """Power on; start the node on the disk's contents."""
+        """Powers the machine on and starts the node with the disk's current contents."""
         assert not self.is_up, self
         self._trace.say(self.name, "starts")
         self.disk.restart()
@@ -148,14 +149,14 @@ class Host:
             raise
         except BaseException as error:
             if process.alive and self.disk.faults.fail_sync is not None:
-                self._down(power_loss=False)  # with a failing disk it may refuse to start or to continue
+                self._down(power_loss=False)  # A node with a failing disk is allowed to refuse to start or to exit.
             elif process.alive:
-                self.failure = f"{self.name} ended in life {self.life}: {error!r}"
+                self.failure = f"{self.name} exited in run {self.life}: {error!r}"
                 self._trace.say(self.name, self.failure)
                 self._down(power_loss=False)
 
     def crash(self, *, power_loss: bool) -> None:
-        """Kill the process, or cut the machine's power: then its peers are not notified."""
+        """Kills the process, or cuts the machine's power. After a power loss, the peers' connections are not reset."""
         if self.process is not None and self.process.alive:
             self._is_killed = not power_loss
             self.process.context.run(self._steps.interrupt, self.disk, self.rng)
@@ -173,11 +174,11 @@ class Host:
         self._streams.died(process, power_loss=power_loss)
 
     def lose_power_soon(self) -> None:
-        """Cut the power within the next steps of the disk."""
+        """Cuts the power during one of the next few disk operations."""
         self.disk.crash_within(self.rng.randrange(POWER_LOSS_STEPS_MAX))
 
     def fail_disk(self) -> None:
-        """Every sync fails from now on."""
+        """Makes all further syncs fail."""
         self.disk.faults.fail_sync = EIO
 
     def pause(self) -> None:

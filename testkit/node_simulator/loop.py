@@ -1,8 +1,9 @@
-"""An asyncio event loop in virtual time: one process holds many simulated ones, and what happens depends on the seed alone.
+"""An asyncio event loop in virtual time. It runs many simulated processes in one real process, and its behaviour depends only on the seed.
 
-Time is an integer that jumps to the next event, and everything else that asyncio offers (sockets, signals, threads, subprocesses) raises an
-error. Each callback belongs to the simulated process in whose context it was scheduled: it runs only while that process lives, and waits
-while it is paused. So a crash is complete: no `finally` and no `except` of the killed process ever runs."""
+Time is an integer that jumps to the next event. Other asyncio features, such as real sockets, signals, threads and subprocesses, raise an
+error. Each callback belongs to the simulated process in whose context it was scheduled. It runs only while that process is alive, and is
+deferred while the process is paused. A crash is therefore immediate, and no `finally` or `except` block of the killed process ever runs.
+"""
 
 import asyncio
 from asyncio.events import _set_running_loop
@@ -24,15 +25,15 @@ _PROCESS: ContextVar["Process | None"] = ContextVar("simulated process", default
 
 
 class NotSimulated(NotImplementedError):
-    """Simulated code used something whose outcome does not depend on the seed alone."""
+    """Simulated code used a feature whose outcome is not determined by the seed."""
 
 
 class Stuck(RuntimeError):
-    """No event is left, and the awaited result has not come."""
+    """No events remain, but the awaited result is not available."""
 
 
 class Streams(Protocol):
-    """What the loop needs of a network. The results are those of the loop's own `create_connection` and `create_server`."""
+    """The network interface that the loop uses. The methods return the results of the loop's `create_connection` and `create_server`."""
 
     async def connect(
         self, process: "Process", factory: Factory, host: str, port: int
@@ -42,7 +43,7 @@ class Streams(Protocol):
 
 
 class Process:
-    """One run of one simulated program."""
+    """One run of a simulated program."""
 
     def __init__(self, loop: "SimulatedLoop", name: str) -> None:
         self.loop = loop
@@ -52,26 +53,26 @@ class Process:
         self.context = Context()
         self.context.run(_PROCESS.set, self)
         self.backlog: list[Call] = []
-        """What fell due while it was paused."""
+        """The callbacks that became due while the process was paused."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        """References to its tasks, also after it was killed: garbage collection would run their cleanup code."""
+        """The process's tasks. They are kept after it is killed, because garbage collection would run their cleanup code."""
         self.work_ns: Callable[[], int] | None = None
-        """How long the next call in the executor takes; None: there is no executor."""
+        """Returns the duration of the next executor call. It is None if the process has no executor."""
         self.busy_until = 0
 
     def __repr__(self) -> str:
         return f"<Process {self.name}{'' if self.alive else ' dead'}{' paused' if self.is_paused else ''}>"
 
     def call(self, callback: Callable[..., object], *args: object) -> None:
-        """Schedule a callback in this process."""
+        """Schedules a callback in this process."""
         self.loop.call_soon(callback, *args, context=self.context)
 
     def spawn(self, work: Coro[T]) -> "asyncio.Task[T]":
-        """Begin a task of this process."""
+        """Starts a task in this process."""
         return self.context.run(self.loop.create_task, work)
 
     def pause(self) -> None:
-        """SIGSTOP: its callbacks wait until `resume`."""
+        """Simulates SIGSTOP. The process's callbacks are deferred until `resume` is called."""
         self.is_paused = True
 
     def resume(self) -> None:
@@ -80,18 +81,18 @@ class Process:
         self.loop.ready.extend(backlog)
 
     def kill(self) -> None:
-        """SIGKILL: none of its callbacks runs any more."""
+        """Simulates SIGKILL. None of the process's callbacks runs again."""
         self.alive = False
         self.backlog.clear()
 
 
 class Call(asyncio.TimerHandle):
-    """A callback that is due at some time; it belongs to no process if the simulation itself scheduled it."""
+    """A scheduled callback. It belongs to no process if the simulation itself scheduled it."""
 
     __slots__ = ("process",)
 
     def __init__(self, when: float, callback: Callable[..., object], args: tuple[object, ...], context: Context | None) -> None:
-        # Not the base class's own: that asks the loop for its debug mode, and keeps a traceback.
+        # Skip the base class constructor, which queries the loop's debug mode and stores a traceback.
         self._when, self._callback, self._args, self._cancelled = when, callback, args, False
         self._context = copy_context() if context is None else context
         self.process = self._context.get(_PROCESS)
@@ -108,7 +109,7 @@ def _nothing() -> None: ...
 
 
 class _Numbered:
-    """asyncio iterates over sets of tasks and futures: hashing by number makes their order independent of memory addresses."""
+    """Hashes by a sequence number. asyncio iterates over sets of tasks and futures, and their order must not depend on memory addresses."""
 
     number: int
 
@@ -117,7 +118,7 @@ class _Numbered:
 
 
 class SimulatedFuture(_Numbered, asyncio.Future[Any]):
-    """A future that hashes by its number."""
+    """A future that is hashed by its sequence number."""
 
     def __init__(self, *, loop: "SimulatedLoop") -> None:
         self.number = loop.next_number()
@@ -125,7 +126,7 @@ class SimulatedFuture(_Numbered, asyncio.Future[Any]):
 
 
 class SimulatedTask(_Numbered, asyncio.Task[Any]):
-    """A task that hashes by its number, and is held by its process until it is done."""
+    """A task that is hashed by its sequence number. Its process holds a reference to it until it is done."""
 
     def __init__(self, coro: Coro[Any], *, loop: "SimulatedLoop", name: str | None, context: Context | None) -> None:
         self.number = loop.next_number()
@@ -138,7 +139,7 @@ class SimulatedTask(_Numbered, asyncio.Task[Any]):
 
 
 class SimulatedLoop(asyncio.AbstractEventLoop):
-    """The loop of a whole simulated cluster. `streams` is its network."""
+    """The event loop of a whole simulated cluster. `streams` is its network."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule = schedule
@@ -148,12 +149,12 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self.call_count = 0
         self.streams: Streams | None = None
         self.problems: list[str] = []
-        """Uncaught exceptions: errors of the program under test."""
+        """The uncaught exceptions, which indicate bugs in the program under test."""
         self.next_number = count(1).__next__
         self._is_running = False
         self._is_closed = False
 
-    # Time.
+    # Time
 
     @property
     def now_ns(self) -> int:
@@ -168,7 +169,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             self.ready.append(call)
         return call
 
-    call_soon_threadsafe = call_soon  # type: ignore[assignment]  # there are no other threads
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]  # There are no other threads.
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Call:  # type: ignore[override]
         return self.after(max(0, round(delay * SECOND)), callback, *args, context=context)
@@ -177,7 +178,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return self.after(max(0, round(when * SECOND) - self.schedule.now), callback, *args, context=context)
 
     def after(self, delay_ns: int, callback: Callable[..., object], *args: object, context: Context | None = None) -> Call:
-        """`call_later` in integers."""
+        """Like `call_later`, but takes the delay in integer nanoseconds."""
         call = Call((self.schedule.now + delay_ns) / SECOND, callback, args, context)
         if not self._is_closed:
             self.schedule.after(delay_ns, self._due, call)
@@ -189,29 +190,29 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None: ...
 
-    # Processes.
+    # Processes
 
     def process(self, name: str) -> Process:
-        """A new process begins."""
+        """Creates a new process."""
         made = Process(self, name)
         self.processes.append(made)
         return made
 
     @property
     def current(self) -> Process:
-        """The process whose code is running."""
+        """The process whose code is currently running."""
         process = _PROCESS.get()
         if process is None:
-            raise NotSimulated("only a simulated process can do this, and this is the world's own code")
+            raise NotSimulated("this operation must run in a simulated process, but it was called from the simulator's own code")
         return process
 
-    # Running.
+    # Running
 
     def step(self) -> None:
-        """One callback, or the next moment in time."""
+        """Runs one callback, or advances to the next scheduled event."""
         if not self.ready:
             if not self.schedule.step():
-                raise Stuck("nothing is left to happen")
+                raise Stuck("no events remain in the simulation")
             return
         call = self.ready.popleft()
         process = call.process
@@ -224,12 +225,12 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         try:
             call.run()
         except Crash:
-            assert process is not None and not process.alive, f"a crash that killed nobody: {process}"
+            assert process is not None and not process.alive, f"Crash was raised, but no process was killed: {process}"
         except Exception as error:
-            self.call_exception_handler({"message": f"{call._callback!r} broke", "exception": error})
+            self.call_exception_handler({"message": f"exception in callback {call._callback!r}", "exception": error})
 
     def run_until_complete(self, future: "Coro[T] | asyncio.Future[T]") -> T:  # type: ignore[override]
-        """Run events until this is done. For the simulation's own coroutines."""
+        """Runs events until the future is done. It is intended for the simulation's own coroutines."""
         _set_running_loop(self)
         self._is_running = True
         try:
@@ -242,7 +243,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             _set_running_loop(None)
 
     def close(self) -> None:
-        """End all processes. Their cleanup code has no effect any more."""
+        """Kills all processes. Their cleanup code has no further effect."""
         self._is_closed = True
         self.ready.clear()
         for process in self.processes:
@@ -262,12 +263,13 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Ignores futures whose exception was never retrieved: garbage collection reports them at a time that does not depend on the
-        seed."""
+        """Records an uncaught exception. Unretrieved exceptions of futures are ignored, because the garbage collector reports them at
+        nondeterministic times.
+        """
         if "never retrieved" not in context["message"] and not self._is_closed:
             self.problems.append(f"{context['message']}: {context.get('exception')!r}")
 
-    # What asyncio makes.
+    # Factories for asyncio objects
 
     def create_future(self) -> "asyncio.Future[Any]":
         return SimulatedFuture(loop=self)
@@ -276,10 +278,10 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return SimulatedTask(coro, loop=self, name=name, context=context)
 
     def run_in_executor(self, executor: None, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
-        """`func` runs without interruption, after a delay; calls of one process run one after another."""
+        """Runs `func` without interruption after a simulated delay. The calls of one process run sequentially."""
         process = self.current
         if executor is not None or process.work_ns is None:
-            raise NotSimulated(f"{process.name} has no threads for {func!r}")
+            raise NotSimulated(f"{process.name} has no executor in which to run {func!r}")
         future = self.create_future()
         begins = max(self.schedule.now, process.busy_until)
         process.busy_until = begins + process.work_ns()
@@ -310,7 +312,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
 def _not_simulated(name: str) -> Callable[..., Any]:
     def refuse(self: SimulatedLoop, *args: object, **options: object) -> Any:
-        raise NotSimulated(f"loop.{name} is not simulated: its outcome would not depend on the seed alone")
+        raise NotSimulated(f"loop.{name} is not simulated, because its outcome would not be determined by the seed")
 
     return refuse
 

@@ -1,6 +1,7 @@
-"""Injects faults into a simulated cluster: those of the simulator of the cores, applied to whole nodes.
+"""Injects faults into a simulated cluster. The faults are those of the consensus simulator, applied to whole nodes.
 
-Each fault has its own random numbers, so that adding or omitting one does not change the others."""
+Each injection has its own random number generator, so adding or omitting one fault does not change the others.
+"""
 
 import re
 from collections.abc import Callable
@@ -22,22 +23,22 @@ FLAP_NS_MAX = 200 * MILLISECOND
 SWIZZLE_NS_MAX = 100 * MILLISECOND
 FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
 HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk")
-"""The faults that hit one running host, which their methods take as an argument."""
+"""The faults that target one running host. Their methods take that host as an argument."""
 
 
 class Nemesis:
-    """Injects faults at random times until `stop`."""
+    """Injects faults at random times until `stop` is called."""
 
     def __init__(self, cluster: SimulatedCluster, ask: Callable[[str, NodeId], None]) -> None:
         self._cluster = cluster
         self._settings = cluster.settings
         self._rng = Random(f"{cluster.seed}/nemesis")
         self._ask = ask
-        """Makes a client request a "transfer" to a node, or a "snapshot" of it."""
+        """Makes a client request a leadership "transfer" to a node, or a "snapshot" of a node."""
         self.on = True
         self.strike_count = 0
         self.counts: dict[str, int] = {}
-        """How often each fault was injected."""
+        """The number of times that each fault was injected."""
         self._faults: dict[str, Callable[..., bool | None]] = {name: getattr(self, "_" + re.sub("[ -]", "_", name)) for name in NODE_FAULTS}
 
     def start(self) -> None:
@@ -74,10 +75,10 @@ class Nemesis:
         host = self._running_host()
         return host is not None and self._faults[name](host) is not False
 
-    # Targets.
+    # Targets
 
     def _running_host(self) -> Host | None:
-        """A running host; the leader's more often than others, because faults of leaders find the most."""
+        """Chooses a running host. The leader is favoured, because faults on the leader expose the most bugs."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         leader = self._cluster.leader()
         if leader is not None and self._rng.random() < 0.3:
@@ -89,7 +90,7 @@ class Nemesis:
         self._rng.shuffle(names)
         return names
 
-    # Processes.
+    # Processes
 
     def _restart(self, host: Host) -> None:
         if self.on and not host.is_up:
@@ -101,11 +102,11 @@ class Nemesis:
 
     def _kill_soon(self, host: Host) -> None:
         host.lose_power_soon()
-        self._later(self._settings.repair_ns, self._restart, host)  # no effect if the crash has not happened yet
+        self._later(self._settings.repair_ns, self._restart, host)  # This has no effect if the crash has not happened yet.
         self._cluster.schedule.after(2 * self._settings.repair_ns, self._restart, host)
 
     def _kill_all(self) -> None:
-        """All machines lose power: at once, or each at one of its disk's next steps."""
+        """Crashes all machines, either immediately or each during one of its next disk operations."""
         within = self._rng.random() < 0.5
         for host in self._cluster.hosts.values():
             if host.is_up and within:
@@ -127,7 +128,7 @@ class Nemesis:
     def _clock_drift(self, host: Host) -> None:
         host.clock.drift(self._rng.randint(-DRIFT_MAX_PPM, DRIFT_MAX_PPM))
 
-    # Links.
+    # Links
 
     def _cut(self, pairs: list[Pair]) -> bool:
         self._cluster.cut(pairs)
@@ -176,7 +177,7 @@ class Nemesis:
         return self._play(shapes.swizzle(list(pairs), self._rng.randrange(SWIZZLE_NS_MAX) + 1, self._rng))
 
     def _play(self, steps: list[Step]) -> bool:
-        """Cut and restore links one after the other."""
+        """Schedules a sequence of link cuts and restorations."""
         for step in steps:
             self._cluster.schedule.after(step.after_ns, self._step, step)
         return any(step.pairs for step in steps)
@@ -200,7 +201,7 @@ class Nemesis:
         return bool(pairs)
 
     def _bandwidth(self) -> bool:
-        """So little bandwidth that a busy link falls behind."""
+        """Limits a link's bandwidth so much that a busy link falls behind."""
         pairs = self._pair()
         self._cluster.set(pairs, replace(self._settings.rule, bytes_per_s=self._rng.choice((20_000, 200_000))))
         return bool(pairs)
@@ -215,13 +216,13 @@ class Nemesis:
         for host in self._cluster.hosts.values():
             host.has_slow_disk = False
 
-    # Disks.
+    # Disks
 
     def _slow_disk(self, host: Host) -> None:
         host.has_slow_disk = not host.has_slow_disk
 
     def _fail_disk(self, host: Host) -> None:
-        """Syncs fail from now on; the operator restarts the node some time later."""
+        """Makes all further syncs fail, and restarts the node some time later as an operator would."""
         host.fail_disk()
         self._later(PAUSE_NS_MAX // 2, self._replace_process, host, host.life)
 
@@ -229,7 +230,7 @@ class Nemesis:
         if host.life == life and host.is_up:
             self._kill(host)
 
-    # Requests of operators.
+    # Operator requests
 
     def _transfer(self) -> None:
         self._ask("transfer", self._rng.choice(list(self._cluster.hosts)))

@@ -1,8 +1,14 @@
-"""One seed from beginning to end: load under faults, then healing, then the cluster must make progress and agree.
+"""Runs one seed. It applies load under faults, heals the faults, and then checks that the cluster makes progress and converges.
 
-The result depends on the seed (and the settings and parts passed in) alone. A run finds a violation in one of these ways: a node that ends
-by itself or whose replica stops without a failed disk, an error that nobody caught, no progress or no agreement after the healing, a lease
-that outlives its TTL, a watch that misses, repeats or disorders, a history that is not linearizable."""
+The result depends only on the seed and the arguments. A run reports the following violations:
+
+- A node exits, or one of its replicas stops, although its disk has not failed.
+- An exception is not caught.
+- The cluster makes no progress or does not converge after the faults are healed.
+- A lease outlives its TTL.
+- A watch misses, duplicates or reorders events.
+- A history is not linearizable.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,35 +26,35 @@ from quorate.testkit.node_simulator.settings import RunSettings, swarm
 from quorate.testkit.node_simulator.workload import GROUP_KEY, LEASE_TTL_S, ClientBehavior, Workload
 
 PROGRESS_NS_MAX = 10 * SECOND
-"""After the healing a write is acknowledged by then. Connections that were cut off are given up after five seconds."""
+"""The time after healing within which a write must be acknowledged. Partitioned connections time out after five seconds."""
 AGREEMENT_NS_MAX = 20 * SECOND
-"""After the last request all nodes have the same state by then, expired leases included."""
+"""The time after the last request within which all nodes must reach the same state, including lease expiries."""
 
 Check = Callable[[History], Verdict]
 
 
 @dataclass(slots=True)
 class Result:
-    """What a run found, and how much happened."""
+    """The outcome and the statistics of a run."""
 
     seed: int
     settings: RunSettings
     violation: str = ""
-    """Empty, or the violation: its kind, a colon, the facts."""
+    """The violation in the form "kind: details", or an empty string if there was none."""
     trace_hash: str = ""
     virtual_ns: int = 0
     calls: int = 0
-    """Callbacks of the event loop."""
+    """The number of event loop callbacks."""
     frames: int = 0
     operations: dict[str, int] = field(default_factory=dict)
-    """By "function outcome"."""
+    """The number of operations, keyed by "function outcome"."""
     faults: dict[str, int] = field(default_factory=dict)
     events: dict[str, int] = field(default_factory=dict)
-    """How often the nodes logged each event."""
+    """The number of times that the nodes logged each event."""
     lives: int = 0
-    """Starts of nodes."""
+    """The total number of node starts."""
     group_histories: dict[str, History] = field(default_factory=dict)
-    """Of the groups beside the default one."""
+    """The histories of the groups other than the default group."""
     history: History = field(default_factory=lambda: History(()))
     verdict: Verdict | None = None
     lines: list[str] = field(default_factory=list)
@@ -60,7 +66,7 @@ class Result:
 
 
 class _Violation(Exception):
-    """Ends a run."""
+    """Aborts a run when a violation is found."""
 
 
 def run(
@@ -72,7 +78,7 @@ def run(
     behavior: ClientBehavior | None = None,
     trace: bool = False,
 ) -> Result:
-    """One run. Tests replace `core` and `behavior` by broken ones."""
+    """Runs one seed. Tests pass a deliberately broken `core` or `behavior` to check that violations are detected."""
     settings = settings or swarm(seed)
     with SimulatedCluster(seed, settings, core=core, trace=trace) as cluster:
         workload = Workload(cluster, behavior or ClientBehavior())
@@ -114,10 +120,10 @@ def _phases(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> 
     cluster.heal()
     before = workload.done("put")
     if not cluster.run_until(lambda: workload.done("put") > before, PROGRESS_NS_MAX):
-        raise _Violation(f"progress: no write was acknowledged within {PROGRESS_NS_MAX // SECOND} s after the healing")
+        raise _Violation(f"progress: no write was acknowledged within {PROGRESS_NS_MAX // SECOND} s after the faults were healed")
     workload.on = False
     if not cluster.run_until(lambda: not workload.running, PROGRESS_NS_MAX):
-        raise _Violation(f"progress: {workload.running} operations have no end, long after their deadlines")
+        raise _Violation(f"progress: {workload.running} operations are still running long after their deadlines")
     cluster.run_for(round(3 * LEASE_TTL_S * SECOND))
     if not cluster.run_until(lambda: cluster.has_converged() and _caught_up(workload), AGREEMENT_NS_MAX):
         lengths = [len(seen) for seen in workload.seen]
@@ -134,7 +140,7 @@ def _is_broken(cluster: SimulatedCluster, nemesis: Nemesis) -> bool:
 
 
 def _raise_failures(cluster: SimulatedCluster) -> None:
-    """Raises if anything failed that should not."""
+    """Raises a violation if anything failed unexpectedly."""
     if cluster.loop.problems:
         raise _Violation(f"error: {cluster.loop.problems[0]}")
     for host in cluster.hosts.values():
@@ -157,13 +163,13 @@ def _final_reads(cluster: SimulatedCluster, workload: Workload) -> None:
 
     reading = process.spawn(read())
     if not cluster.run_until(reading.done, PROGRESS_NS_MAX):
-        raise _Violation("progress: the final reads have no end")
+        raise _Violation("progress: the final reads did not complete")
     if left := reading.result():
-        raise _Violation(f"lease: {left} are there, though their leases ended long ago")
+        raise _Violation(f"lease: {left} still exist long after their leases ended")
 
 
 def _caught_up(workload: Workload) -> bool:
-    """All watches have reached the same revision, and at least the last acknowledged write."""
+    """Returns whether all watches are at the same revision and have seen the last acknowledged write."""
     newest = max((revision for revision, _ in workload.written), default=0)
     places = [seen[-1][0] if seen else 0 for seen in workload.seen]
     return min(places) == max(places) >= newest
@@ -177,6 +183,6 @@ def _check_watches(workload: Workload) -> None:
         changes = {(revision, key): value for revision, key, value in seen}
         for place, value in workload.written.items():
             if changes.get(place) != value:
-                raise _Violation(f"watch: {place} = {value!r} was acknowledged, client {number} saw {changes.get(place)!r}")
+                raise _Violation(f"watch: {place} = {value!r} was acknowledged, but client {number} saw {changes.get(place)!r}")
     if any(seen != workload.seen[0] for seen in workload.seen):
         raise _Violation("watch: two clients saw different changes")

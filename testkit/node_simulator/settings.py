@@ -1,6 +1,7 @@
-"""The configuration that a seed chooses: the number of nodes, the network, the disks, and which faults happen how often.
+"""The settings of a run: the number of nodes, the network, the disks, and the kinds and frequency of faults.
 
-All of it comes from the seed, rates of zero included."""
+`swarm` derives all of them from the seed. Any fault rate can be zero.
+"""
 
 from dataclasses import dataclass, field
 from random import Random
@@ -12,50 +13,52 @@ from quorate.testkit.engine_simulator.world.schedule import MICROSECOND, MILLISE
 from quorate.testkit.fault_names import NODE_FAULTS
 
 CONSENSUS = tuple(engine for engine in ENGINES if engine not in UNSAFE)
-"""The engines that guarantee everything that a run checks."""
+"""The engines that provide all the guarantees that a run checks."""
 
 QUIET = Rule(delay_ns=200 * MICROSECOND)
-"""A network without faults; that of clients and nodes always."""
+"""A link without faults. The links between clients and nodes always use this rule."""
 
 
 @dataclass(slots=True)
 class RunSettings:
-    """One run's configuration. The defaults are a quiet one."""
+    """The settings of one run. The defaults inject no faults."""
 
     engine: EngineName = "raft"
-    """What the nodes run: one of CONSENSUS."""
+    """The engine that the nodes run, which is one of CONSENSUS."""
     nodes: int = 3
     joining: int = 0
-    """Further nodes, which wait to be added."""
+    """The number of additional nodes that wait to be added to the cluster."""
     rule: Rule = QUIET
     timing: TimingConfig = field(default_factory=lambda: TimingConfig(election_timeout_ms=300, heartbeat_ms=50, lease_ms=100))
     fsync_ns: int = 300 * MICROSECOND
     slow_fsync_ppm: int = 0
     slow_fsync_ns: int = 200 * MILLISECOND
     reserve_mib: int = 0
-    """`disk.reserve_mib` of the nodes, which they compare with Host.free_bytes."""
+    """The nodes' `disk.reserve_mib` setting, which they compare with Host.free_bytes."""
     clients: int = 3
     workers: int = 2
-    """Operations of one client at once."""
+    """The number of concurrent operations per client."""
     keys: int = 3
     value_bytes: int = 8
     think_ns: int = 20 * MILLISECOND
     timeout_ms: int = 2_000
     read_share: float = 0.4
     ranges: float = 0.0
-    """The share of the reads that are ranges; with any there are transactions over two keys too. Both join all keys for the checker."""
+    """The fraction of reads that are range reads. A nonzero value also enables two-key transactions. Both prevent the checker from checking
+    keys separately.
+    """
     lease_reads: float = 0.0
-    """The share of the reads that the leader answers from its lease."""
+    """The fraction of reads that the leader serves under its lease."""
     faults_ns: int = 10 * SECOND
-    """How long faults and load last."""
+    """The duration of the phase with load and faults."""
     fault_ns: int = 0
-    """Mean time between faults; 0 for none."""
+    """The mean time between faults, or 0 for no faults."""
     weights: dict[str, int] = field(default_factory=dict)
-    """How likely each of NODE_FAULTS is, by its name or an alias."""
+    """The relative probability of each of NODE_FAULTS, keyed by name or alias."""
     repair_ns: int = 500 * MILLISECOND
-    """Mean time until a crashed node restarts; a cut link is restored after four times that."""
+    """The mean time until a crashed node restarts. A cut link takes four times as long to be restored."""
     groups: int = 0
-    """Beside the default one: "g1", "g2" ... Each has a worker, and a history of its own."""
+    """The number of additional groups, named "g1", "g2" and so on. Each has its own worker and history."""
 
     @property
     def group_names(self) -> tuple[str, ...]:
@@ -63,7 +66,7 @@ class RunSettings:
 
 
 def swarm(seed: int, engine: EngineName = "raft") -> RunSettings:
-    """The configuration that this seed stands for: the same for each engine."""
+    """Derives the settings for a seed (swarm testing). They are the same for every engine."""
     rng = Random(f"{seed}/runtime swarm")
     pick = rng.choice
     election_ms = pick((150, 300, 1_000))

@@ -1,7 +1,8 @@
-"""TCP between simulated machines, over the simulator's network of single frames.
+"""TCP between simulated machines, built on the simulator's frame-based network.
 
-Frames may be lost, duplicated or reordered, as the link's rule says; streams are reliable. A loss delays the stream by a retransmission
-timeout, and in a partition nothing arrives until an end reaches its socket's timeout."""
+Frames can be lost, duplicated or reordered according to the link's rule, but streams are reliable. A lost frame delays the stream by a
+retransmission timeout. During a partition nothing arrives, and eventually one end reaches its socket timeout.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -17,15 +18,15 @@ from quorate.testkit.engine_simulator.world.policy import PPM, Rule
 from quorate.testkit.node_simulator.connection import RESET, SYN, Segment, StreamEnd
 from quorate.testkit.node_simulator.loop import Factory, Process, SimulatedLoop
 
-# The maximum size of a segment; sometimes a write is cut earlier, because readers must not rely on whole frames.
+# The maximum size of a segment. Writes are sometimes split earlier, because readers must not rely on receiving whole frames.
 SEGMENT_BYTES_MAX = 64 << 10
 CUT_PPM = 20_000
 OnDelivery = Callable[[NodeId, NodeId, Segment], None]
-"""(source, destination, segment): what arrived, for the trace."""
+"""A callback that records each delivered (source, destination, segment) in the trace."""
 
 
 async def resolve(host: str, port: int) -> list[Address]:
-    """A machine's name is its address."""
+    """Resolves a host. In the simulation, a machine's name is also its address."""
     return [(AF_INET, SOCK_STREAM, 0, "", (host, port))]
 
 
@@ -52,7 +53,7 @@ class SimulatedStreams:
         self.servers: dict[tuple[str, int], SimulatedServer] = {}
         self.ends: dict[tuple[str, int], StreamEnd] = {}
         self.powered_off: set[str] = set()
-        """Machines without power: they receive nothing and answer nothing. Never iterated."""
+        """The machines without power, which neither receive nor respond. This set is never iterated, so its order does not matter."""
         self._loop = loop
         self._on_delivery = on_delivery
         self._rng = Random(f"{seed}/streams")
@@ -104,7 +105,7 @@ class SimulatedStreams:
         elif message.kind == SYN and (server := self.servers.get((destination, message.port))) is not None:
             self._accept(server, source, message)
         elif message.kind != RESET:
-            # A connection from before a crash, or to a port on which nothing listens.
+            # The segment is for a connection from before a crash, or for a port that has no listener.
             self.send(destination, source, Segment(RESET, message.id))
 
     def _accept(self, server: SimulatedServer, source: NodeId, syn: Segment) -> None:
@@ -120,12 +121,12 @@ class SimulatedStreams:
             end.begin(protocol)
 
     def reset(self, one: NodeId, other: NodeId) -> None:
-        """Break all connections between two machines, and notify both ends."""
+        """Resets all connections between two machines and notifies both ends."""
         for end in [end for end in self.ends.values() if (end.process.name, end.remote) in ((one, other), (other, one))]:
-            end.lose(ConnectionResetError("reset by what stands between"))
+            end.lose(ConnectionResetError("connection reset by the network"))
 
     def died(self, process: Process, *, power_loss: bool) -> None:
-        """A process has ended: its kernel resets its connections, unless the whole machine lost power."""
+        """Handles the death of a process. Its kernel resets its connections, unless the whole machine lost power."""
         for place in [place for place, server in self.servers.items() if server.process is process]:
             del self.servers[place]
         for end in [end for end in self.ends.values() if end.process is process]:

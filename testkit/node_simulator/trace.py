@@ -1,6 +1,7 @@
-"""The trace of a simulated cluster: a hash of all events, and readable lines.
+"""The trace of a simulated cluster, which consists of a hash of all events and optional readable lines.
 
-Both depend on the seed alone. Equal hashes mean that two runs were identical, frame for frame."""
+Both depend only on the seed. Equal hashes mean that two runs were identical, frame for frame.
+"""
 
 from collections.abc import MutableMapping
 from hashlib import blake2b
@@ -14,13 +15,13 @@ from quorate.testkit.node_simulator.connection import DATA, Segment
 
 
 class Trace:
-    """Hashes always, keeps lines while `on`."""
+    """Hashes every event, and also keeps readable lines while `on` is true."""
 
     def __init__(self, schedule: Schedule, *, on: bool = False) -> None:
         self.on = on
         self.lines: list[str] = []
         self.events: dict[str, int] = {}
-        """How often the runtime logged what."""
+        """The number of times that the runtime logged each event."""
         self._schedule = schedule
         self._hash = blake2b(digest_size=8)
 
@@ -35,18 +36,18 @@ class Trace:
             self.lines.append(start + what)
 
     def arrives(self, source: NodeId, destination: NodeId, segment: Segment) -> None:
-        """A frame reaches a machine."""
+        """Records that a frame has reached a machine."""
         kind, number = segment.kind, segment.number
         self._hash.update(f"{self._schedule.now} {source} {destination} {kind} {segment.id} {number} ".encode())
         self._hash.update(segment.data)
         if self.on and kind == DATA:
-            end = " and the end" if segment.is_last else ""
+            end = " and end of stream" if segment.is_last else ""
             self.lines.append(
                 f"{self._schedule.now / MILLISECOND:>10.3f} {destination} < {source} {segment.id}/{number}: {len(segment.data)} bytes{end}"
             )
 
     def log(self, logger: object, level: str, event: MutableMapping[str, Any]) -> str:
-        """A processor for structlog: the runtime's own log lines, in virtual time."""
+        """A structlog processor that adds the runtime's log entries to the trace, with virtual timestamps."""
         node, what = event.pop("node", "?"), event.pop("event", "")
         event.pop("exc_info", None)
         self.events[what] = self.events.get(what, 0) + 1

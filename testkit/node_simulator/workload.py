@@ -1,6 +1,7 @@
-"""Clients of a simulated cluster: they read, write, swap and delete keys, run transactions, grant leases, and watch all changes.
+"""The clients of a simulated cluster. They read, write, swap and delete keys, run transactions, grant leases, and watch all changes.
 
-Each client records exactly the answers that it got; without an answer the outcome stays unknown."""
+Each client records exactly the responses that it received. An operation without a response has an unknown outcome.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,28 +23,28 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, SimulatedTiming
 
 MODEL = "kv"
-"""The model that checks the histories."""
+"""The model that the histories are checked against."""
 LEASE_TTL_S = 1.0
 START_PAUSE_MS = 100
 
 Change = tuple[int, bytes, bytes | None]
-"""What a watch saw: revision, key, value or None."""
+"""A change that a watch received: (revision, key, value or None)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientBehavior:
-    """How clients behave; tests replace parts by faulty ones."""
+    """The behaviour of the clients. Tests replace parts of it with faulty versions."""
 
     client: Callable[[Client], Client] = lambda client: client
-    """Wraps the real client."""
+    """A function that wraps the real client."""
     exactly_once: bool = True
-    """Whether they have sessions."""
+    """True if the clients use sessions."""
     consistency: Consistency | None = None
-    """Of all reads; None: what the settings say."""
+    """The consistency level for all reads, or None to follow the run's settings."""
 
 
 GROUP_KEY = "k"
-"""The one key of a further group's worker."""
+"""The only key that the worker of an additional group uses."""
 
 
 class Workload:
@@ -58,16 +59,16 @@ class Workload:
         self.group_recorders = {
             group: Recorder(now_ns=lambda: cluster.loop.now_ns, model=MODEL, seed=cluster.seed) for group in cluster.settings.group_names
         }
-        """Each group has its own history: revisions of different groups are unrelated."""
+        """A separate history for each group, because the revisions of different groups are unrelated."""
         self.on = True
         self.running = 0
-        """Workers that have not ended."""
+        """The number of workers that are still running."""
         self.counts: dict[str, int] = {}
-        """How many operations ended how, by "function outcome"."""
+        """The number of operations, keyed by "function outcome"."""
         self.written: dict[tuple[int, bytes], bytes] = {}
-        """(revision, key): value of each write that was acknowledged."""
+        """The value of each acknowledged write, keyed by (revision, key)."""
         self.seen: list[list[Change]] = []
-        """By each watch."""
+        """The changes that each watch has received."""
 
     def start(self) -> None:
         for number in range(1, self._settings.clients + 1):
@@ -117,7 +118,7 @@ class Workload:
         self.running -= 1
 
     async def _visit(self, client: Client, group: str, recorder: Recorder) -> None:
-        """One worker of a further group, on the connections of the first."""
+        """Runs the worker of an additional group, using the first client's connections."""
         rng = Random(f"{self._cluster.seed}/{group}")
         recorded = RecordedClient(self._behavior.client(client.group(group)), recorder)
         for number in count(1):
@@ -143,7 +144,7 @@ class Workload:
         self.written[put.revision, key.encode()] = value.encode()
 
     async def _swap(self, recorded: RecordedClient, key: str, value: str, rng: Random) -> None:
-        """Expects what it has just read."""
+        """Reads a key and then runs a compare-and-swap that expects the result of the read."""
         item = await recorded.get(key)
         expected = None if item is None else item.mod_revision if rng.random() < 0.5 else item.text
         swap = await recorded.compare_and_swap(key, expected=expected, value=value)
@@ -154,7 +155,7 @@ class Workload:
         await recorded.delete(key)
 
     async def _join(self, recorded: RecordedClient, key: str, value: str, rng: Random) -> None:
-        """Two keys at once, if the first is there."""
+        """Runs a transaction on two keys that depends on whether the first key exists."""
         other = f"k{rng.randrange(self._settings.keys)}"
         await recorded.transaction([txn.exists(key)], [txn.put(other, value), txn.get(key)], [txn.put(key, value), txn.get(other)])
 
@@ -166,11 +167,11 @@ class Workload:
                 async for event in client.watch(prefix="k", from_revision=1):
                     seen.append((event.revision, event.key, None if event.current is None else event.current.value))
             except QuorateError:
-                assert not seen, "a watch that has begun goes on by itself"
+                assert not seen, "a watch that has started must resume automatically"
                 await sleep(self._timing, START_PAUSE_MS)
 
     async def _lease(self, client: Client, name: str) -> None:
-        """Leases that are revoked, and leases that are not kept alive: the keys of both must be deleted."""
+        """Alternates between leases that are revoked and leases that are left to expire. The keys of both kinds must be deleted."""
         for number in count(1):
             if not self.on:
                 break
@@ -191,7 +192,7 @@ class Workload:
         self.running -= 1
 
     def ask(self, what: str, name: NodeId) -> None:
-        """The nemesis wants something done by a client."""
+        """Makes a client send an operator request on behalf of the nemesis."""
         client = self._cluster.clients["c1"]
         process = next(process for process in self._cluster.loop.processes if process.name == "c1")
         process.spawn(self._asked(client, what, name))

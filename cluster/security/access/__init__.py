@@ -1,1 +1,3 @@
-"""Users, roles and rights. They are checked when a request arrives, never while a log is applied. See docs/operations/security.md."""
+"""Users, roles and permissions. Permissions are checked when a request arrives, and never while the log is applied. See
+docs/operations/security.md.
+"""

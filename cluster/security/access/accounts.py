@@ -1,7 +1,8 @@
-"""Users and roles: the state machine of the group `_access`.
+"""The state machine of the `_access` group, which stores users and roles.
 
-A command is a msgpack array [Change, name, ...]. Its result is empty, or the text of why it was refused. The only query gives
-all users and roles, without the digests of their secrets.
+A command is a msgpack array [Change, name, ...]. Its result is empty on success, and otherwise contains the error message. Sessions store
+results in snapshots, so these messages must stay the same across releases. The only query returns all users and roles, without the digests
+of their secrets.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -17,26 +18,26 @@ from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, StateMachine
 
 USERS_MAX, ROLES_MAX = 10_000, 1_000
-"""All are listed in one reply."""
+"""The maximum numbers of users and roles. All of them must fit in one response."""
 GRANTS_MAX = 256
-"""Of one role: the rights of its connected users are computed anew when it changes."""
+"""The maximum number of grants in one role. The permissions of a role's connected users are recomputed whenever it changes."""
 SNAPSHOT_VERSION = 1
 MALFORMED = (ValueError, TypeError, UnpackException)
 
 
 class User(NamedTuple):
-    """The limits hold at each node; 0 is none."""
+    """A user's roles, secrets and limits. The limits apply per node, and 0 means unlimited."""
 
     roles: tuple[str, ...]
     tokens: tuple[bytes, ...] = ()
-    """Digests of at most two, the older first."""
+    """The digests of at most two tokens, with the older one first."""
     password: bytes = b""
     connections_max: int = 0
     rate_max: int = 0
 
 
 class Accounts(StateMachine):
-    """`on_changed` is told after each change."""
+    """The replicated users and roles. `on_changed` is called after each change."""
 
     def __init__(self) -> None:
         self.users: dict[str, User] = {}
@@ -144,7 +145,7 @@ class Accounts(StateMachine):
             yield
         (version, role_count, user_count), *rows = rows
         if (version, len(rows)) != (SNAPSHOT_VERSION, role_count + user_count):
-            raise ValueError(f"no whole snapshot of users and roles in version {SNAPSHOT_VERSION}")
+            raise ValueError(f"the snapshot of users and roles is incomplete or is not of version {SNAPSHOT_VERSION}")
         self.roles = {name: tuple(map(grant_of, grants)) for name, grants in rows[:role_count]}
         self.users = {name: User(*fields) for name, fields in rows[role_count:]}
         self.users_by_token = {token: name for name, user in self.users.items() for token in user.tokens}
@@ -152,13 +153,13 @@ class Accounts(StateMachine):
 
 
 def describe(command: bytes) -> str:
-    """For the audit log: without digests."""
+    """Describes a command for the audit log, omitting digests."""
     try:
         change, name, *rest = unpackb(command)
         details = map(grant_of, rest[0]) if change in (Change.ALLOW, Change.REVOKE) else [each for each in rest if type(each) is not bytes]
         return f"{Change(change)} {name} {', '.join(map(str, details))}".rstrip()
     except (*MALFORMED, IndexError):
-        return "no change of a user or role"
+        return "invalid user or role change"
 
 
 def _check_new(name: str, kind: str, count: int, count_max: int) -> None:

@@ -1,4 +1,7 @@
-"""The audit log, as JSON lines on standard error whatever `[logging]` says, and the list of refusals that a node keeps in memory."""
+"""The audit log, and the in-memory list of requests that a node has denied.
+
+The audit log is written to standard error as JSON lines, regardless of the `[logging]` settings.
+"""
 
 import json
 import sys
@@ -11,14 +14,16 @@ from typing import NamedTuple
 from quorate.cluster.wire.needs import NeedOfLease, Permission, Verb
 
 LISTED_MAX = 1_000
-"""Kinds of refusals; the one that was not seen for longest gives way."""
+"""The maximum number of entries in the list of denied requests. The least recently seen entry is evicted first."""
 REFUSALS_PER_S_MAX = 100
-"""Lines for one user. Anybody can be refused, and must not fill the disk by it: the user's next line counts those left out."""
+"""The maximum number of denials logged per user per second. Anyone can trigger a denial, and must not be able to fill the disk that way.
+The user's next log line reports the number of omitted lines.
+"""
 TEXT_LENGTH_MAX = 1_000
 
 
 class Request(NamedTuple):
-    """Who asked for what."""
+    """The user, the client address and the method of an audited request."""
 
     user: str
     address: str
@@ -26,7 +31,7 @@ class Request(NamedTuple):
 
 
 class Refusals(NamedTuple):
-    """Of one kind, with the address and the reason of the latest."""
+    """The number of denials of one kind, with the address and the reason of the latest one."""
 
     user: str
     address: str
@@ -43,7 +48,7 @@ class _Listed(NamedTuple):
 
 
 def without_names(reason: str, need: Permission) -> str:
-    """Returns the reason for a refusal without the names of the keys that were needed."""
+    """Returns the reason for a denial with the key names removed."""
     if isinstance(need, NeedOfLease):
         keys = "the keys of this lease"
     elif need.verb in (Verb.READ, Verb.WRITE) and (need.start or need.end):
@@ -59,7 +64,7 @@ def _to_standard_error(line: str) -> None:
 
 
 class Audit:
-    """Of one node."""
+    """The audit log and the list of denied requests of one node."""
 
     def __init__(self, node: str, unix_ms: Callable[[], int], write: Callable[[str], None] = _to_standard_error) -> None:
         self._node = node
@@ -75,7 +80,7 @@ class Audit:
         self._line(request, "allowed", what)
 
     def refused(self, request: Request, reason: str, *, need: Permission | None = None, is_enforced: bool = True) -> None:
-        """Refusals of one user, method, verb and group are listed as one."""
+        """Records a denied request. Denials with the same user, method, verb and group share one entry in the list."""
         now_ms, user = self._unix_ms(), request.user
         self.refusal_count += 1
         before = self._refusals.pop(key := (user, request.method, need and need[:2]), None)
@@ -93,7 +98,7 @@ class Audit:
             self._line(request, "refused" if is_enforced else "would be refused", reason)
 
     def listed(self, may_read_all: Callable[[str], bool]) -> list[Refusals]:
-        """Returns the refusals, oldest first. They name keys only in the groups of which the caller may read all."""
+        """Returns the denials, oldest first. Key names are included only for groups in which the caller can read every key."""
         return [each if may_read_all(group) else each._replace(reason=redacted) for each, redacted, group in self._refusals.values()]
 
     def _line(self, request: Request, outcome: str, what: str) -> None:

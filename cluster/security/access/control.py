@@ -1,13 +1,12 @@
-"""Access control at one node: who is at the other end of each connection, and whether it may do what it asks.
+"""Access control on one node: authenticates each connection and authorizes each request.
 
-The rules:
-- A request is judged when it arrives, by the users and roles that this node has applied. Without a quorum those hold on.
-- After its start a node knows no user until it has caught up once: its snapshot may have one that was removed since. The administrators
-  of its configuration, and other nodes, do not depend on that.
-- A connection ends when its user loses a right, or the secret that it came with. So do its watches; the client connects again, and
-  each is judged anew.
-- A refusal names only keys that the request itself has named. The audit log has the others too.
-- `observe` lets through what `required` would refuse, except changes of users and roles: those would outlast it.
+- A request is authorized when it arrives, using the users and roles that this node has applied. These remain in effect without a quorum.
+- After starting, a node recognizes no user until it has caught up once, because its snapshot may contain a user who has since been removed.
+  This does not affect other nodes or the administrators in its configuration.
+- A connection is closed when its user loses a permission or the secret that it logged in with. Its watches end too. The client then
+  reconnects, and each watch is authorized again.
+- An error names only keys that the request itself named. The audit log also contains the other keys.
+- `observe` mode allows what `required` mode would deny, except for changes to users and roles, which would persist after the mode changes.
 """
 
 import asyncio
@@ -26,32 +25,33 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import Forbidden, Overloaded, QuorateError, Unavailable
 
 NODE = "node:"
-"""With it begins the name of a node that comes as a client. No user's name has a colon."""
+"""The name prefix of a node that connects as a client. User names cannot contain a colon."""
 LOGIN_S_MAX = 10.0
-"""A connection without a user is closed after this. A password may wait for all others that are being checked."""
-COUNTED_APART = {"keep_alive": "renewals of leases", "locks_announce": "announcements"}
-"""Methods with a separate rate limit. Other requests must not crowd out a lease renewal, and an announcement must not crowd out the
-release that follows it."""
+"""A connection that has not authenticated after this time is closed. It allows for a password check to wait behind a full queue."""
+COUNTED_APART = {"keep_alive": "lease renewals", "locks_announce": "announcements"}
+"""The methods that have a separate rate limit. Other requests must not starve a lease renewal, and an announcement must not starve the lock
+release that follows it.
+"""
 NO_USER = (
-    f"this cluster serves only its users: give --certificate FILE (one with the URI {USER_URI}NAME), --token-file FILE, "
-    "or --user NAME with --password-file FILE"
+    f"this cluster requires authentication: pass --certificate FILE (a certificate with the URI {USER_URI}NAME), --token-file "
+    "FILE, or --user NAME with --password-file FILE"
 )
 USERS_UNKNOWN = (
-    "this node has not learned who the users are since it started; until then it takes only the certificates of access.administrators"
+    "this node has not loaded the users since it started; until it does, it accepts only the certificates of access.administrators"
 )
-WRONG_SECRET = "the token, or the user and its password, are not known here"
+WRONG_SECRET = "invalid token, user name or password"
 
 
 class Login(NamedTuple):
-    """Who a caller has proven to be; empty for nobody."""
+    """The authenticated identity of a caller. It is empty for an anonymous caller."""
 
     user: str = ""
     secret: bytes = b""
-    """The digest of its token or password; empty for a certificate."""
+    """The digest of the token or password. It is empty if the caller authenticated with a certificate."""
 
 
 class Principal:
-    """A user at this node: its rights, and what it uses of its limits."""
+    """The state of a user on this node: the user's permissions, connection count and request rate."""
 
     def __init__(self, name: str, user: User, grants: list[Grant]) -> None:
         self.name = name
@@ -63,24 +63,26 @@ class Principal:
         self._due_ms = dict.fromkeys(("requests", *COUNTED_APART.values()), 0.0)
 
     def update(self, user: User, grants: list[Grant]) -> bool:
-        """False if it has lost a right, or has more connections than it may now."""
+        """Applies changed account data. Returns False if the user has lost a permission or now exceeds the connection limit."""
         before, self.user = self.rights, user
         if grants != self.grants:
             self.grants, self.rights = grants, Rights(grants, self.owner)
         return not 0 < user.connections_max < self.connection_count and (self.rights is before or self.rights.include(before))
 
     def count_request(self, now_ms: int, method: str = "") -> None:
-        """Overloaded beyond its rate; those of one second may come at once (GCRA)."""
+        """Counts a request against the rate limit (GCRA), and raises Overloaded if the limit is exceeded. Bursts of one second's worth are
+        allowed.
+        """
         rate = self.user.rate_max
         kind = COUNTED_APART.get(method, "requests")
         due_ms = max(self._due_ms[kind], now_ms)
         if (early_ms := due_ms - now_ms - 1000) >= 0:
-            raise Overloaded(f"user {self.name} is over its limit of {rate} {kind} a second", retry_after=(early_ms + 1) / 1000)
+            raise Overloaded(f"user {self.name} has exceeded the limit of {rate} {kind} per second", retry_after=(early_ms + 1) / 1000)
         self._due_ms[kind] = due_ms + 1000 / rate
 
 
 class AccessControl:
-    """`connections_max`: of a user without a limit of its own."""
+    """Authenticates and authorizes the clients of one node. `connections_max` applies to users who have no limit of their own."""
 
     def __init__(
         self,
@@ -103,7 +105,7 @@ class AccessControl:
         self._accounts: Accounts | None = None
         self._principals: dict[str, Principal] = {}
         self._callers: dict[ConnectedCaller, None] = {}
-        """Ordered, so that a simulation closes them in the same order in each run."""
+        """An ordered set, so that a simulation closes connections in the same order in every run."""
         self._passwords = PasswordChecker()
 
     @property
@@ -111,29 +113,31 @@ class AccessControl:
         return self._accounts is not None
 
     def follow(self, accounts: Accounts) -> None:
-        """These have caught up."""
+        """Starts using the replicated accounts. The caller must ensure that they have caught up."""
         self._accounts = accounts
         accounts.on_changed = self._on_changed
         self._on_changed()
 
     def guard(self, connection: ServerConnection) -> None:
-        """Judge all requests of this new connection."""
+        """Enforces access control on all requests of a new connection."""
         caller = connection.caller = ConnectedCaller(self, connection)
         self._callers[caller] = None
         connection.at_end.append(lambda: self._callers.pop(caller, None))
 
-    # Who it is
+    # Authentication
 
     def login_by_certificate(self, shown: Certificate | None) -> Login:
         if shown is None:
             return Login()
         if self._is_node(shown):
             return Login(NODE + (shown.nodes or shown.hosts)[0])
-        # One that names several users proves none of them.
+        # A certificate that names several users authenticates none of them.
         return Login(shown.users[0]) if len(shown.users) == 1 and ":" not in shown.users[0] else Login()
 
     async def log_in(self, request: Request, known: Login, user: str, secret: str) -> Login:
-        """Who a caller is that gives a secret, and may be `known` already. Where access is only observed, this raises nothing."""
+        """Authenticates a caller by a secret. `known` is the identity that the caller already has, if any. This never raises in `observe`
+        mode.
+        """
         try:
             proven = await self._login_by_secret(user, secret)
         except QuorateError:
@@ -143,11 +147,17 @@ class AccessControl:
         if not proven.user:
             self._refuse(request, WRONG_SECRET)
         elif known.user not in ("", proven.user):
-            self._refuse(request, f"this connection is that of {known.user}, and cannot be that of {proven.user} too: give one of them")
+            self._refuse(
+                request,
+                f"this connection is already authenticated as {known.user} and cannot also log in as {proven.user}: use the "
+                "credentials of only one user",
+            )
         return known if known.user else proven
 
     async def _login_by_secret(self, user: str, secret: str) -> Login:
-        """By a password, or without `user` by a token; nobody if it is wrong. Unavailable, Overloaded."""
+        """Authenticates by password, or by token if `user` is empty. Returns an empty Login for a wrong secret. May raise Unavailable or
+        Overloaded.
+        """
         accounts = self._caught_up()
         if len(secret) > SECRET_LENGTH_MAX:
             return Login()
@@ -158,10 +168,10 @@ class AccessControl:
             login = Login(user, accounts.users[user].password if user in accounts.users else b"")
             if not await self._passwords.matches(secret, login.secret):
                 return Login()
-        return login if self._has_secret(login) else Login()  # a password may have been changed while it was checked
+        return login if self._has_secret(login) else Login()  # The password may have changed during the check.
 
     def principal(self, name: str) -> Principal | None:
-        """None if there is no such user. Unavailable while that is not known."""
+        """Returns the state of a user, or None if the user does not exist. Raises Unavailable if the users have not been loaded yet."""
         if name not in self._principals:
             if not name or (found := self._look_up(name)) is None:
                 return None
@@ -184,10 +194,12 @@ class AccessControl:
             raise Unavailable(USERS_UNKNOWN)
         return self._accounts
 
-    # What it may do
+    # Authorization
 
     def judge(self, request: Request, needs: Iterable[Permission]) -> Principal | None:
-        """Its user, if the request may go on. Forbidden, Unavailable."""
+        """Authorizes a request and returns its user. Raises Forbidden if it is denied, and Unavailable if the users have not been loaded
+        yet.
+        """
         needs = list(needs)
         is_enforced = self.is_required or any(need.verb is Verb.ADMINISTER and not need.owner for need in needs)
         try:
@@ -203,7 +215,7 @@ class AccessControl:
         return principal
 
     def _refuse(self, request: Request, reason: str, *, need: Permission | None = None, is_enforced: bool = False) -> None:
-        """Forbidden, unless access is only observed."""
+        """Records a denial, and raises Forbidden if the denial is enforced."""
         is_enforced = is_enforced or self.is_required
         self.audit.refused(request, reason, need=need, is_enforced=is_enforced)
         if is_enforced:
@@ -216,7 +228,7 @@ class AccessControl:
                 del self._principals[name]
         for caller in list(self._callers):
             if caller.principal is not None and caller.principal is not self._principals.get(caller.principal.name):
-                caller.end(f"user {caller.principal.name} was removed, or its rights or limits were reduced")
+                caller.end(f"user {caller.principal.name} was removed, or the user's permissions or limits were reduced")
             elif caller.has_unknown_secret or (caller.login.secret and not self._has_secret(caller.login)):
                 caller.end("tokens or passwords have changed: log in again")
 
@@ -227,20 +239,20 @@ class ConnectedCaller:
     def __init__(self, control: AccessControl, connection: ServerConnection) -> None:
         self._control = control
         self._connection: ServerConnection = weakref.proxy(connection)
-        """It refers to this, and a node hardly ever collects cycles."""
+        """A weak reference, because the connection refers to this object and a node rarely runs the cyclic garbage collector."""
         self._address = connection.peer_name
         self.login = control.login_by_certificate(certificate_of(connection.transport))
         self.principal: Principal | None = None
-        """Its user, once the connection counts among those of that one."""
+        """The connection's user. It is set once the connection has been counted against that user's limit."""
         self.owner = b""
         self.has_unknown_secret = False
-        """Access is only observed, and it goes on as nobody."""
+        """True if the caller sent an invalid secret in `observe` mode and continues anonymously."""
         self._is_logging_in = False
         self._timer = asyncio.get_running_loop().call_later(LOGIN_S_MAX, self._end_without_user)
         connection.at_end.append(self._on_closed)
 
     def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
-        """Runs for every request."""
+        """Authorizes and rate-limits a request. This method runs for every request."""
         asked = method.needs
         assert asked is not None, name
         if not asked:
@@ -250,7 +262,8 @@ class ConnectedCaller:
         written = method.written_key(self.owner, *params) if method.written_key and not control.audits_writes else None
         if not (written and principal and principal.rights.allow_writing(*written)):
             params = self._judged(name, method, asked if isinstance(asked, tuple) else tuple(asked(*params)), params)
-        if principal and principal.user.rate_max and asked is not ANY_USER:  # else a client at its limit would not find the leader
+        # ANY_USER methods are exempt, so that a client at its limit can still find the leader.
+        if principal and principal.user.rate_max and asked is not ANY_USER:
             principal.count_request(control.now_ms(), name)
         return params
 
@@ -267,9 +280,9 @@ class ConnectedCaller:
         return not self._control.is_required or (self.principal is not None and self.principal.rights.allow(need))
 
     async def log_in(self, user: str, secret: str) -> str:
-        """By its certificate alone if there is no secret. Gives the user's name."""
+        """Logs in and returns the user name. If `secret` is empty, only the certificate is used."""
         if self._is_logging_in:
-            raise Overloaded("this connection is logging in already")
+            raise Overloaded("a login is already in progress on this connection")
         if secret:
             self._is_logging_in = True
             try:
@@ -282,12 +295,14 @@ class ConnectedCaller:
         return self.login.user
 
     def end(self, because: str) -> None:
-        """Requests that have arrived already find no user."""
+        """Logs the user out and closes the connection. Requests that have already arrived are treated as anonymous."""
         self._leave()
         self._connection.close(because)
 
     def _enter(self, method: str) -> Principal | None:
-        """Before anything else is looked at: who is no user learns nothing, not even which groups there are."""
+        """Binds the connection to its user. This is the first check, so an unauthenticated caller learns nothing, not even which groups
+        exist.
+        """
         if not self._connection.is_open:
             raise Unavailable(self._connection.closed_because)
         control = self._control
@@ -298,7 +313,7 @@ class ConnectedCaller:
         if principal is not None:
             limit = principal.user.connections_max or control.connections_max
             if principal.connection_count >= limit:
-                raise Overloaded(f"user {principal.name} is at its limit of {limit} connections to this node")
+                raise Overloaded(f"user {principal.name} has reached the limit of {limit} connections to this node")
             principal.connection_count += 1
             self.principal, self.owner = principal, principal.owner
         return principal
@@ -313,7 +328,7 @@ class ConnectedCaller:
 
     def _end_without_user(self) -> None:
         if self.principal is None and self._control.is_required:
-            self._connection.close(f"no user has logged in within {LOGIN_S_MAX:g} s")
+            self._connection.close(f"the client did not log in within {LOGIN_S_MAX:g} s")
 
     def _on_closed(self) -> None:
         self._timer.cancel()
@@ -322,5 +337,5 @@ class ConnectedCaller:
 
 def _reason(user: str, principal: Principal | None, need: Permission) -> str:
     if principal is not None:
-        return f"user {user} may not {need}"
-    return f"there is no user {user}; an administrator adds it with `quorate user add {user}`" if user else NO_USER
+        return f"user {user} is not allowed to {need}"
+    return f"user {user} does not exist; an administrator can create it with `quorate user add {user}`" if user else NO_USER

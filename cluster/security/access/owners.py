@@ -1,15 +1,15 @@
-"""Whose a session or a lease is. Their ids can be guessed, and a session gives its results again to whoever names it.
+"""Ownership of sessions and leases. It is needed because their IDs are guessable, and a session replays its results to any caller.
 
-The node that takes a request in puts the tag of its user into what it makes: in front of a session's nonce, and beside a lease. Applying
-only stores it. What was made without a user, before access was controlled, has no tag.
+The node that accepts a request adds a tag for the user to whatever the request creates. The tag is prefixed to a session's nonce, or stored
+with a lease. The state machine only stores the tag. Sessions and leases that were created before access control was enabled have no tag.
 """
 
 from hashlib import blake2b
 
 MARK = b"usr"
-"""Tells a tag from the beginning of a random nonce."""
+"""The prefix that distinguishes a tag from the start of a random nonce."""
 TAG_BYTES = 8
-"""Half of a nonce; the other half stays random."""
+"""The size of a tag, which is half of a nonce. The other half stays random."""
 
 
 def tag_of(user: str) -> bytes:
@@ -17,5 +17,7 @@ def tag_of(user: str) -> bytes:
 
 
 def owned_nonce(owner: bytes, nonce: bytes) -> bytes:
-    """The same for the same nonce, so a repeated opening finds the session of the first."""
+    """Returns a nonce that starts with the owner's tag. The result is deterministic, so a retried open request finds the
+    original session.
+    """
     return owner + blake2b(nonce, digest_size=len(nonce) - TAG_BYTES).digest()

@@ -1,4 +1,4 @@
-"""What roles allow, and whether that covers what a request needs."""
+"""The permissions that roles grant, and the check of whether they cover a request."""
 
 from bisect import bisect_right
 from collections.abc import Iterable
@@ -10,7 +10,9 @@ _WRITE = Verb.WRITE
 
 
 class Grant(NamedTuple):
-    """One right of a role. To read or write, it is for the keys [start, end) of a group, where an empty `end` is no bound."""
+    """One permission granted to a role. Read and write grants apply to the keys [start, end) of a group, and an empty `end` means no upper
+    bound.
+    """
 
     verb: Verb
     group: str = ""
@@ -22,14 +24,14 @@ class Grant(NamedTuple):
 
 
 class Rights:
-    """Those of one user, whose leases and sessions have the tag `owner`. Ranges that touch or overlap count as one."""
+    """The permissions of one user, whose leases and sessions have the tag `owner`. Adjacent and overlapping ranges are merged."""
 
     def __init__(self, grants: Iterable[Grant], owner: bytes) -> None:
         self._grants = sorted(grants)
         self._owner = owner
         self._allows_all = Grant(Verb.ADMINISTER) in self._grants
         self._ranges: dict[tuple[Verb | None, str], tuple[list[bytes], list[bytes]]] = {}
-        """By verb and group: the starts, in order, and the ends."""
+        """The sorted starts and the ends of the ranges, keyed by verb and group."""
         for verb, group, start, end in self._grants:
             starts, ends = self._ranges.setdefault((verb, group), ([], []))
             if not ends or (ends[-1] and ends[-1] < start):
@@ -46,7 +48,7 @@ class Rights:
         if ranges is None or start is None:
             return ranges is not None
         if end and end < start:
-            start, end = end, start  # no key lies there, but a count could tell of those between
+            start, end = end, start  # An inverted range contains no keys, but its count could reveal the keys between its bounds.
         after = bisect_right(ranges[0], start)
         if not after:
             return False
@@ -54,13 +56,13 @@ class Rights:
         return not allowed_end or b"" < end <= allowed_end
 
     def allow_writing(self, group: str, key: bytes) -> bool:
-        """As `allow`, without making a Need: it runs for every write."""
+        """Checks write permission on one key. It runs for every write, so it avoids creating the Permission that `allow` takes."""
         starts, ends = self._ranges.get((_WRITE, group), ((), ()))
         after = bisect_right(starts, key)
         return (after > 0 and not b"" < ends[after - 1] <= key) or self._allows_all
 
     def ranges(self, verb: Verb, group: str) -> list[tuple[bytes, bytes]]:
-        """Returns the granted ranges of keys, merged and in order."""
+        """Returns the granted key ranges, merged and sorted."""
         return list(zip(*self._ranges.get((verb, group), ((), ()))))
 
     def include(self, other: "Rights") -> bool:

@@ -1,4 +1,4 @@
-"""Tokens and passwords. The rule: only their digests are replicated, and whoever sets one computes its digest."""
+"""Tokens and passwords. Only their digests are replicated, and the client that sets a secret computes its digest."""
 
 import asyncio
 import hashlib
@@ -15,9 +15,9 @@ DIGEST_BYTES = 32
 SALT_BYTES = 16
 PASSWORD_LENGTH_MIN, SECRET_LENGTH_MAX = 12, 1_024
 CHECKS_MAX = 32
-"""Passwords that wait for the one thread; each takes it about a tenth of a second."""
+"""The maximum number of password checks queued for the worker thread. Each takes about a tenth of a second."""
 PROVEN_MAX = 10_000
-"""One for each user that there can be."""
+"""The maximum number of cached successful checks, which equals the maximum number of users."""
 
 
 def new_token() -> str:
@@ -25,20 +25,22 @@ def new_token() -> str:
 
 
 def token_digest(token: str) -> bytes:
-    """A token is random, so a fast hash is enough."""
+    """Returns the digest of a token. Tokens are random, so a fast hash is sufficient."""
     return hashlib.sha256(token.encode(errors="replace")).digest()
 
 
 def password_digest(password: str) -> bytes:
-    """A new salt, and the hash with it. BadRequest if the password is too short or too long."""
+    """Returns a new salt followed by the salted hash. Raises BadRequest if the password is too short or too long."""
     if not PASSWORD_LENGTH_MIN <= len(password) <= SECRET_LENGTH_MAX:
-        raise BadRequest(f"a password has {PASSWORD_LENGTH_MIN} to {SECRET_LENGTH_MAX} characters")
+        raise BadRequest(f"the password must be {PASSWORD_LENGTH_MIN} to {SECRET_LENGTH_MAX} characters long")
     return _salted(password, secrets.token_bytes(SALT_BYTES))
 
 
 class PasswordChecker:
-    """Checks in one thread beside the event loop. A password that was right is remembered by a keyed hash, in memory alone, and all who
-    come with the same one at the same time share one check."""
+    """Verifies passwords in one worker thread, off the event loop.
+
+    A correct password is cached as a keyed hash, in memory only. Concurrent logins with the same password share one check.
+    """
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(DIGEST_BYTES)
@@ -47,14 +49,16 @@ class PasswordChecker:
         self._thread = ThreadPoolExecutor(1, "passwords")
 
     async def matches(self, password: str, digest: bytes) -> bool:
-        """An empty digest matches nothing, and that takes as long to find out. Overloaded."""
+        """Returns whether a password matches a digest. An empty digest never matches but takes equally long to check. Raises Overloaded if
+        the queue is full.
+        """
         keyed = digest + hmac.digest(self._key, password.encode(), "sha256")
         if keyed in self._proven:
             return True
         check = self._checks.get(keyed)
         if check is None:
             if len(self._checks) >= CHECKS_MAX:
-                raise Overloaded(f"{CHECKS_MAX} passwords wait to be checked; try again, or use a token")
+                raise Overloaded(f"{CHECKS_MAX} password checks are already queued; try again, or use a token")
             check = self._checks[keyed] = asyncio.wrap_future(self._thread.submit(_salted, password, digest[:SALT_BYTES]))
             check.add_done_callback(lambda _: self._checks.pop(keyed))
         if not hmac.compare_digest(await asyncio.shield(check), digest):
@@ -66,5 +70,5 @@ class PasswordChecker:
 
 
 def _salted(password: str, salt: bytes) -> bytes:
-    """scrypt, RFC 7914. Keyboards compose accents in two ways, so the text is normalised."""
+    """Hashes a password with scrypt (RFC 7914). The text is normalized first, because accented characters can be composed in two ways."""
     return salt + hashlib.scrypt(unicodedata.normalize("NFC", password).encode(), salt=salt, n=1 << 14, r=8, p=1, dklen=DIGEST_BYTES)

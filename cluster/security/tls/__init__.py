@@ -1,3 +1,1 @@
-"""TLS for peers, clients and HTTP: certificates, the contexts made of them, and connections in both directions. See
-docs/operations/security.md.
-"""
+"""TLS for peers, clients and HTTP: certificates, SSL contexts, and incoming and outgoing connections. See docs/operations/security.md."""

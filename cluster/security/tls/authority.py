@@ -1,9 +1,9 @@
-"""Makes an authority, and the certificates of nodes and users: P-256, with the extensions that RFC 5280 asks for.
+"""Creates a certificate authority (CA) and certificates for nodes and users, with P-256 keys and the extensions that RFC 5280 requires.
 
-    DIR/authority.pem  authority.key    the key signs further certificates; no node needs it
-    DIR/NAME.pem       NAME.key         of each node and user; the certificate is followed by its intermediates
+    DIR/authority.pem  authority.key    the CA; its key signs new certificates, and no node needs it
+    DIR/NAME.pem       NAME.key         one pair per node and user; the certificate is followed by its intermediates
 
-No file is overwritten, and none is kept unless all can be written and OpenSSL accepts every new certificate.
+Existing files are never overwritten. The new files are kept only if all of them can be written and OpenSSL accepts every new certificate.
 """
 
 import os
@@ -29,10 +29,10 @@ from quorate.errors import BadRequest
 AUTHORITY_LIFE = timedelta(days=3_650)
 LIFE = timedelta(days=365)
 CLOCK_SKEW = timedelta(hours=1)
-"""A certificate is valid from so long before it is made: other machines' clocks may be behind."""
+"""Certificates are backdated by this much, because the clocks of other machines may be behind."""
 KEY_MODE, CERTIFICATE_MODE = 0o600, 0o644
 NO_CHECK_TIME = 0x200000
-"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not name."""
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the `ssl` module does not expose."""
 PEM = serialization.Encoding.PEM
 
 
@@ -44,12 +44,14 @@ class _Pair(NamedTuple):
 def create(
     directory: Path, *, nodes: Mapping[str, Sequence[str]], users: Sequence[str] = (), life: timedelta = LIFE, signed_by: Path | None = None
 ) -> list[Path]:
-    """Creates a certificate for each node, with its hosts, and for each user. Returns the new files, or raises BadRequest.
+    """Creates a certificate for each node, including its hosts, and for each user. Returns the new files, or raises BadRequest.
 
-    The authority is the one in the directory `signed_by`, else the one in `directory`, else a new one. No certificate outlives it."""
+    The CA is read from the directory `signed_by` if that is given, and otherwise from `directory`. If `directory` has no CA, a new one is
+    created. No certificate is valid for longer than the CA.
+    """
     names = [AUTHORITY, *nodes, *users]
     if twice := [name for name in names if names.count(name) > 1]:
-        raise BadRequest(f"two certificates would be in the file {twice[0]}.pem: give each a name of its own")
+        raise BadRequest(f"two certificates would be written to {twice[0]}.pem: use a different name for each")
     pairs: dict[str, _Pair] = {}
     source = signed_by or directory
     if signed_by is not None or TlsFiles.in_directory(directory, AUTHORITY).authority.exists():
@@ -64,7 +66,9 @@ def create(
         pairs[user] = _sign(user, issuer, life, [_names(USER_URI + user, (), issuer), x509.ExtendedKeyUsage([as_client])])
     files = _files(directory, pairs)
     if taken := [path for path in files if path.exists()]:
-        raise BadRequest(f"{taken[0]} exists, and nothing is overwritten; to renew it, name a new directory and --signed-by {source}")
+        raise BadRequest(
+            f"{taken[0]} already exists and will not be overwritten; to renew it, specify a new directory and --signed-by {source}"
+        )
     directory.mkdir(parents=True, exist_ok=True)
     written: list[Path] = []
     try:
@@ -82,13 +86,13 @@ def create(
 
 
 def read(path: Path) -> Iterator[tuple[str, datetime]]:
-    """Yields whom each certificate in a file names, and when it expires. Raises BadRequest if the file holds none."""
+    """Yields the names and the expiry time of each certificate in a file. Raises BadRequest if the file contains no certificate."""
     try:
         certificates = certificates_in(path)
     except OSError as error:
         if error.errno is not None:
             raise
-        raise BadRequest(f"{path} cannot be shown: {error}") from None
+        raise BadRequest(f"cannot show {path}: {error}") from None
     for certificate in certificates:
         names = ", ".join(str(name.value) for name in extension_of(certificate, x509.SubjectAlternativeName) or ())
         yield names or certificate.subject.rfc4514_string().removeprefix("CN="), certificate.not_valid_after_utc
@@ -96,13 +100,13 @@ def read(path: Path) -> Iterator[tuple[str, datetime]]:
 
 def _names(uri: str, hosts: Sequence[str], issuer: Issuer) -> x509.SubjectAlternativeName:
     if not (uri + "".join(hosts)).isascii():
-        raise BadRequest(f"{uri}: names in a certificate are of ASCII letters")
+        raise BadRequest(f"{uri}: the names in a certificate must be ASCII")
     if not issuer.constrains(x509.UniformResourceIdentifier):
         return x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri), *map(_host, hosts)])
     # RFC 5280, 4.2.1.10: a URI without a host satisfies no constraint on URIs.
     if not hosts:
-        remedy = "a node then needs its hosts, and a user a token or a password"
-        raise BadRequest(f"the name constraints of the authority restrict URIs, so it cannot sign for {uri}; {remedy}")
+        remedy = "with this CA, a node must be given host names, and a user must log in with a token or a password"
+        raise BadRequest(f"the CA has name constraints on URIs, so it cannot sign a certificate for {uri}; {remedy}")
     return x509.SubjectAlternativeName(map(_host, hosts))
 
 
@@ -114,18 +118,18 @@ def _host(host: str) -> x509.GeneralName:
 
 
 def _subject(name: str, issuer: Issuer | None) -> x509.Name:
-    # OpenSSL holds a common name with a dot, such as ada.lovelace, to the constraints on host names.
+    # OpenSSL checks a common name that contains a dot, such as ada.lovelace, against the constraints on host names.
     is_taken_for_host = issuer is not None and "." in name and issuer.constrains(x509.DNSName)
     own = x509.RelativeDistinguishedName([x509.NameAttribute(NameOID.USER_ID if is_taken_for_host else NameOID.COMMON_NAME, name)])
     return x509.Name([*(issuer.required_subject().rdns if issuer is not None else ()), own])
 
 
 def _sign(name: str, issuer: Issuer | None, life: timedelta, extensions: Sequence[x509.ExtensionType]) -> _Pair:
-    """Returns a new key and its certificate. Without `issuer`, the certificate is an authority that signs itself."""
+    """Returns a new key and its certificate. If `issuer` is None, the certificate is a self-signed CA."""
     key, now, is_authority = ec.generate_private_key(ec.SECP256R1()), utc_now(), issuer is None
     subject = _subject(name, issuer)
     signing_key, chain = (key, []) if issuer is None else (issuer.key, issuer.chain)
-    # RFC 5280, 4.2.1.2: authorities compute their key identifiers in different ways, and OpenSSL compares them.
+    # RFC 5280, 4.2.1.2: CAs compute their key identifiers in different ways, and OpenSSL compares them.
     identifier = extension_of(chain[0], x509.SubjectKeyIdentifier) if chain else None
     identifier = identifier or x509.SubjectKeyIdentifier.from_public_key(signing_key.public_key())
     usage = x509.KeyUsage(
@@ -150,7 +154,8 @@ def _sign(name: str, issuer: Issuer | None, life: timedelta, extensions: Sequenc
     )
     for extension in extensions:
         builder = builder.add_extension(extension, critical=False)
-    digest = hashes.SHA256() if isinstance(signing_key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) else None  # EdDSA takes none
+    # EdDSA does not take a hash algorithm.
+    digest = hashes.SHA256() if isinstance(signing_key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) else None
     return _Pair([builder.sign(signing_key, digest), *(each for each in chain if each.issuer != each.subject)], key)
 
 
@@ -176,4 +181,4 @@ def _verify(directory: Path, name: str, issuer: Issuer, *, is_node: bool) -> Non
         shake_hands(dialling, accepting)
     except ssl.SSLError as error:
         why = f"{reason_of(error)}; {issuer.restrictions()}"
-        raise BadRequest(f"the authority cannot sign for {name}, because the certificate would be refused: {why}") from None
+        raise BadRequest(f"the CA cannot sign a certificate for {name}, because the certificate would be rejected: {why}") from None

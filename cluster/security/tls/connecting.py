@@ -1,4 +1,4 @@
-"""TLS connections to a node. The rule: nothing is sent before its certificate is known to be a node's."""
+"""Outgoing TLS connections to a node. No data is sent until the certificate has been verified as belonging to a node."""
 
 import asyncio
 import socket
@@ -13,35 +13,37 @@ from quorate.cluster.wire import tcp
 from quorate.cluster.wire.tcp import Address, AnyProtocol
 
 CLOSED_AT_ONCE = (
-    "closed the connection after the TLS handshake: this client's certificate may have ended, or be of an authority that the node does "
-    "not trust; the node's log says which"
+    "closed the connection after the TLS handshake: the client certificate may have expired, or the node may not trust its CA; "
+    "see the node's log for the reason"
 )
-"""In TLS 1.3 a client has finished its handshake before the server looks at its certificate."""
+"""In TLS 1.3, the client completes its handshake before the server verifies the client certificate."""
 
 
 class Untrusted(OSError):
-    """The other side is not who was looked for."""
+    """The peer's certificate is not trusted or does not have the expected identity."""
 
 
 class NoHandshake(OSError):
-    """The other side did not answer in TLS."""
+    """The peer did not complete a TLS handshake."""
 
 
 class Connector(NamedTuple):
-    """Connects to `node`, or to any node, whose certificate names it or one of `hosts`; the first of these is the one that is dialled."""
+    """Connects to `node`, or to any node if `node` is None. The certificate must name that node or one of `hosts`. The first host is the
+    one being dialed.
+    """
 
     context: ssl.SSLContext
     hosts: Sequence[str]
     node: str | None = None
     accepts_plain: bool = False
-    """Whether to do without TLS where the other side does not speak it."""
+    """True if the connection may fall back to plaintext when the peer does not support TLS."""
     on_connected: Callable[[asyncio.Transport], None] = lambda transport: None
-    """Called at the end of a handshake, before anything is sent or read. It may refuse the connection by raising Untrusted."""
+    """A callback that runs after the handshake, before any data is sent or read. It can reject the connection by raising Untrusted."""
 
     async def connect(
         self, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
-        """As `tcp.connect`."""
+        """The TLS equivalent of `tcp.connect`."""
         connected = await tcp.connect_socket(addresses)
         checking = Checking(self._admit, make_protocol)
         try:
@@ -58,7 +60,9 @@ class Connector(NamedTuple):
         self.on_connected(transport)
 
     async def _shake_hands(self, connected: socket.socket, protocol: asyncio.Protocol) -> asyncio.Transport:
-        """Cancelled, it shuts the socket down and lets the handshake fail: uvloop logs tracebacks for one that is cancelled itself."""
+        """Performs the handshake. On cancellation it shuts the socket down so that the handshake fails, because uvloop logs a traceback if
+        the handshake itself is cancelled.
+        """
         loop = asyncio.get_running_loop()
         with connected:
             shaking = loop.create_task(
@@ -75,7 +79,7 @@ class Connector(NamedTuple):
         return shaking.result()[0]
 
     def connect_blocking(self, host: str, port: int, timeout_s: float) -> socket.socket:
-        """As `tcp.connect_blocking`."""
+        """The TLS equivalent of `tcp.connect_blocking`."""
         try:
             with tcp.connect_blocking(host, port, timeout_s) as plain, _explained():
                 connected = self.context.wrap_socket(plain, server_hostname=host)
@@ -92,11 +96,11 @@ class Connector(NamedTuple):
 
     def _check(self, shown: Certificate | None) -> None:
         if shown is None or not shown.names_node(self.node, self.hosts):
-            raise Untrusted(f"it shows {shown}, not of {self.node or 'a node'} or of {self.hosts[0]}")
+            raise Untrusted(f"the server presented {shown}, but one for {self.node or 'a node'} or {self.hosts[0]} is required")
 
 
 class Checking(asyncio.Protocol):
-    """Runs `check` at the end of the handshake. The real protocol is created, and can read or write, only if that raises no Untrusted."""
+    """Runs `check` after the handshake. The real protocol is created, and can read or write, only if `check` does not raise Untrusted."""
 
     def __init__(self, check: Callable[[asyncio.Transport], None], make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
         self._check = check
@@ -116,7 +120,7 @@ class Checking(asyncio.Protocol):
         self._outcome.connection_made(transport)
 
     def result(self) -> asyncio.BaseProtocol:
-        """The protocol that took over the connection. Raises the OSError for which there is none."""
+        """Returns the protocol that took over the connection, or raises the OSError that prevented it."""
         if isinstance(self._outcome, OSError):
             raise self._outcome
         return self._outcome
@@ -127,6 +131,10 @@ def _explained() -> Iterator[None]:
     try:
         yield
     except ssl.SSLCertVerificationError as error:
-        raise Untrusted(f"its certificate is not trusted ({reason_of(error)}); is the authority that of this cluster?") from None
+        raise Untrusted(
+            f"the server's certificate is not trusted ({reason_of(error)}); check that you are using this cluster's CA certificate"
+        ) from None
     except (ssl.SSLError, ConnectionError) as error:
-        raise NoHandshake(f'no TLS handshake ({reason_of(error)}): its tls.mode may be "off", or it has too many connections') from None
+        raise NoHandshake(
+            f'TLS handshake failed ({reason_of(error)}): the node may have tls.mode = "off", or too many connections'
+        ) from None

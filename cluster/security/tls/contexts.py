@@ -1,7 +1,7 @@
-"""OpenSSL's contexts, made of files that may be exchanged at any moment.
+"""SSL contexts, built from files that can be replaced at any time.
 
-The rule: new files make new contexts, which replace the old ones only once they work. Loading a key that does not fit into a context in
-use would leave that context broken, and an authority cannot be taken out of one.
+Changed files are loaded into new contexts, which replace the old ones only if they work. A context is never modified in place, because
+loading a mismatched key would break it, and a CA cannot be removed from it.
 """
 
 import os
@@ -19,14 +19,14 @@ T = TypeVar("T")
 
 AUTHORITY = "authority"
 FLIGHTS = 3
-"""The most messages that each side of a handshake sends."""
+"""The maximum number of flights that each side sends in a handshake."""
 UNKNOWN_ISSUER_CODES = (19, 20)
 """OpenSSL's X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN and X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY."""
-UNKNOWN_ISSUER = ": another authority signed it, or its file lacks the intermediate certificates"
+UNKNOWN_ISSUER = ": it was signed by a different CA, or its file lacks the intermediate certificates"
 
 
 class TlsFiles(NamedTuple):
-    """In PEM. `authority` may hold several; without `key`, the key is in the file of the certificate."""
+    """The paths of the PEM files. `authority` can contain several CAs. If `key` is None, the key is read from the certificate file."""
 
     authority: Path
     certificate: Path | None = None
@@ -34,23 +34,25 @@ class TlsFiles(NamedTuple):
 
     @staticmethod
     def in_directory(directory: Path, name: str) -> "TlsFiles":
-        """Of this node or user, as `quorate certificates create` names them."""
+        """Returns the files of a node or user, with the names that `quorate certificates create` uses."""
         return TlsFiles(directory / f"{AUTHORITY}.pem", directory / f"{name}.pem", directory / f"{name}.key")
 
     def context(self, *, is_server: bool, verify: ssl.VerifyMode = ssl.CERT_REQUIRED) -> ssl.SSLContext:
-        """It trusts the authorities of these files alone, and leaves names to the caller. BadRequest names the file that is wrong."""
+        """Returns a context that trusts only the CAs in these files. The caller must verify names. Raises BadRequest with the name of an
+        unusable file.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = verify
         if is_server:
-            context.num_tickets = 0  # they cost a quarter of a handshake, and clients of asyncio cannot resume
+            context.num_tickets = 0  # Session tickets cost a quarter of a handshake, and asyncio clients cannot resume sessions.
         return self.load_into(context)
 
     def load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
-        # An intermediate is then trusted by itself, without its root and the root's other branches.
+        # This flag makes an intermediate a trust anchor, without trusting its root or the root's other intermediates.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        with _naming(f"{self.authority} cannot be used as authority"):
+        with _naming(f"{self.authority} cannot be used as a CA certificate"):
             authorities = PemFile.read(self.authority, CERTIFICATE)
             with authorities.for_openssl(authorities.of_kind(CERTIFICATE)) as file:
                 context.load_verify_locations(file)
@@ -61,12 +63,12 @@ class TlsFiles(NamedTuple):
                 with chain.for_openssl(chain.holder_first()) as chain_file, keys.for_openssl(keys.of_kind(KEY)) as key_file:
                     context.load_cert_chain(chain_file, key_file, password=_refuse_passphrase)
                 if key.stat().st_mode & stat.S_IROTH:
-                    raise BadRequest(f"everybody on this machine can read the key {key}: run `chmod o-r {key}`")
+                    raise BadRequest(f"the key {key} is world-readable: run `chmod o-r {key}`")
         return context
 
 
 class Reloading(Generic[T]):
-    """What `load` makes of the files, made again when one of them has changed. BadRequest if they cannot be used at first."""
+    """Caches the result of `load` and reloads it when one of the files changes. Raises BadRequest if the initial load fails."""
 
     def __init__(self, files: TlsFiles, load: Callable[[TlsFiles], T]) -> None:
         self._files = files
@@ -74,7 +76,7 @@ class Reloading(Generic[T]):
         self._seen = self._versions()
         self._loaded = load(files)
         self.problem = ""
-        """Why the files as they are now are not in use; empty if they are."""
+        """The reason why the current files could not be loaded, or an empty string if they are in use."""
 
     def current(self) -> T:
         if self._versions() != self._seen:
@@ -93,7 +95,7 @@ class Reloading(Generic[T]):
 
 
 def shake_hands(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
-    """Runs a handshake in memory, and returns the server's side of it. Raises SSLError if either side refuses the other."""
+    """Runs a handshake in memory and returns the server side. Raises SSLError if either side rejects the other."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     client, server = dialling.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
     for side in (client, server) * FLIGHTS:
@@ -103,12 +105,12 @@ def shake_hands(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLO
 
 
 def reason_of(error: OSError) -> str:
-    """In OpenSSL's words, without its codes and line numbers."""
+    """Returns OpenSSL's description of an error, without its codes and line numbers."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message + (UNKNOWN_ISSUER if error.verify_code in UNKNOWN_ISSUER_CODES else "")
     if isinstance(error, ssl.SSLError):
-        return (error.reason or "no certificate or key in PEM").lower().replace("_", " ")
-    return error.strerror or str(error) or "the other side closed the connection"
+        return (error.reason or "no PEM certificate or key found").lower().replace("_", " ")
+    return error.strerror or str(error) or "the peer closed the connection"
 
 
 def _version(path: Path) -> object:
@@ -120,7 +122,7 @@ def _version(path: Path) -> object:
 
 
 def _refuse_passphrase() -> NoReturn:
-    """OpenSSL would ask at the terminal, and hold up the event loop."""
+    """Rejects an encrypted key. Otherwise OpenSSL would prompt on the terminal and block the event loop."""
     raise OSError("the key has a passphrase; remove it with `openssl pkey`")
 
 

@@ -1,4 +1,4 @@
-"""What a client needs to reach a cluster that has TLS: whom it trusts, and who it is."""
+"""The credentials of a client for a cluster that uses TLS: the CA that it trusts, and its own identity."""
 
 import os
 import re
@@ -14,41 +14,67 @@ from quorate.errors import BadRequest
 from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, expand_path, read_text
 
 TOKEN_PREFIX = "quorate_"
-"""So that tools which look for leaked secrets can find it."""
+"""The prefix of every token. It lets secret scanners recognize leaked tokens."""
 LIKE_A_TOKEN = re.compile(TOKEN_PREFIX + r"[\w-]{32,}")
 FILES = ("authority", "certificate", "key", "token_file", "password_file")
 VARIABLES = {name: f"QUORATE_{name.upper()}" for name in (*FILES, "user")}
-"""Of the environment, by the field that each gives. None holds a secret."""
+"""The environment variable for each field. None of these variables contains a secret."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Credentials:
-    """With `authority` the client speaks TLS. It is the user of its `certificate`, of its token, or `user` with a password. Files are read
-    again for each connection, so they may be exchanged while the client runs."""
+    """The TLS and authentication settings of a client.
+
+    Setting `authority` enables TLS. The client authenticates with a certificate, a token, or a user name and password. The files are read
+    again for each connection, so they can be replaced while the client is running.
+
+    Raises:
+        BadRequest: The combination of fields is invalid, such as a token without `authority`, or both a token and a password.
+
+    Example:
+        ```python
+        credentials = quorate.Credentials(authority="certs/authority.pem", certificate="certs/alice.pem")
+        client = quorate.connect("db1:7001", credentials=credentials)
+        ```
+    """
 
     authority: str | Path | None = None
+    """The path of a PEM file with the certificate authority (CA) that signed the nodes' certificates."""
     certificate: str | Path | None = None
+    """The path of a PEM file with the client certificate."""
     key: str | Path | None = None
-    """Left out, it is the file beside the certificate that ends in `.key`, else the certificate's own."""
+    """The path of the client certificate's private key. It defaults to the certificate's path with the suffix `.key` if that file exists,
+    and otherwise to the certificate file itself.
+    """
     token_file: str | Path | None = None
+    """The path of a file that contains an access token."""
     token: str | None = field(default=None, repr=False)
+    """An access token. It takes precedence over `token_file`."""
     user: str | None = None
+    """The user name for password authentication."""
     password_file: str | Path | None = None
+    """The path of a file that contains the user's password."""
     password: str | None = field(default=None, repr=False)
+    """The user's password. It takes precedence over `password_file`."""
     accepts_plain: bool = False
-    """While TLS is being turned on: do without it at nodes that do not speak it yet. They are told no secret."""
+    """True to fall back to plaintext for nodes that do not use TLS yet, while TLS is being rolled out. Secrets are never sent
+    in plaintext.
+    """
 
     def __post_init__(self) -> None:
         has_token, has_password = bool(self.token or self.token_file), bool(self.password or self.password_file)
         if not self.authority and (self.certificate or has_token or has_password):
-            raise BadRequest("users log in over TLS only: name the cluster's authority too, with --authority FILE or QUORATE_AUTHORITY")
+            raise BadRequest(
+                "authentication requires TLS: also specify the cluster's CA certificate with --authority FILE or QUORATE_AUTHORITY"
+            )
         if has_token and has_password:
-            raise BadRequest("give a token or a password, not both")
+            raise BadRequest("specify either a token or a password, not both")
         if has_password != bool(self.user):
             raise BadRequest(
-                "a user and its password go together: give --user and --password-file, or QUORATE_USER and QUORATE_PASSWORD_FILE"
+                "a user name and a password must be specified together: use --user and --password-file, or QUORATE_USER and "
+                "QUORATE_PASSWORD_FILE"
             )
-        for name in FILES:  # the program may be in another directory when it connects again
+        for name in FILES:  # The working directory may change before the client reconnects.
             if path := getattr(self, name):
                 try:
                     object.__setattr__(self, name, type(path)(expand_path(path).absolute()))
@@ -57,24 +83,40 @@ class Credentials:
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> "Credentials":
-        """Of QUORATE_AUTHORITY, QUORATE_CERTIFICATE, QUORATE_KEY, QUORATE_TOKEN_FILE, QUORATE_USER and QUORATE_PASSWORD_FILE."""
+        """Reads credentials from environment variables.
+
+        The variables are `QUORATE_AUTHORITY`, `QUORATE_CERTIFICATE`, `QUORATE_KEY`, `QUORATE_TOKEN_FILE`, `QUORATE_USER` and
+        `QUORATE_PASSWORD_FILE`.
+
+        Args:
+            environment: The variables to read. Defaults to `os.environ`.
+
+        Returns:
+            The credentials, which are empty if none of the variables is set.
+        """
         return cls(
             **{name: environment.get(variable, "").rstrip("\r\n") or None for name, variable in VARIABLES.items()}, accepts_plain=False
         )
 
     def as_environment(self) -> dict[str, str]:
-        """For another process; without a token or password that is in no file."""
+        """Returns the environment variables that pass these credentials to another process. `token` and `password` are never included."""
         return {variable: str(value) for name, variable in VARIABLES.items() if (value := getattr(self, name))}
 
     def login(self) -> tuple[str, str]:
-        """The user and its password, or no user and the token, which may be empty. BadRequest if a file cannot be read."""
+        """Returns the user name and password, or an empty user name and the token, which may also be empty.
+
+        Raises:
+            BadRequest: The token file or the password file cannot be read.
+
+        :meta private:
+        """
         if password := self.password or _secret_in(self.password_file):
             return self.user or "", password
         return "", (self.token or _secret_in(self.token_file)).strip()
 
 
 def files_of(credentials: Credentials) -> TlsFiles | None:
-    """None without TLS."""
+    """Returns the TLS files of the credentials, or None if TLS is disabled."""
     if not credentials.authority:
         return None
     authority = Path(credentials.authority)
@@ -86,19 +128,19 @@ def files_of(credentials: Credentials) -> TlsFiles | None:
 
 
 def connector_to(host: str, credentials: Credentials) -> Connector | None:
-    """None without TLS. BadRequest if the files cannot be used."""
+    """Returns a TLS connector for a host, or None if TLS is disabled. Raises BadRequest if the files cannot be used."""
     files = files_of(credentials)
     return None if files is None else Connector(_context(files).current(), [host], accepts_plain=credentials.accepts_plain)
 
 
 @lru_cache
 def _context(files: TlsFiles) -> Reloading[ssl.SSLContext]:
-    """All clients of a process with the same files share one."""
+    """Returns the SSL context for these files, which all clients in the process share."""
     return Reloading(files, lambda files: files.context(is_server=False))
 
 
 def _secret_in(path: str | Path | None) -> str:
-    """Without the mark and the line end that editors add."""
+    """Reads a secret from a file, without the byte order mark and the trailing newline that editors add."""
     if not path:
         return ""
     file = Path(path)
@@ -106,18 +148,18 @@ def _secret_in(path: str | Path | None) -> str:
         secret = (read_text(file, bytes_max=SECRET_BYTES_MAX) if file.is_file() else _read_once(file, file.stat().st_ino)).rstrip("\n")
     except OSError as error:
         if LIKE_A_TOKEN.fullmatch(file.name):
-            raise BadRequest("a token was given in place of a file: put it into one, and name that") from None
+            raise BadRequest("expected a file name, got a token: save the token in a file and pass the file's path") from None
         raise BadRequest(f"{path}: {error.strerror}") from None
     except InputTooLarge as error:
         raise BadRequest(f"{path}: {error}") from None
-    except ValueError:  # Its message would quote a byte of the secret.
-        raise BadRequest(f"{path} is no text in UTF-8") from None
+    except ValueError:  # The error's message would reveal a byte of the secret.
+        raise BadRequest(f"{path} is not valid UTF-8 text") from None
     if not secret:
-        raise BadRequest(f"{path} is empty; it is to hold a token or a password")
+        raise BadRequest(f"{path} is empty; it must contain a token or a password")
     return secret
 
 
 @lru_cache
 def _read_once(pipe: Path, inode: int) -> str:
-    """Standard input, or the `<(command)` of a shell, has nothing left for a second connection."""
+    """Reads a pipe and caches the result, because standard input or a shell's `<(command)` cannot be read again for a second connection."""
     return read_text(pipe, bytes_max=SECRET_BYTES_MAX)

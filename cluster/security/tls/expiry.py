@@ -1,4 +1,4 @@
-"""Finds when a node's certificate chain expires: its own certificate, the intermediates, and the authority with the issuers above it."""
+"""Determines when a node's certificate chain expires, including its own certificate, the intermediates, the CA and the CA's issuers."""
 
 import ssl
 from collections.abc import Iterable, Sequence
@@ -11,9 +11,10 @@ from quorate.cluster.security.tls.pem import CERTIFICATE, Block, PemFile, author
 
 
 def chain_ends(files: TlsFiles, verified: Sequence[Certificate], accepting: ssl.SSLContext) -> dict[str, int]:
-    """Returns the earliest expiry, in Unix seconds, of the "certificate", the "intermediate" ones if there are any, and the "authority".
+    """Returns the earliest expiry, in Unix seconds, of the "certificate", the "intermediate" certificates (if any) and the "authority".
 
-    `verified` is the node's chain up to the trusted authority, and `accepting` is a server context with these files."""
+    `verified` is the node's chain up to the trusted CA. `accepting` is a server context that was built from `files`.
+    """
     trusted, sent = _authorities_in(files.authority), _authorities_in(files.certificate or files.authority)
     authority = max([verified[-1], *_renewals(verified[-1], trusted, accepting)], key=lambda each: each.ends_unix_s)
     # Verification stops at the first trusted certificate, but browsers and other clients may follow the chain to its root.
@@ -25,14 +26,16 @@ def chain_ends(files: TlsFiles, verified: Sequence[Certificate], accepting: ssl.
 
 
 def _authorities_in(path: Path) -> dict[Certificate, Block]:
-    with suppress(OSError):  # the file is being replaced, and will be loaded again
+    with suppress(OSError):  # The file is being replaced and will be loaded again.
         blocks = PemFile.read(path, CERTIFICATE).of_kind(CERTIFICATE)
         return {Certificate.decode(fields): block for block in blocks for fields in authorities_among([block])}
     return {}
 
 
 def _renewals(authority: Certificate, trusted: dict[Certificate, Block], accepting: ssl.SSLContext) -> list[Certificate]:
-    """Returns the trusted certificates that take over when `authority` expires. One with the same name may have another key."""
+    """Returns the trusted certificates that replace `authority` when it expires. Each is verified, because a CA with the same name may have
+    a different key.
+    """
     return [
         each
         for each, block in trusted.items()
@@ -50,7 +53,7 @@ def _verifies(authority: Block, accepting: ssl.SSLContext) -> bool:
     except ssl.SSLCertVerificationError:
         return False
     except ssl.SSLError:
-        pass  # the server's certificate was accepted, and the server now misses the client's
+        pass  # The server's certificate was accepted. The handshake failed only because the client has no certificate.
     return True
 
 

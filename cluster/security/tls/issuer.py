@@ -1,4 +1,4 @@
-"""An existing authority that signs new certificates: its key, its chain, and the constraints of that chain (RFC 5280)."""
+"""Loads an existing CA for signing new certificates: its key, its chain, and the constraints of that chain (RFC 5280)."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -15,46 +15,46 @@ from quorate.cluster.security.tls.pem import CERTIFICATE, KEY, PemFile
 from quorate.errors import BadRequest
 
 FILE_NAMES = {"authority.key": "authority.pem", "ca.key": "ca.crt", "ca-key.pem": "ca.pem", "tls.key": "tls.crt"}
-"""The key and the certificate of an authority, as Quorate, kubeadm, cfssl and cert-manager name them."""
+"""The file names that Quorate, kubeadm, cfssl and cert-manager use for a CA's key and certificate."""
 
 SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
 Extension = TypeVar("Extension", bound=x509.ExtensionType)
 
 
 class Issuer(NamedTuple):
-    """An authority with its key."""
+    """A CA and its private key."""
 
     chain: list[x509.Certificate]
-    """The authority's certificate, followed by those of its issuers that are in the same file."""
+    """The CA's certificate, followed by the certificates of any of its issuers that are in the same file."""
     key: SigningKey
 
     @staticmethod
     def read(directory: Path) -> "Issuer":
-        """Reads the authority whose key is in this directory. Raises BadRequest if it cannot sign."""
+        """Reads the CA whose key is in this directory. Raises BadRequest if the CA cannot sign certificates."""
         try:
             key_name = next((name for name in FILE_NAMES if (directory / name).exists()), None)
             if key_name is None:
-                raise OSError(f"it needs the files {', or '.join(f'{name} and {key}' for key, name in FILE_NAMES.items())}")
+                raise OSError(f"the directory must contain {', or '.join(f'{name} and {key}' for key, name in FILE_NAMES.items())}")
             issuer = _read(directory / FILE_NAMES[key_name], directory / key_name)
             _check(issuer.chain)
         except OSError as error:
             why = f"{error.filename}: {error.strerror}" if error.filename else reason_of(error)
-            raise BadRequest(f"the authority in {directory} cannot sign: {why}") from None
+            raise BadRequest(f"the CA in {directory} cannot sign certificates: {why}") from None
         return issuer
 
     def constrains(self, kind: type[x509.GeneralName]) -> bool:
-        """Whether a name constraint permits or excludes names of this kind."""
+        """Returns whether any name constraint permits or excludes names of this kind."""
         return any(isinstance(name, kind) for name in (*self._subtrees("permitted"), *self._subtrees("excluded")))
 
     def required_subject(self) -> x509.Name:
-        """Returns what the name constraints require a subject to begin with, which is usually nothing."""
+        """Returns the subject prefix that the name constraints require, which is usually empty."""
         return next((name.value for name in self._subtrees("permitted") if isinstance(name, x509.DirectoryName)), x509.Name([]))
 
     def restrictions(self) -> str:
         """Describes the name constraints for an error message."""
         listed = {kind: ", ".join(str(name.value) for name in self._subtrees(kind)) for kind in ("permitted", "excluded")}
         described = " and ".join(f"the {kind} names are {names}" for kind, names in listed.items() if names)
-        return described or "check the extended key usage and the path length in the authority's chain"
+        return described or "check the extended key usage and the path length in the CA's chain"
 
     def _subtrees(self, kind: str) -> list[x509.GeneralName]:
         constraints = (extension_of(each, x509.NameConstraints) for each in self.chain)
@@ -62,14 +62,14 @@ class Issuer(NamedTuple):
 
 
 def certificates_in(path: Path) -> list[x509.Certificate]:
-    """Raises OSError with the cause unless the file holds certificates."""
+    """Returns the certificates in a file. Raises OSError with the reason if the file has no usable certificates."""
     blocks = PemFile.read(path, CERTIFICATE).of_kind(CERTIFICATE)
     if any(block.label.startswith("TRUSTED") for block in blocks):
-        raise OSError(f"{path.name} has OpenSSL's trust settings; make a copy without them with `openssl x509`")
+        raise OSError(f"{path.name} contains OpenSSL trust settings; use `openssl x509` to make a copy without them")
     try:
         return x509.load_pem_x509_certificates("".join(block.text for block in blocks).encode())
     except ValueError:
-        raise OSError(f"a certificate in {path.name} is damaged") from None
+        raise OSError(f"a certificate in {path.name} is corrupt") from None
 
 
 def extension_of(certificate: x509.Certificate, kind: type[Extension]) -> Extension | None:
@@ -77,14 +77,14 @@ def extension_of(certificate: x509.Certificate, kind: type[Extension]) -> Extens
 
 
 def _read(certificate_path: Path, key_path: Path) -> Issuer:
-    # A renewed authority may be in the file twice, and the one that lasts longer is preferred.
+    # A renewed CA may appear in the file twice. Prefer the certificate that expires later.
     certificates = sorted(certificates_in(certificate_path), key=lambda each: each.not_valid_after_utc, reverse=True)
     try:
         key = serialization.load_pem_private_key(PemFile.read(key_path, KEY).of_kind(KEY)[0].text.encode(), None)
     except TypeError:
-        raise OSError(f"{key_path.name} has a passphrase; make a copy without it with `openssl pkey`") from None
+        raise OSError(f"{key_path.name} has a passphrase; use `openssl pkey` to make a copy without it") from None
     except (ValueError, UnsupportedAlgorithm):
-        raise OSError(f"the key in {key_path.name} is damaged, or of an unknown kind") from None
+        raise OSError(f"the key in {key_path.name} is corrupt or of an unsupported type") from None
     chain = [each for each in certificates if each.public_key() == key.public_key()][:1]
     if not chain or not isinstance(key, SigningKey):
         raise OSError(f"{key_path.name} is not the ECDSA, RSA or EdDSA key of a certificate in {certificate_path.name}")
@@ -106,7 +106,7 @@ def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool
 def _check(chain: list[x509.Certificate]) -> None:
     constraints = extension_of(chain[0], x509.BasicConstraints)
     if constraints is not None and not constraints.ca:
-        raise OSError(f"{chain[0].subject.rfc4514_string() or 'its certificate'} is not an authority (CA:FALSE)")
+        raise OSError(f"{chain[0].subject.rfc4514_string() or 'its certificate'} is not a CA (CA:FALSE)")
     for each in chain:
         if each.not_valid_after_utc < utc_now():
-            raise OSError(f"{each.subject.rfc4514_string()} expired on {each.not_valid_after_utc:%F}; renew or replace the authority")
+            raise OSError(f"{each.subject.rfc4514_string()} expired on {each.not_valid_after_utc:%F}; renew or replace the CA")

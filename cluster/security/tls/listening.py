@@ -1,8 +1,9 @@
-"""A port that speaks TLS: it accepts a connection, looks at its first byte, and shakes hands with the context of that moment.
+"""A TLS listener. It accepts a connection, peeks at the first byte, and performs the handshake with the current SSL context.
 
-Only a few handshakes run at a time. Each occupies the event loop for some milliseconds, so a crowd that reconnects after a failover would
-delay heartbeats for longer than an election timeout. A slow caller yields its place to the next one, and its further data is read in turns,
-so that replies which arrive together are not processed together. Each port has its own limit, so peers never wait behind clients.
+Only a few handshakes run at a time. Each one blocks the event loop for a few milliseconds, so many clients reconnecting after a failover
+could delay heartbeats for longer than the election timeout. A slow client gives up its slot to the next one. Its remaining data is then
+read in turns, so that handshake messages that arrive together are not all processed at once. Each port has its own limit, so peers never
+wait behind clients.
 """
 
 import asyncio
@@ -18,37 +19,42 @@ from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
 
 HANDSHAKES_MAX = 4
-"""Concurrent handshakes at one port. As many slow handshakes may take a turn in addition."""
+"""The maximum number of concurrent handshakes per port. The same number of slow handshakes can take a turn in addition."""
 PLACE_S_MAX = 0.05
-"""A handshake that takes longer waits for the network and not for this process, so the next one begins: silent callers block nobody."""
+"""The time for which a handshake keeps its slot. A slower handshake is waiting for the network, so the next one starts, and silent clients
+cannot block others.
+"""
 TURN_S = 0.001
-"""The turn of a slow handshake: the shortest sleep during which the event loop reads once."""
+"""The length of a slow handshake's turn. It is the shortest sleep during which the event loop reads once."""
 HELD_BYTES = 32_768
-"""The low-water mark that pauses a handshake: more than a caller sends in one, and too little to make the kernel enlarge the buffer."""
+"""The low-water mark that pauses a handshake. It is more than a client sends in a handshake, but too small to make the kernel enlarge the
+buffer.
+"""
 SILENT_S_MAX = 2.0
-"""For the first byte, and again for the handshake."""
+"""The timeout for the first byte, and separately for the handshake."""
 BACKLOG = 1_024
-"""Connections that wait in the kernel take no file of this process. Those beyond are repeated by their senders a second later."""
+"""The listen backlog. Connections in it use no file descriptors in this process. If it overflows, clients retry a second later."""
 ACCEPT_PAUSE_S = 0.1
-"""After the system has refused to accept one, for lack of files or memory."""
+"""The delay after `accept` fails, which happens when file descriptors or memory run out."""
 
 
 class Port(NamedTuple):
-    """What is served."""
+    """The protocol and the admission rules of a listening port."""
 
     make_protocol: Callable[[], asyncio.BaseProtocol]
     refusal: Callable[[int], str]
-    """Why the connection of this socket cannot be accepted; empty if it can."""
+    """Returns the reason for rejecting the connection with this file descriptor, or an empty string to accept it."""
     answer_to_plain: bytes | None = None
-    """What a caller without TLS is told where TLS is required. None: it is served all the same."""
+    """The response to a plaintext client when TLS is required. If it is None, plaintext clients are served normally."""
     needs_certificate: bool = False
 
 
 class TlsListener:
-    """Listens on bound sockets, which it takes over.
+    """Takes ownership of bound sockets and listens on them.
 
-    `on_connected` is called at the end of a handshake, before anything is read, and may refuse the connection by raising Untrusted.
-    `on_failed` receives the caller's host and the reason."""
+    `on_connected` is called after a handshake, before any data is read, and can reject the connection by raising Untrusted. `on_failed`
+    receives the client's host and the reason for the failure.
+    """
 
     def __init__(
         self,
@@ -75,11 +81,11 @@ class TlsListener:
 
     @property
     def pending_count(self) -> int:
-        """Connections that are accepted and not served yet."""
+        """The number of connections that have been accepted but are not being served yet."""
         return len(self._tasks) - len(self.sockets)
 
     def close(self) -> None:
-        """Those that are served stay open."""
+        """Stops listening. Established connections stay open."""
         for task in self._tasks:
             task.cancel()
 
@@ -103,23 +109,23 @@ class TlsListener:
                     self._start(self._serve(accepted, address[0]))
 
     async def _serve(self, accepted: socket.socket, host: str) -> None:
-        with accepted:  # whoever takes it over detaches it first
+        with accepted:  # Any code that takes over the socket detaches it first.
             try:
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 first = await self._first_byte(accepted)
                 if first == TLS_RECORD[:1]:
                     await self._shake_hands(accepted)
-                elif first:  # else a probe of the port
+                elif first:  # A connection that closes without sending data is a port probe.
                     await self._serve_plain(accepted, host)
             except TimeoutError:
-                self._on_failed(host, f"silent for {SILENT_S_MAX:g} s")
+                self._on_failed(host, f"timed out after {SILENT_S_MAX:g} s")
             except (ConnectionResetError, BrokenPipeError):
-                pass  # a command that has its answer from another node ends in the middle of its other handshakes
+                pass  # A CLI command that gets its response from another node exits in the middle of its other handshakes.
             except OSError as error:
                 self._on_failed(host, reason_of(error))
 
     async def _first_byte(self, accepted: socket.socket) -> bytes:
-        """It stays in the socket."""
+        """Returns the first byte without removing it from the socket."""
         is_readable = asyncio.Event()
         self._loop.add_reader(accepted.fileno(), is_readable.set)
         try:
@@ -133,7 +139,7 @@ class TlsListener:
         await self._places.acquire()
         if _has_left(accepted):
             self._places.release()
-            return  # in a long queue, handshakes for those who gave up would make the others give up too
+            return  # In a long queue, handshakes with clients that have disconnected would make the remaining clients time out too.
         taken = _detached(accepted)
         place: asyncio.Future[None] = self._loop.create_future()
         place.add_done_callback(lambda _: self._places.release())
@@ -154,7 +160,7 @@ class TlsListener:
         checking.result()
 
     async def _pace(self, shaking: socket.socket, place: asyncio.Future[None]) -> None:
-        """Give up the place of a slow handshake, then let it read only in turns. This task is cancelled when the handshake ends."""
+        """Releases the slot of a slow handshake, and then lets it read only in turns. This task is cancelled when the handshake ends."""
         await asyncio.sleep(PLACE_S_MAX)
         place.cancel()
         while True:
@@ -169,12 +175,12 @@ class TlsListener:
         if answer is None:
             await self._loop.connect_accepted_socket(self._port.make_protocol, _detached(accepted))
         else:
-            self._on_failed(host, "it does not speak TLS")
+            self._on_failed(host, "the client is not using TLS")
             await self._loop.connect_accepted_socket(lambda: _Answering(answer), _detached(accepted))
 
 
 class _Answering(asyncio.Protocol):
-    """Answers once the request is read: to close a socket with unread bytes would reset it, and lose the answer."""
+    """Sends a fixed response after reading the request. Closing a socket with unread data would reset it and discard the response."""
 
     def __init__(self, answer: bytes) -> None:
         self._answer = answer
@@ -188,8 +194,8 @@ class _Answering(asyncio.Protocol):
 
 
 def _set_low_water_mark(connection: socket.socket, byte_count: int) -> None:
-    """Report the socket as readable only once `byte_count` bytes have arrived. During a handshake there is no transport to pause."""
-    with suppress(OSError):  # the socket is already closed
+    """Makes the socket readable only once `byte_count` bytes have arrived. During a handshake there is no transport to pause."""
+    with suppress(OSError):  # The socket is already closed.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)
 
 

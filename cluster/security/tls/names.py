@@ -1,7 +1,8 @@
-"""Whom a certificate names: a node by the URI `quorate:node:NAME` or by its host, a user by the URI `quorate:user:NAME`.
+"""The identity in a certificate. A node is identified by the URI `quorate:node:NAME` or by its host, and a user by `quorate:user:NAME`.
 
-The rule: a certificate with a user's URI is never a node's, and one with a node's URI is of that node alone, whatever hosts they list.
-The common name means nothing. A wildcard stands for exactly one label, the first of a host name (RFC 9525, section 6.3).
+A certificate with a user URI never identifies a node, and a certificate with a node URI identifies only that node, regardless of the hosts
+that they list. The common name is ignored. A wildcard matches exactly one label, which must be the first label of the host name (RFC 9525,
+section 6.3).
 """
 
 import asyncio
@@ -14,7 +15,7 @@ NODE_URI, USER_URI = "quorate:node:", "quorate:user:"
 
 
 class Certificate(NamedTuple):
-    """One that OpenSSL has verified."""
+    """The relevant fields of a certificate that OpenSSL has verified."""
 
     nodes: tuple[str, ...]
     users: tuple[str, ...]
@@ -26,7 +27,7 @@ class Certificate(NamedTuple):
 
     @staticmethod
     def decode(fields: Mapping[str, object]) -> "Certificate":
-        """Of what `SSLSocket.getpeercert` gives."""
+        """Decodes the result of `SSLSocket.getpeercert`."""
         names = cast(Iterable[tuple[str, str]], fields.get("subjectAltName", ()))
         uris = [name for kind, name in names if kind == "URI"]
         return Certificate(
@@ -40,7 +41,7 @@ class Certificate(NamedTuple):
         )
 
     def names_node(self, node: str | None, hosts: Iterable[str]) -> bool:
-        """Whether it is the certificate of this node (None: of any), which is known to be at one of these hosts."""
+        """Returns whether the certificate identifies `node`, or any node if `node` is None. `hosts` are the known hosts of that node."""
         if self.users:
             return False
         if self.nodes:
@@ -49,7 +50,7 @@ class Certificate(NamedTuple):
 
     def __str__(self) -> str:
         named = [*(f"user {user}" for user in self.users), *(f"node {node}" for node in self.nodes)]
-        return f"a certificate of {', '.join(named or self.hosts) or 'nobody'}"
+        return f"a certificate for {', '.join(named or self.hosts) or 'no user, node or host'}"
 
 
 def is_encrypted(transport: asyncio.BaseTransport) -> bool:
@@ -57,20 +58,20 @@ def is_encrypted(transport: asyncio.BaseTransport) -> bool:
 
 
 def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
-    """That of the other side, if it has shown one."""
+    """Returns the peer's certificate, or None if the peer did not present one."""
     fields = transport.get_extra_info("peercert")
     return Certificate.decode(fields) if fields else None
 
 
 def verified_chain(connection: ssl.SSLObject) -> list[Certificate]:
-    """Returns the other side's certificate and its issuers, up to the authority that this side trusts. Empty if it has shown none."""
-    # The public method needs Python 3.13, and does not decode the certificates.
+    """Returns the peer's certificate and its issuers, up to the trusted CA. The list is empty if the peer did not present a certificate."""
+    # The public method requires Python 3.13 and does not decode the certificates.
     chain = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]
     return [Certificate.decode(each.get_info()) for each in chain or ()]
 
 
 def covers(names: Collection[str], host: str) -> bool:
-    """Whether one of these names of a certificate is the host, or a wildcard for it. As in OpenSSL, `*.com` matches nothing."""
+    """Returns whether one of a certificate's names matches the host, exactly or as a wildcard. As in OpenSSL, `*.com` matches nothing."""
     host = _canonical(host)
     if "*" in host:
         return False

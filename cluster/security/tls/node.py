@@ -1,6 +1,6 @@
-"""The TLS of one node: its present contexts, the connections made with them, and what went wrong.
+"""The TLS state of one node: its current SSL contexts, the connections that use them, and any errors.
 
-A connection is closed when a certificate in either side's chain expires, or when the authority of the other side's is no longer trusted.
+A connection is closed when a certificate in either side's chain expires, or when the peer's CA is no longer trusted.
 """
 
 import asyncio
@@ -22,30 +22,30 @@ from quorate.cluster.wire.tcp import Address, AnyProtocol
 from quorate.errors import BadRequest
 
 CHECK_S = 1.0
-"""Between two looks at the files and at the ends of certificates. A new connection looks at the files too."""
+"""The interval for checking the files and the certificate expiry times. The files are also checked for each new connection."""
 WARNING_S = 10.0
-"""Between two lines of the log about handshakes that fail for one reason: a client tries many times a second."""
+"""The minimum interval between log entries for handshakes that fail for the same reason. A client retries many times a second."""
 IN_USE_S = 86_400
-"""An authority counts as in use for this long after the last connection of a user whose certificate it signed."""
+"""A CA counts as in use for this long after the last connection from a user whose certificate it signed."""
 
 Listening = asyncio.Server | TlsListener
 
 
 class Contexts(NamedTuple):
-    """Of files that were tried."""
+    """The SSL contexts that were built from one verified set of files."""
 
     dialling: ssl.SSLContext
     for_peers: ssl.SSLContext
     for_clients: ssl.SSLContext
-    """Clients may come with a token or a password in place of a certificate."""
+    """The server context for clients. A certificate is optional, because clients can log in with a token or a password."""
     own: Certificate
     authorities: frozenset[Certificate]
     ends_unix_s: Mapping[str, int]
-    """When each part of this node's chain expires, see `chain_ends`."""
+    """The expiry time of each part of this node's chain. See `chain_expiries`."""
 
 
 class FailedHandshakes:
-    """Counted and logged, for the caller sees only that its connection ends."""
+    """Counts and logs failed handshakes, because the client sees only that its connection was closed."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -60,7 +60,10 @@ class FailedHandshakes:
 
 
 class NodeTls:
-    """BadRequest if the files cannot be used. `hosts_of` gives the hosts at which a node, or with None any node, is known to be."""
+    """The TLS state of a node. Raises BadRequest if the files cannot be used.
+
+    `hosts_of` returns the known hosts of a node, or of all nodes if it is called with None.
+    """
 
     def __init__(
         self,
@@ -82,20 +85,20 @@ class NodeTls:
         self._in_use = self._reloading.current()
         self._connections: list[_Connection] = []
         self._users_authorities: dict[Certificate, float] = {}
-        """When a user last had a connection through each authority, since the files were loaded."""
+        """For each CA, the last time since the files were loaded that a user was connected with a certificate from that CA."""
         self._log = structlog.get_logger()
         self.problem = ""
-        """Why the files as they are now are not in use; empty if they are."""
+        """The reason why the current files could not be loaded, or an empty string if they are in use."""
 
     def contexts(self) -> Contexts:
-        """Of the newest files that work."""
+        """Returns the contexts for the most recent files that loaded successfully."""
         if (newest := self._reloading.current()) is not self._in_use:
             self._use(newest)
             self._log.info("certificates loaded", ends=utc_date(min(newest.ends_unix_s.values())))
         return self._in_use
 
     def reload(self) -> str:
-        """Reads the files again, even if they seem unchanged. Returns why they cannot be used, or nothing."""
+        """Reloads the files even if they appear unchanged. Returns the reason why they cannot be used, or an empty string."""
         self._reloading.reload()
         self._use(self._reloading.current())
         return self._reloading.problem
@@ -107,8 +110,11 @@ class NodeTls:
         self._end(lambda connection: _has_lost_trust(connection.authority, before.authorities, newest.authorities))
 
     def ends_unix_s(self) -> dict[str, int]:
-        """Returns when each part of this node's chain expires. Other trusted authorities count only while users depend on them, so one
-        that is left in the file after a rotation raises no alarm."""
+        """Returns the expiry time of each part of this node's chain.
+
+        Other trusted CAs count only while users depend on them, so a CA that remains in the file after a rotation does not trigger an
+        alert.
+        """
         ends = dict(self.contexts().ends_unix_s)
         for authority, used_s in self._users_authorities.items():
             if self._unix_s() - used_s < IN_USE_S:
@@ -127,7 +133,7 @@ class NodeTls:
     async def connect(
         self, peer: str, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
-        """As `tcp.connect`; BadRequest if somebody else answers. Without a name any node will do."""
+        """The TLS equivalent of `tcp.connect`. Raises BadRequest if the server is not `peer`. If `peer` is empty, any node is accepted."""
         hosts = [*self._hosts_of(peer or None)] or [peer or self._node]
         connector = Connector(self.contexts().dialling, hosts, peer or None, accepts_plain=not self.is_required, on_connected=self._keep)
         try:
@@ -136,11 +142,11 @@ class NodeTls:
             raise BadRequest(f"{peer}: {error}") from None
 
     def check_peer(self, peer: str, transport: asyncio.BaseTransport) -> None:
-        """BadRequest unless the other side of this connection may say hello as that node."""
+        """Raises BadRequest unless the remote end of this connection is allowed to identify itself as the node `peer`."""
         shown = certificate_of(transport)
         if self.is_required if shown is None else not shown.names_node(peer, self._hosts_of(peer)):
-            needed = f"the URI {NODE_URI}{peer}, or without any URI the host of members.{peer}.peer in the configuration of {self._node}"
-            raise BadRequest(f"who says hello as {peer} shows {shown or 'no certificate'}; it needs {needed}")
+            needed = f"the URI {NODE_URI}{peer}, or no URI and the host of members.{peer}.peer in the configuration of {self._node}"
+            raise BadRequest(f"the peer claiming to be {peer} presented {shown or 'no certificate'}; its certificate must have {needed}")
 
     def is_node(self, shown: Certificate) -> bool:
         return shown.names_node(None, self._hosts_of(None))
@@ -151,13 +157,15 @@ class NodeTls:
             self.check()
 
     def check(self) -> None:
-        """Take new files, and end the connections whose certificates have ended."""
+        """Loads changed files, and closes the connections whose certificates have expired."""
         if self.problem:
-            self._reloading.reload()  # a certificate that was not valid yet may be so now
+            self._reloading.reload()  # A certificate that was not yet valid may have become valid.
         self.contexts()
         before, self.problem = self.problem, self._reloading.problem
         if self.problem and self.problem != before:
-            self._log.error("new certificates are not used", reason=self.problem, remedy="correct the files; the earlier ones stay in use")
+            self._log.error(
+                "could not load the new certificates", reason=self.problem, remedy="fix the files; the previous certificates remain in use"
+            )
         now_s = self._unix_s()
         self._end(lambda connection: connection.ends_unix_s < now_s)
         self._note_authorities(self._connections)
@@ -167,18 +175,18 @@ class NodeTls:
         self._users_authorities.update(dict.fromkeys(used, self._unix_s()))
 
     def _keep(self, transport: asyncio.Transport) -> None:
-        """Track a new connection. Raises Untrusted if the other side's authority was removed during the handshake."""
+        """Tracks a new connection. Raises Untrusted if the peer's CA was removed during the handshake."""
         origin, chain = self._origin_of(transport), verified_chain(transport.get_extra_info("ssl_object"))
         authority = chain[-1] if chain else None
         if _has_lost_trust(authority, origin.authorities, self._in_use.authorities):
-            raise Untrusted(f"the authority of its certificate ({chain[-1].subject}) was removed during the handshake")
+            raise Untrusted(f"the CA of the peer's certificate ({chain[-1].subject}) was removed during the handshake")
         is_user_of_other = bool(chain and chain[0].users) and authority not in origin.chain
         connection = _Connection(transport, min(each.ends_unix_s for each in (*origin.chain, *chain)), authority, is_user_of_other)
         self._connections.append(connection)
         self._note_authorities([connection])
 
     def _origin_of(self, transport: asyncio.Transport) -> "_Origin":
-        """The certificates with which the handshake began. Newer files may have been loaded since."""
+        """Returns the certificates with which the handshake started. Newer files may have been loaded since then."""
         return self._origins[transport.get_extra_info("sslcontext")]
 
     def _end(self, is_over: "Callable[[_Connection], bool]") -> None:
@@ -191,11 +199,13 @@ class NodeTls:
         try:
             own, *issuers = _own_chain(dialling, for_peers)
         except ssl.SSLError as error:
-            raise BadRequest(f"who trusts {files.authority} would refuse {files.certificate} from a node: {reason_of(error)}") from None
+            raise BadRequest(
+                f"a peer that trusts {files.authority} would reject {files.certificate} as a node certificate: {reason_of(error)}"
+            ) from None
         if not own.names_node(self._node, self._hosts_of(self._node)):
-            needed = f"the URI {NODE_URI}{self._node}, or its peer address's host"
-            wildcards = "; a wildcard stands for exactly one label, the first" if "*" in "".join(own.hosts) else ""
-            raise BadRequest(f"{files.certificate} is {own}; {self._node} needs {needed}{wildcards}")
+            needed = f"the URI {NODE_URI}{self._node} or the host of its peer address"
+            wildcards = "; a wildcard matches only the first label of a host name" if "*" in "".join(own.hosts) else ""
+            raise BadRequest(f"{files.certificate} is {own}; {self._node} needs one with {needed}{wildcards}")
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
         origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialling.get_ca_certs())))
         self._origins.update(dict.fromkeys((dialling, for_peers, for_clients), origin))
@@ -213,13 +223,13 @@ class _Connection(NamedTuple):
     transport: asyncio.Transport
     ends_unix_s: int
     authority: Certificate | None
-    """The trusted authority at the end of the other side's chain, if it has shown one."""
+    """The trusted CA at the end of the peer's chain, or None if the peer did not present a certificate."""
     is_user_of_other: bool
-    """Whether the other side is a user whose authority is not this node's own."""
+    """True if the peer is a user whose certificate was signed by a CA outside this node's own chain."""
 
 
 async def listen(port: Port, hosts: Sequence[str], number: int, *, tls: NodeTls | None, backlog: int) -> Listening:
-    """With or without TLS. OSError."""
+    """Starts listening, with TLS unless `tls` is None. Raises OSError if the port cannot be bound."""
     if tls is not None:
         families = {host: socket.AF_INET6 if ":" in host else socket.AF_INET for host in hosts}
         return tls.listen(port, [socket.create_server((host, number), family=family) for host, family in families.items()])

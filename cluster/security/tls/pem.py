@@ -1,7 +1,7 @@
-"""Reads certificate and key files as authorities, editors and Windows save them (RFC 7468), and explains those that are not PEM.
+"""Reads PEM certificate and key files (RFC 7468) in the variants that CAs, editors and Windows produce, and diagnoses other formats.
 
-OpenSSL silently skips a block that does not begin a line, and takes the first certificate of a file for the holder's own. So it reads a
-file directly only if that is already in the right form, and otherwise a copy that is.
+OpenSSL silently skips a block that does not start at the beginning of a line, and assumes that the first certificate in a file is the leaf.
+OpenSSL is therefore given the original file only if it is already in that form, and a normalized copy otherwise.
 """
 
 import io
@@ -18,24 +18,24 @@ from typing import NamedTuple
 from quorate.inputs.files import read_lines
 
 FILE_BYTES_MAX = 4 << 20
-"""The bundle of all public authorities has about 200 KiB."""
+"""The maximum file size. For comparison, the bundle of all public CAs is about 200 KiB."""
 CERTIFICATE, KEY = "CERTIFICATE", "PRIVATE KEY"
-"""The endings of the labels of such blocks."""
+"""The suffixes of the PEM labels for certificates and keys."""
 
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*(?:-[^-]+)*)-----END \1-----")
 _PKCS7 = re.compile(rb"\x30.{1,4}\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02", re.DOTALL)
 _OTHER_FORMATS = (
     (_PKCS7, "PKCS#7 in DER", "openssl pkcs7 -inform DER -print_certs -in {file} -out {new}"),
     (re.compile(rb"\x30.{1,4}\x02\x01\x03", re.DOTALL), "PKCS#12", "openssl pkcs12 -nodes -in {file} -out {new}"),
-    (re.compile(rb"\x30.{1,4}\x02\x01[\x00\x01]", re.DOTALL), "a key in DER", "openssl pkey -inform DER -in {file} -out {new}"),
-    (re.compile(rb"\x30[\x81\x82].{1,2}\x30", re.DOTALL), "in DER", "openssl {tool} -inform DER -in {file} -out {new}"),
-    (re.compile(rb"\s*LS0tLS1CRUdJTi"), "still encoded in Base64", "base64 -d {file} >{new}"),
+    (re.compile(rb"\x30.{1,4}\x02\x01[\x00\x01]", re.DOTALL), "a DER-encoded key", "openssl pkey -inform DER -in {file} -out {new}"),
+    (re.compile(rb"\x30[\x81\x82].{1,2}\x30", re.DOTALL), "DER-encoded", "openssl {tool} -inform DER -in {file} -out {new}"),
+    (re.compile(rb"\s*LS0tLS1CRUdJTi"), "still Base64-encoded", "base64 -d {file} >{new}"),
 )
-"""The beginning of a file, the name of its format, and the command that converts it."""
+"""For each other format, a pattern for the start of the file, a description, and the command that converts the file."""
 
 
 class Block(NamedTuple):
-    """One certificate, key or other object of a PEM file."""
+    """One certificate, key or other object in a PEM file."""
 
     label: str
     body: str
@@ -46,7 +46,7 @@ class Block(NamedTuple):
 
 
 class PemFile(NamedTuple):
-    """The blocks of one file, without the text around them."""
+    """The blocks of one PEM file, without the surrounding text."""
 
     path: Path
     content: bytes
@@ -54,7 +54,9 @@ class PemFile(NamedTuple):
 
     @staticmethod
     def read(path: Path, needed: str = "") -> "PemFile":
-        """Raises OSError with the cause and the remedy unless the file holds what is `needed`: a CERTIFICATE, a KEY, or any block."""
+        """Reads a file that must contain a block of the `needed` kind: CERTIFICATE, KEY, or any kind if it is empty. Otherwise raises
+        OSError with the cause and the remedy.
+        """
         with open(path, "rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
         if len(content) > FILE_BYTES_MAX:
@@ -65,24 +67,24 @@ class PemFile(NamedTuple):
         if any(map(_is_pkcs7, found.blocks)):
             raise _unconverted(path, "PKCS#7", "openssl pkcs7 -print_certs -in {file} -out {new}")
         if any(r"\n" in block.body for block in found.blocks):
-            raise OSError(rf"{path.name} has \n in place of line ends, as JSON does; extract the field with `jq -r`")
+            raise OSError(rf"{path.name} contains \n escapes instead of line breaks, as in JSON; extract the field with `jq -r`")
         if not found.of_kind(needed):
             raise found._missing(needed)
         if text.count(b"-----BEGIN ") > len(found.blocks):
-            raise OSError(f"{path.name} has a BEGIN line without its END line; copy the whole file again")
+            raise OSError(f"{path.name} has a BEGIN line without a matching END line; copy the whole file again")
         return found
 
     def of_kind(self, kind: str) -> list[Block]:
         return [block for block in self.blocks if block.label.endswith(kind)]
 
     def holder_first(self) -> list[Block]:
-        """Returns the certificates, with the holder's own in front of those of authorities."""
+        """Returns the certificates, with the leaf certificate before any CA certificates."""
         certificates = self.of_kind(CERTIFICATE)
         return sorted(certificates, key=lambda block: bool(authorities_among([block]))) if certificates[1:] else certificates
 
     @contextmanager
     def for_openssl(self, blocks: Sequence[Block]) -> Iterator[Path]:
-        """Yields a file in which OpenSSL finds these blocks in this order."""
+        """Yields the path of a file from which OpenSSL will read these blocks in this order."""
         wanted = "".join(block.text for block in blocks).encode()
         if (b"\n" + wanted) in b"\n" + self.content.replace(b"\r\n", b"\n") + b"\n" and self.path.is_file():
             yield self.path
@@ -95,16 +97,16 @@ class PemFile(NamedTuple):
             if beginning.match(self.content):
                 return _unconverted(self.path, name, command.replace("{tool}", "pkey" if needed == KEY else "x509"))
         if self.blocks:
-            return OSError(f"{self.path.name} holds no {needed.lower()}, but a {self.blocks[0].label.lower()}")
+            return OSError(f"{self.path.name} contains a {self.blocks[0].label.lower()}, but no {needed.lower()}")
         why = "has no matching BEGIN and END lines" if self.content.strip() else "is empty"
-        return OSError(f"{self.path.name} holds no {needed.lower() or 'certificate'} in PEM: it {why}")
+        return OSError(f"{self.path.name} contains no {needed.lower() or 'certificate'} in PEM format: the file {why}")
 
 
 def authorities_among(blocks: Sequence[Block]) -> list[dict[str, object]]:
-    """Returns the fields of those certificates that may sign others, in the form of `SSLSocket.getpeercert`."""
+    """Returns the fields of the CA certificates among the blocks, in the format of `SSLSocket.getpeercert`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for block in blocks:
-        with suppress(ssl.SSLError):  # a damaged certificate is reported when the file is loaded
+        with suppress(ssl.SSLError):  # A corrupt certificate is reported when the file is loaded.
             context.load_verify_locations(cadata=block.text)
     return [dict(fields) for fields in context.get_ca_certs()]
 
@@ -114,7 +116,7 @@ def _unindented(body: bytes) -> str:
 
 
 def _is_pkcs7(block: Block) -> bool:
-    """Active Directory Certificate Services labels its PKCS#7 chains as certificates."""
+    """Detects a PKCS#7 block by its content, because Active Directory Certificate Services labels its PKCS#7 chains as certificates."""
     with suppress(ValueError):
         return _PKCS7.match(b64decode(block.body[:32])) is not None
     return False
@@ -127,7 +129,9 @@ def _unconverted(path: Path, name: str, command: str) -> OSError:
 
 @contextmanager
 def _private_file(content: bytes) -> Iterator[Path]:
-    """`ssl` loads keys only from files. On Linux this one stays in memory, so it needs no writable disk and leaves no key there."""
+    """Yields a temporary file, because `ssl` loads keys only from files. On Linux the file is in memory, so no writable disk is needed and
+    no key is left behind.
+    """
     if hasattr(os, "memfd_create"):
         with open(os.memfd_create("pem"), "wb", buffering=0) as file:
             file.write(content)
