@@ -216,13 +216,13 @@ def add_plugins() -> None:
     """Adds the subcommands of installed packages and of services to the complete application."""
     from importlib.metadata import entry_points
 
-    from quorate.cluster.node.services import installed
+    from quorate.cluster.node.services import installed_services
 
     app = complete_application()
     for point in entry_points(group=PLUGINS):
         add_plugin(app, point)
     try:
-        services = installed()
+        services = installed_services()
     except QuorateError as error:
         error_line(f"warning: {error}")  # The other commands still work.
         return

@@ -9,9 +9,9 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from quorate.cluster.node.process.hangup import hold_back
+from quorate.cluster.node.process.hangup import block_signal
 from quorate.cluster.node.process.startup import pause_garbage_collection
-from quorate.cluster.node.process.termination import end_on_signals
+from quorate.cluster.node.process.termination import exit_on_signals
 
 if TYPE_CHECKING:
     from quorate.cli.invocation import Invocation
@@ -23,8 +23,8 @@ INTERRUPTED = 130
 def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | None" = None) -> int:
     """Runs one command and returns its exit code."""
     if arguments is None and sys.argv[1:2] == ["node"]:
-        hold_back()  # This must precede the imports, which account for most of a node's startup time.
-    end_on_signals()
+        block_signal()  # This must precede the imports, which account for most of a node's startup time.
+    exit_on_signals()
     # A stream is None if the caller closed it (`>&-`). Substitute the null device to avoid a traceback.
     sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from quorate.cluster.http.caller import CALLER
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.node.services import Fact, HostingNode, Service
+from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.needs import ANY_USER, Permission
 from quorate.cluster.wire.rpc import Method
@@ -42,7 +42,7 @@ class PrimitivesService(Service):
         """Admits any user, because the page checks the read permission for each lock that it shows."""
         return ANY_USER
 
-    def facts(self) -> Iterable[Fact]:
+    def facts(self) -> Iterable[StatusLine]:
         from quorate.primitives.coordination.lock_page import fact
 
         for replica in self.node.replicas:

@@ -22,8 +22,8 @@ from quorate.text import counted
 if TYPE_CHECKING:
     from typer._click import Context
 
-    from quorate.cluster.backup.contents import Contents
-    from quorate.cluster.backup.merging import Choice
+    from quorate.cluster.backup.contents import BackupContents
+    from quorate.cluster.backup.merging import MergeChoice
     from quorate.cluster.backup.verification import VerifiedBackup
     from quorate.cluster.client import Client
     from quorate.cluster.config.settings import NodeConfig
@@ -117,7 +117,7 @@ def create(
     if with_users and without_users:
         raise UsageError("--with-users and --without-users are mutually exclusive")
 
-    def write_to(opened: BinaryIO, before_secrets: Callable[[], None] = lambda: None) -> "Contents":
+    def write_to(opened: BinaryIO, before_secrets: Callable[[], None] = lambda: None) -> "BackupContents":
         if data is not None:
             return _take_from_disk(data, config, opened, with_users=not without_users, before_secrets=before_secrets)
         wanted = with_users if with_users or without_users else None
@@ -173,7 +173,7 @@ def _protect_standard_output() -> None:
 
 
 def _warn_of_missing(
-    contents: "Contents",
+    contents: "BackupContents",
     no_users_reason: str = "it was created with --without-users, without permission to read them, or by an older release",
 ) -> None:
     """Warns about groups that the backup lacks. It writes to standard error, so the warning is also visible with --json or a pipe."""
@@ -187,12 +187,12 @@ def _warn_of_missing(
             output.error_line(f"warning: the backup lacks the cluster's group {group}. After a restore, that group will be empty")
 
 
-def _contents_json(contents: "Contents") -> dict[str, Json]:
+def _contents_json(contents: "BackupContents") -> dict[str, Json]:
     counts: dict[str, Json] = {"user_count": contents.user_count, "role_count": contents.role_count}
     return {"users": contents.users.value, **counts, "missing_groups": [*contents.missing_groups]}
 
 
-def _accounts(contents: "Contents") -> str:
+def _accounts(contents: "BackupContents") -> str:
     return f"{counted(contents.user_count, 'user')} and {counted(contents.role_count, 'role')}"
 
 
@@ -207,7 +207,9 @@ def _report_done(invocation: Invocation, node: str | None) -> None:
         )
 
 
-def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_users: bool, before_secrets: Callable[[], None]) -> "Contents":
+def _take_from_disk(
+    data: Path, config: Path | None, file: BinaryIO, *, with_users: bool, before_secrets: Callable[[], None]
+) -> "BackupContents":
     from quorate.clock import unix_ms
     from quorate.cluster.backup.disk import take_from_disk
     from quorate.cluster.config.loading import load
@@ -230,7 +232,7 @@ def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_use
 
 def _take(
     invocation: Invocation, file: BinaryIO, node: str | None, *, with_users: bool | None, before_secrets: Callable[[], None]
-) -> "Contents":
+) -> "BackupContents":
     import asyncio
 
     from quorate.clock import unix_ms
@@ -240,7 +242,7 @@ def _take(
         # Write in a thread, so that the connection is still serviced while a slow reader blocks the pipe.
         await asyncio.to_thread(file.write, data)
 
-    async def work(client: "Client") -> "Contents":
+    async def work(client: "Client") -> "BackupContents":
         return await take(
             client,
             write,
@@ -318,7 +320,7 @@ def verify(file: FileArgument, json: JsonOption = False) -> None:
     _warn_of_missing(found.contents)
 
 
-def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[str, Choice] | None" = None) -> None:
+def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[str, MergeChoice] | None" = None) -> None:
     """Prints a summary of a backup. For a merged backup, `choices` records which file each group came from."""
     from datetime import UTC, datetime
 
@@ -351,7 +353,7 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[
         output.line(f"It contains {_accounts(backup.contents)}, {SECRETS_NOTICE}")
 
 
-def _source(choice: "Choice") -> dict[str, Json]:
+def _source(choice: "MergeChoice") -> dict[str, Json]:
     return {"from": choice.taken.file, "node": choice.taken.node, "diverging": [other.file for other in choice.diverging]}
 
 
@@ -413,14 +415,14 @@ def restore(
     output.line(f"Restore it on {', '.join(others)} too, then start all nodes." if others else "Start the node.")
 
 
-def _warn_of_access_mode(settings: "NodeConfig", contents: "Contents", *, has_users: bool) -> None:
+def _warn_of_access_mode(settings: "NodeConfig", contents: "BackupContents", *, has_users: bool) -> None:
     mode = settings.access.mode
     if has_users and mode == "open":
         output.error_line(
             'warning: access.mode is "open", so the restored users and roles are not enforced, and backups of the running cluster omit '
             "them until access control is turned on"
         )
-    elif mode == "required" and ACCESS_GROUP not in contents.groups | contents.founded:
+    elif mode == "required" and ACCESS_GROUP not in contents.groups | contents.created_groups:
         output.error_line(
             'warning: the backup contains no users or roles, and access.mode is "required", so only access.administrators can log in'
         )

@@ -24,7 +24,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Json
 from quorate.clock import monotonic, sleep_blocking
-from quorate.cluster.overview.asking import view_local, view_started
+from quorate.cluster.overview.polling import view_local, view_started
 from quorate.text import counted
 from quorate.units import LENGTH_MAX
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cli.exits import UsageError
 from quorate.cluster.node.process.startup import hiding_module
-from quorate.cluster.node.process.termination import end_with_stdin
+from quorate.cluster.node.process.termination import exit_when_stdin_closes
 
 if TYPE_CHECKING:
-    from quorate.cluster.config.loading import Loaded
+    from quorate.cluster.config.loading import LoadedConfig
 
 SETTING_PARTS_MAX = 8
 
@@ -51,7 +51,7 @@ def parse_plain(words: Sequence[str]) -> NodeOptions | None:
     return options
 
 
-def load_config(options: NodeOptions) -> "Loaded":
+def load_config(options: NodeOptions) -> "LoadedConfig":
     """Loads the configuration from the file, the environment and the flags. Raises ConfigError or UsageError if a setting is invalid."""
     flags = dict(parse_settings(options.settings))
     if options.data:
@@ -65,7 +65,7 @@ def load_config(options: NodeOptions) -> "Loaded":
 def run_node(options: NodeOptions) -> int:
     """Runs a node until it is stopped, and returns the exit code."""
     if options.until_stdin_closes:
-        end_with_stdin()
+        exit_when_stdin_closes()
     # structlog imports Rich and Pygments to render tracebacks if they are available. A node logs tracebacks as plain text.
     with hiding_module("rich"):
         import structlog  # noqa: F401
@@ -73,11 +73,11 @@ def run_node(options: NodeOptions) -> int:
     from quorate.cluster.node.process.main import run
     from quorate.cluster.node.security import check_start
 
-    config, location, doubts = load_config(options)
+    config, location, soft_errors = load_config(options)
     check_start(config)
     location.check()
     location.record()
-    return run(config, warnings=[*doubts, *filter(None, [location.warning()]), *reachability_problems(config)])
+    return run(config, warnings=[*soft_errors, *filter(None, [location.warning()]), *reachability_problems(config)])
 
 
 def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:

@@ -11,7 +11,7 @@ from quorate.cli.cluster.node_start import NodeOptions, load_config, run_node
 from quorate.cli.exits import ExitWith, UsageError
 
 if TYPE_CHECKING:
-    from quorate.cluster.config.loading import Loaded
+    from quorate.cluster.config.loading import LoadedConfig
 
 
 def add_to(app: typer.Typer) -> None:
@@ -63,7 +63,7 @@ def node(
         raise ExitWith(run_node(options))
 
 
-def _unit(file: Path | None, loaded: "Loaded") -> str:
+def _unit(file: Path | None, loaded: "LoadedConfig") -> str:
     from quorate.cluster.node.process.systemd import unit
 
     config = loaded.config
@@ -79,7 +79,7 @@ def _unit(file: Path | None, loaded: "Loaded") -> str:
     return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")
 
 
-def _check(loaded: "Loaded") -> None:
+def _check(loaded: "LoadedConfig") -> None:
     """Prints that the settings are valid, or raises an error that lists every problem."""
     from quorate.cluster.config.address_checks import reachability_problems
     from quorate.cluster.config.loading import unknown_variables
@@ -90,12 +90,12 @@ def _check(loaded: "Loaded") -> None:
     from quorate.cluster.peers.member_discovery import member_file_problems
 
     config = loaded.config
-    if found := [*loaded.doubts, *reachability_problems(config), *member_file_problems(config.discover), *unknown_variables()]:
+    if found := [*loaded.soft_errors, *reachability_problems(config), *member_file_problems(config.discover), *unknown_variables()]:
         raise ConfigError("; ".join([*found, *filter(None, [exposure(config)])]))
     check_start(config)
     check_log_file(config)
     loaded.location.check()
-    for group in (config, *map(config.of_group, config.groups)):
+    for group in (config, *map(config.for_group, config.groups)):
         make_machine(group.machine)
     if reason := exposure(config):
         raise ConfigError(reason)

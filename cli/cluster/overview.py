@@ -13,8 +13,8 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import sleep_blocking, unix_ms
-from quorate.cluster.overview.asking import view_endpoints, view_local
-from quorate.cluster.overview.diagnosis import low_disks, other_groups, sentence, store_size
+from quorate.cluster.overview.diagnosis import describe_state, low_disks, other_groups, store_size
+from quorate.cluster.overview.polling import view_endpoints, view_local
 from quorate.cluster.overview.view import View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.tcp import join_address
@@ -83,7 +83,7 @@ def show(view: View) -> None:
 
 def _lines(view: View) -> Iterator[str]:
     """Yields the summary lines that are printed below the table."""
-    yield sentence(view)
+    yield describe_state(view)
     if groups := other_groups(view):
         yield groups
     yield from low_disks(view)

@@ -8,7 +8,7 @@ import typer
 from quorate.cli import output
 from quorate.cli.options import JsonOption
 from quorate.cluster.node.process.hangup import surviving_hangup
-from quorate.cluster.node.process.termination import end_with_stdin
+from quorate.cluster.node.process.termination import exit_when_stdin_closes
 
 if TYPE_CHECKING:
     from quorate.testkit.proxy.api.control import Control
@@ -49,7 +49,7 @@ def proxy(
     - `curl -X POST localhost:8474/heal`
     """
     if until_stdin_closes:
-        end_with_stdin()
+        exit_when_stdin_closes()
     import uvloop
 
     from quorate.testkit.proxy.serving import load, serve

@@ -12,7 +12,7 @@ from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.accounts import Accounts
 
 
-class Users(StrEnum):
+class UserInclusion(StrEnum):
     """Indicates whether a backup contains the users and roles of its cluster."""
 
     INCLUDED = "included"
@@ -22,27 +22,27 @@ class Users(StrEnum):
 
 
 @dataclass(slots=True)
-class Contents:
+class BackupContents:
     """A summary of a backup's contents, collected while its groups are read."""
 
     groups: set[str] = field(default_factory=set)
-    founded: set[str] = field(default_factory=set)
+    created_groups: set[str] = field(default_factory=set)
     user_count: int = 0
     role_count: int = 0
 
     def add(self, group: str, machine: GroupMachine) -> None:
         self.groups.add(group)
-        self.founded.update(machine.founded)
+        self.created_groups.update(machine.created_groups)
         if isinstance(machine.inner, Accounts):
             self.user_count, self.role_count = len(machine.inner.users), len(machine.inner.roles)
 
     @property
     def missing_groups(self) -> list[str]:
         """The service groups that existed in the cluster but are missing from the backup."""
-        return sorted(self.founded - self.groups)
+        return sorted(self.created_groups - self.groups)
 
     @property
-    def users(self) -> Users:
+    def users(self) -> UserInclusion:
         if ACCESS_GROUP in self.groups:
-            return Users.INCLUDED
-        return Users.OMITTED if ACCESS_GROUP in self.founded else Users.NONE
+            return UserInclusion.INCLUDED
+        return UserInclusion.OMITTED if ACCESS_GROUP in self.created_groups else UserInclusion.NONE

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from os import PathLike
 from typing import NoReturn
 
-from quorate.cluster.backup.contents import Contents
+from quorate.cluster.backup.contents import BackupContents
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.node import engines
 from quorate.cluster.node.services import KEYVALUE, groups_of_services, make_machine
@@ -19,7 +19,7 @@ from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import WrongDirectory
-from quorate.cluster.storage.files import UnchangedFiles
+from quorate.cluster.storage.files import ReadOnlyFiles
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Kind, Recovered
@@ -27,7 +27,7 @@ from quorate.protocols.core.values import original
 
 
 @dataclass(frozen=True, slots=True)
-class TakenFromDisk:
+class DiskBackupResult:
     """The result of taking a backup from a node's disk."""
 
     node: str
@@ -35,10 +35,10 @@ class TakenFromDisk:
     """The term and index that the node had reached in each group."""
     left_out: Mapping[str, int]
     """The number of entries omitted after a gap, by group. Groups without a gap are not listed."""
-    contents: Contents
+    contents: BackupContents
 
 
-class _NoLoop:
+class _NullLoop:
     """A placeholder for the event loop. The journal is only read, so it never schedules a callback."""
 
     def call_soon(self, callback: Callable[..., object], /, *args: object) -> NoReturn:
@@ -55,21 +55,21 @@ def take_from_disk(
     taken_unix_ms: int,
     with_users: bool = True,
     before_secrets: Callable[[], None] = lambda: None,
-) -> TakenFromDisk:
+) -> DiskBackupResult:
     """Writes a backup of all groups. `config` specifies their state machines, which default to the key-value store.
 
     `before_secrets` is called before the first write if the backup will contain users.
     """
     machines = groups_of_services()
-    files = UnchangedFiles()
+    files = ReadOnlyFiles()
     directory, identity = DataDirectory.examine(path, files)
     with directory:
         engines.load(identity.engine)
-        journal = directory.open_journal(_NoLoop(), JournalOptions(threads=False))
+        journal = directory.open_journal(_NullLoop(), JournalOptions(threads=False))
         if DEFAULT_GROUP not in journal.names or directory.files.exists(directory.restored_path):
             journal.close()
-            why = "the node has not joined a cluster, or has not finished a restore"
-            raise WrongDirectory(f"{directory.path} contains no data to back up: {why}", path=directory.path)
+            reason = "the node has not joined a cluster, or has not finished a restore"
+            raise WrongDirectory(f"{directory.path} contains no data to back up: {reason}", path=directory.path)
         if with_users and ACCESS_GROUP in journal.names:
             before_secrets()
         release = importlib.metadata.version("quorate")
@@ -79,11 +79,11 @@ def take_from_disk(
         backup = BackupWriter(write, header)
         groups: list[GroupHeader] = []
         left_out: dict[str, int] = {}
-        contents = Contents()
+        contents = BackupContents()
         for group in sorted(journal.names, key=lambda name: (name != DEFAULT_GROUP, name)):
             if group == ACCESS_GROUP and not with_users:
                 continue
-            name = machines.get(group) or (config.of_group(group).machine if config is not None else KEYVALUE.name)
+            name = machines.get(group) or (config.for_group(group).machine if config is not None else KEYVALUE.name)
             machine = GroupMachine(make_machine(name))
             recovered = journal.group(group).load()
             term, index = _rebuild(machine, directory, group, recovered)
@@ -94,7 +94,7 @@ def take_from_disk(
             backup.write_group(groups[-1], machine.freeze()())
         backup.finish()
         journal.close()
-    return TakenFromDisk(identity.node, groups, left_out, contents)
+    return DiskBackupResult(identity.node, groups, left_out, contents)
 
 
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:

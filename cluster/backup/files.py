@@ -24,14 +24,14 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        _name(partial, path)
+        _publish(partial, path)
     finally:
         with suppress(FileNotFoundError):
             os.unlink(partial)
     RealFiles().sync_directory(str(path.parent))
 
 
-def _name(partial: str, path: Path) -> None:
+def _publish(partial: str, path: Path) -> None:
     try:
         os.link(partial, path)  # Unlike a rename, a link never replaces a file.
     except FileExistsError:

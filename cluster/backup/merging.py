@@ -18,7 +18,7 @@ class UnrelatedBackups(StorageError):
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class GroupCopy:
     """One backup's copy of a group."""
 
     file: str
@@ -28,28 +28,28 @@ class Copy:
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class MergeChoice:
     """The copy of a group that the merge chose."""
 
-    taken: Copy
-    diverging: tuple[Copy, ...]
+    taken: GroupCopy
+    diverging: tuple[GroupCopy, ...]
     """Other copies that are known to contain entries which the chosen copy lacks."""
 
 
-def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> dict[str, Choice]:
+def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> dict[str, MergeChoice]:
     """Writes one backup that contains every group found in `files`, each of which is read twice. Returns the choice for each group.
 
     Raises DamagedBackup or UnrelatedBackups before anything is written.
     """
     headers: dict[str, BackupHeader] = {}
-    copies: dict[str, list[Copy]] = {}
+    copies: dict[str, list[GroupCopy]] = {}
     for name, file in files.items():
         backup = BackupReader(file.read, name)
         headers[name] = backup.header
         _check_related(headers, name)
         for group in backup.groups():
             _skip(backup)
-            copies.setdefault(group.group, []).append(Copy(name, backup.header.node, group, backup.ended.digest))
+            copies.setdefault(group.group, []).append(GroupCopy(name, backup.header.node, group, backup.ended.digest))
     choices = {group: _choose(found) for group, found in copies.items()}
 
     used = list(dict.fromkeys(choice.taken.file for choice in choices.values())) or list(files)
@@ -81,7 +81,7 @@ def _check_related(headers: Mapping[str, BackupHeader], name: str) -> None:
             )
 
 
-def _choose(copies: Sequence[Copy]) -> Choice:
+def _choose(copies: Sequence[GroupCopy]) -> MergeChoice:
     taken = max(copies, key=lambda copy: (copy.header.term, copy.header.index))
     for other in copies:
         if other.header.machine != taken.header.machine:
@@ -89,10 +89,10 @@ def _choose(copies: Sequence[Copy]) -> Choice:
                 f"group {taken.header.group} uses state machine {taken.header.machine!r} in {taken.file}, but "
                 f"{other.header.machine!r} in {other.file}; back up each disk with the --config of its node"
             )
-    return Choice(taken, tuple(other for other in copies if _diverges(other, taken)))
+    return MergeChoice(taken, tuple(other for other in copies if _diverges(other, taken)))
 
 
-def _diverges(other: Copy, taken: Copy) -> bool:
+def _diverges(other: GroupCopy, taken: GroupCopy) -> bool:
     # With Fast Paxos, two nodes may have voted for different values in the same slot and ballot.
     return other.header.index > taken.header.index or (other.header.index == taken.header.index and other.digest != taken.digest)
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from zlib import crc32
 
-from quorate.cluster.backup.contents import Contents
+from quorate.cluster.backup.contents import BackupContents
 from quorate.cluster.config.settings import UNSAFE, ConfigError, NodeConfig
 from quorate.cluster.node.restored import renumbered_state
 from quorate.cluster.node.services import make_machine
@@ -35,12 +35,12 @@ class RestoredBackup:
     """The backup that a data directory was prepared from."""
 
     header: BackupHeader
-    contents: Contents
+    contents: BackupContents
 
 
 def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with_users: bool = True) -> RestoredBackup:
     """Prepares this node's data directory, which must be empty. The restore completes when all nodes start for the first time."""
-    backup, contents = BackupReader(read, name), Contents()
+    backup, contents = BackupReader(read, name), BackupContents()
     if config.engine in UNSAFE:
         raise ConfigError(f"cannot restore a backup into this engine: {UNSAFE[config.engine]} Choose another `engine`")
     with DataDirectory.prepare(config.data) as directory:
@@ -57,7 +57,7 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with
     return RestoredBackup(backup.header, contents)
 
 
-def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter, contents: Contents, *, with_users: bool) -> str:
+def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter, contents: BackupContents, *, with_users: bool) -> str:
     """Writes every group of the new cluster. Returns an identifier that is equal on all nodes that start with the same state."""
     missing = _configured_groups(config)
     for group in backup.groups():
@@ -68,7 +68,7 @@ def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWrite
         if with_users or group.group != ACCESS_GROUP:
             restored.write_group(replace(group, term=0), state)
     # A group that was added after the backup has also issued revisions, so it must not start at index 0.
-    added = [GroupHeader(name, config.of_group(name).machine, 0, 0) for name in sorted(missing)]
+    added = [GroupHeader(name, config.for_group(name).machine, 0, 0) for name in sorted(missing)]
     for group in added:
         restored.write_group(group, GroupMachine(make_machine(group.machine)).freeze()())
     restored.finish()
@@ -86,6 +86,6 @@ def _check_configured(group: GroupHeader, config: NodeConfig) -> None:
         return
     if group.group != DEFAULT_GROUP and group.group not in config.groups:
         raise ConfigError(f"the backup contains group {group.group!r}, which is not listed under `groups` in the configuration")
-    known = config.of_group(group.group).machine
+    known = config.for_group(group.group).machine
     if known != group.machine:
         raise ConfigError(f"group {group.group!r} uses state machine {group.machine!r} in the backup, but {known!r} in the configuration")

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from xxhash import xxh3_128
 
-from quorate.cluster.backup.contents import Contents
+from quorate.cluster.backup.contents import BackupContents
 from quorate.cluster.node.restored import rebuild
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -27,16 +27,16 @@ class VerifiedBackup:
 
     header: BackupHeader
     groups: tuple[VerifiedGroup, ...]
-    contents: Contents
+    contents: BackupContents
 
 
 def verify(read: Callable[[int], bytes], name: str) -> VerifiedBackup:
     """Reads the entire backup, and raises DamagedBackup if it is corrupt. Uses as much memory as a node needs for the largest group."""
-    backup, contents = BackupReader(read, name), Contents()
+    backup, contents = BackupReader(read, name), BackupContents()
     return VerifiedBackup(backup.header, tuple(_verify_group(backup, group, contents) for group in backup.groups()), contents)
 
 
-def _verify_group(backup: BackupReader, group: GroupHeader, contents: Contents) -> VerifiedGroup:
+def _verify_group(backup: BackupReader, group: GroupHeader, contents: BackupContents) -> VerifiedGroup:
     machine = GroupMachine(make_machine(group.machine))
     rebuild(backup, group, machine)
     contents.add(group.group, machine)

@@ -22,7 +22,7 @@ from quorate.cluster.config.settings import ENVIRONMENT_PREFIX, ConfigError, Exp
 from quorate.cluster.security.tls.credentials import VARIABLES
 from quorate.inputs.values import folded, merged
 
-FOR_COMMANDS = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
+COMMAND_VARIABLES = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
 """Variables that are not node settings. They select the cluster for the `quorate` command, or it sets them for commands run
 under a lock.
 """
@@ -30,12 +30,12 @@ SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|
 """Matches the variables that Kubernetes sets in every container for a service whose name begins with "quorate"."""
 
 
-class Loaded(NamedTuple):
+class LoadedConfig(NamedTuple):
     """The settings of a node, with details of the original input that the parsed values do not preserve."""
 
     config: NodeConfig
     location: DataLocation
-    doubts: list[str]
+    soft_errors: list[str]
     """A message for each questionable setting. These settings are rejected unless the node has data, which proves that it has run with
     them.
     """
@@ -57,7 +57,7 @@ def load(path: Path | None, flags: Mapping[str, object] | None = None, services:
     return load_with_origin(path, flags, services).config
 
 
-def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, services: Mapping[str, type[BaseModel]] | None) -> Loaded:
+def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, services: Mapping[str, type[BaseModel]] | None) -> LoadedConfig:
     """Loads the settings like `load`, for a caller that will then open or create the data directory."""
     where = str(path) if path else "the environment and flags"
     model, converter = _model_with(services or {}), Converter(missing="required, but not set in the file, the environment or the flags")
@@ -73,10 +73,10 @@ def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, serv
         config = model(**settings)
     except ValidationError as error:
         raise ConfigError(f"{where}: {converter.explain(error, model)}") from None
-    doubts = [*converter.doubts, *listener_problems(listeners_of(config)), *filter(None, [unexpanded_problem(config.data)])]
-    if doubts and not has_data(config.data):
-        raise ConfigError(f"{where}: {'; '.join(doubts)}")
-    return Loaded(config, DataLocation(config, written, path), doubts)
+    soft_errors = [*converter.soft_errors, *listener_problems(listeners_of(config)), *filter(None, [unexpanded_problem(config.data)])]
+    if soft_errors and not has_data(config.data):
+        raise ConfigError(f"{where}: {'; '.join(soft_errors)}")
+    return LoadedConfig(config, DataLocation(config, written, path), soft_errors)
 
 
 def _model_with(services: Mapping[str, type[BaseModel]]) -> type[NodeConfig]:
@@ -121,7 +121,7 @@ def _unquoted(value: object) -> object:
 
 def unknown_variables(environment: Mapping[str, str] = os.environ) -> Iterator[str]:
     """Yields a warning, with the closest match, for each QUORATE_* variable that is not a setting. A mistyped variable has no effect."""
-    known = [*_variables(NodeConfig, ENVIRONMENT_PREFIX), *FOR_COMMANDS, *VARIABLES.values()]
+    known = [*_variables(NodeConfig, ENVIRONMENT_PREFIX), *COMMAND_VARIABLES, *VARIABLES.values()]
     for given, value in environment.items():
         name = given.upper()
         if not name.startswith(ENVIRONMENT_PREFIX) or name in known or not value:

@@ -89,8 +89,8 @@ def load_values(model: type[Model], given: Mapping[str, object]) -> Model:
         loaded = model.model_validate(converter.convert(model, given))
     except ValidationError as error:
         raise ValueError(converter.explain(error, model)) from None
-    if converter.doubts:
-        raise ValueError("; ".join(converter.doubts))
+    if converter.soft_errors:
+        raise ValueError("; ".join(converter.soft_errors))
     return loaded
 
 
@@ -103,11 +103,11 @@ class Converter:
         self._problems: dict[Location, tuple[object, str]] = {}
 
     @property
-    def doubts(self) -> list[str]:
+    def soft_errors(self) -> list[str]:
         """A message for each unparsable value that pydantic nevertheless accepts as a number or a path, such as `true` or `1.000`."""
-        return [f"{_dotted(place)}: {problem}" for place, (value, problem) in self._problems.items() if _passes_pydantic(value)]
+        return [f"{_dotted(location)}: {problem}" for location, (value, problem) in self._problems.items() if _passes_pydantic(value)]
 
-    def convert(self, model: type[BaseModel], given: Mapping[str, object], place: Location = ()) -> dict[str, object]:
+    def convert(self, model: type[BaseModel], given: Mapping[str, object], location: Location = ()) -> dict[str, object]:
         """Returns the converted settings, with their names spelled as in the model."""
         # A field with several aliases is left to pydantic.
         fields = {field.alias or name: name for name, field in model.model_fields.items() if field.validation_alias == field.alias}
@@ -117,53 +117,53 @@ class Converter:
             name = spellings.get(values.folded(written), written)
             if name != written and (name in given or name in result or written in fields):
                 name = written  # Pydantic reports the second spelling, so that neither one silently overrides the other.
-            if name not in fields or (_has_own_reader(model, fields[name]) and not isinstance(value, Mapping)):
+            if name not in fields or (_has_raw_validator(model, fields[name]) and not isinstance(value, Mapping)):
                 result[name] = value
                 continue
             field = model.model_fields[fields[name]]
             has_lower_bound = any(hasattr(rule, "ge") or hasattr(rule, "gt") for rule in field.metadata)
             lowest = -INTEGER_MAX if has_lower_bound else 0
             # A plain integer is checked only against the field's own bounds, because -1 or a huge number may mean "no limit".
-            is_plain = _bare(field.annotation) is int and type(value) is int and lowest <= value <= INTEGER_MAX
-            self._problems.pop((*place, name), None)
-            result[name] = value if is_plain else self._value(field.annotation, value, (*place, name))
+            is_plain = _unwrap(field.annotation) is int and type(value) is int and lowest <= value <= INTEGER_MAX
+            self._problems.pop((*location, name), None)
+            result[name] = value if is_plain else self._value(field.annotation, value, (*location, name))
         return result
 
     def explain(self, error: ValidationError, model: type[BaseModel]) -> str:
         """Returns a message that lists each invalid setting, what is wrong with it, and what it accepts."""
         return "; ".join(self._explain(problem, model) for problem in error.errors())
 
-    def _value(self, annotation: object, value: object, place: Location) -> object:
-        kind = _bare(annotation)
+    def _value(self, annotation: object, value: object, location: Location) -> object:
+        kind = _unwrap(annotation)
         origin, arguments = get_origin(kind), get_args(kind)
-        self._problems.pop(place, None)
+        self._problems.pop(location, None)
         if isinstance(value, Mapping) and isinstance(kind, type) and issubclass(kind, BaseModel):
-            return self.convert(kind, value, place)
+            return self.convert(kind, value, location)
         if isinstance(value, Mapping) and origin in (dict, Mapping) and arguments:
-            return {key: self._value(arguments[1], each, (*place, key)) for key, each in value.items()}
+            return {key: self._value(arguments[1], each, (*location, key)) for key, each in value.items()}
         if isinstance(value, str | list) and origin in (list, set, frozenset, tuple) and arguments[1:] in ((), (...,)) and arguments:
             items = values.split_list(value) if isinstance(value, str) else value
-            return [self._value(arguments[0], each, (*place, index)) for index, each in enumerate(items)]
+            return [self._value(arguments[0], each, (*location, index)) for index, each in enumerate(items)]
         try:
-            return value if value is None else _scalar(kind, value, place)
+            return value if value is None else _scalar(kind, value, location)
         except ValueError as error:
-            self._problems[place] = value, str(error)
+            self._problems[location] = value, str(error)
             return value
 
     def _explain(self, problem: ErrorDetails, model: type[BaseModel]) -> str:
-        place = problem["loc"]
-        name = _dotted(place)
-        if place in self._problems:
-            return f"{name}: {self._problems[place][1]}"
+        location = problem["loc"]
+        name = _dotted(location)
+        if location in self._problems:
+            return f"{name}: {self._problems[location][1]}"
         if problem["type"] == "extra_forbidden":
-            return f"{name}: no such setting{_accepted(place, model)}"
+            return f"{name}: no such setting{_accepted(location, model)}"
         if problem["type"] == "missing":
             return f"{name}: {self._missing}"
         message = problem["msg"].removeprefix("Value error, ")
         return f"{name}: {message} (got {problem['input']!r:.80})" if name else message
 
 
-def _has_own_reader(model: type[BaseModel], name: str) -> bool:
+def _has_raw_validator(model: type[BaseModel], name: str) -> bool:
     """Returns whether one of the model's validators expects the unconverted value of this field."""
     field = model.model_fields[name]
     validators = model.__pydantic_decorators__.field_validators.values()
@@ -172,11 +172,11 @@ def _has_own_reader(model: type[BaseModel], name: str) -> bool:
     )
 
 
-def _scalar(kind: object, value: object, place: Location) -> object:
+def _scalar(kind: object, value: object, location: Location) -> object:
     if kind is bool:
         return values.boolean(value)
     if kind is int or kind is float:
-        return _number(value, str(place[-1]).replace("-", "_"), is_whole=kind is int)
+        return _number(value, str(location[-1]).replace("-", "_"), is_whole=kind is int)
     if kind is str and (type(value) is int or isinstance(value, WrittenFloat)):
         return str(value)
     if kind is Path and isinstance(value, str):
@@ -220,24 +220,24 @@ def _passes_pydantic(value: object) -> bool:
     return True
 
 
-def _bare(annotation: object) -> object:
+def _unwrap(annotation: object) -> object:
     """Removes `Annotated` and `| None`."""
     origin, arguments = get_origin(annotation), [each for each in get_args(annotation) if each is not NoneType]
     if origin is Annotated or (origin in (Union, UnionType) and len(arguments) == 1):
-        return _bare(arguments[0])
+        return _unwrap(arguments[0])
     return annotation
 
 
-def _dotted(place: Location) -> str:
-    return ".".join(map(str, place))
+def _dotted(location: Location) -> str:
+    return ".".join(map(str, location))
 
 
-def _accepted(place: Location, model: type[BaseModel]) -> str:
+def _accepted(location: Location, model: type[BaseModel]) -> str:
     """Returns the part of an error message that lists the valid settings in the section of an unknown one."""
     kind: object = model
-    for name in place[:-1]:
+    for name in location[:-1]:
         if isinstance(kind, type) and issubclass(kind, BaseModel):
-            kind = _bare(kind.model_fields[str(name)].annotation) if name in kind.model_fields else None
+            kind = _unwrap(kind.model_fields[str(name)].annotation) if name in kind.model_fields else None
         else:  # All values of a table have the same type, regardless of their names.
             kind = next((each for each in reversed(get_args(kind)) if each is not ...), None)
     return f"; accepted: {', '.join(kind.model_fields)}" if isinstance(kind, type) and issubclass(kind, BaseModel) else ""

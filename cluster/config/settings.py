@@ -53,7 +53,7 @@ def _checked_address(address: str) -> str:
     return address
 
 
-def _is_any(address: str) -> bool:
+def _is_wildcard(address: str) -> bool:
     """Returns whether the address is a wildcard, such as 0.0.0.0."""
     return split_address(address)[0] in ("0.0.0.0", "::", "0")
 
@@ -69,7 +69,7 @@ def is_loopback(address: str) -> bool:
 
 def checked_dialable(address: str) -> str:
     """Returns the address, or raises ValueError if it cannot be advertised to other machines."""
-    if _is_any(address) or not split_address(address)[1]:
+    if _is_wildcard(address) or not split_address(address)[1]:
         raise ValueError(f"{address} cannot be dialed by other machines; it must have a specific host and a nonzero port")
     return address
 
@@ -368,7 +368,7 @@ class NodeConfig(BaseSettings):
     @model_validator(mode="after")
     def _check_addresses(self) -> "NodeConfig":
         for section, address in (("peer", self.peer_address), ("client", self.client_address)):
-            if _is_any(address):
+            if _is_wildcard(address):
                 raise ValueError(
                     f"{section}.advertise: required, because {address} is a wildcard address that other machines cannot dial; "
                     f"specify the host:port at which they can reach {self.node}"
@@ -402,12 +402,12 @@ class NodeConfig(BaseSettings):
         elects = WITHOUT_PRIORITIES.get(self.engine)
         for group in (DEFAULT_GROUP, *self.groups):
             where = "" if group == DEFAULT_GROUP else f"groups.{group}."
-            its = self.of_group(group)
-            if elects is not None and (its.priority, its.target_priority) != (-1, -1):
+            settings = self.for_group(group)
+            if elects is not None and (settings.priority, settings.target_priority) != (-1, -1):
                 raise ValueError(f"{where}priority: {elects}; remove priority and target_priority")
-            if its.priority > max(0, its.target_priority):
+            if settings.priority > max(0, settings.target_priority):
                 raise ValueError(
-                    f"{where}target_priority: {its.target_priority} is below this node's priority {its.priority}; it must be "
+                    f"{where}target_priority: {settings.target_priority} is below this node's priority {settings.priority}; it must be "
                     "the highest priority in the cluster, and the same on every node"
                 )
         return self
@@ -433,9 +433,9 @@ class NodeConfig(BaseSettings):
         """Returns the address to advertise for a listener. `as_member` is this node's address as listed under `members`."""
         if listener.advertise is not None:
             return listener.advertise
-        return as_member if as_member and _is_any(listener.listen) else listener.listen
+        return as_member if as_member and _is_wildcard(listener.listen) else listener.listen
 
-    def of_group(self, group: str) -> "NodeConfig":
+    def for_group(self, group: str) -> "NodeConfig":
         """Returns the node's settings with the group's overrides applied."""
         own = self.groups.get(group)
         if own is None:

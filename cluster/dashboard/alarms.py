@@ -7,7 +7,7 @@ from typing import NamedTuple
 from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.dashboard.layout import RUNBOOKS
 from quorate.cluster.node.monitoring.activity import LEADER_CHANGES_COUNT, SLOT_MS, Activity, Totals
-from quorate.cluster.node.services import Fact
+from quorate.cluster.node.services import StatusLine
 from quorate.units import format_size
 
 DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN = 1 << 30, 0.2
@@ -45,14 +45,14 @@ class Runbook(Enum):
         return f"{RUNBOOKS}#{self.value}"
 
 
-RUNBOOKS_OF_FACTS = {
+RUNBOOKS_BY_STATUS_LABEL = {
     "Last backup": Runbook.NO_BACKUP,
     "Transactions": Runbook.TRANSACTIONS,
     "certificates": Runbook.CERTIFICATE,
     "new certificates": Runbook.TLS_FILES,
     "security": Runbook.UNPROTECTED,
 }
-RUNBOOKS_OF_UNREADY = {
+RUNBOOKS_BY_UNREADY_REASON = {
     "no leader": Runbook.NO_LEADER,
     "catching up": Runbook.BEHIND,
     "to be promoted": Runbook.BEHIND,
@@ -69,7 +69,7 @@ class Alarm(NamedTuple):
     is_critical: bool = False
 
 
-class Group(NamedTuple):
+class GroupSummary(NamedTuple):
     """The state of one group across all nodes."""
 
     name: str
@@ -102,7 +102,7 @@ class Group(NamedTuple):
         return self.spare == 0 and self.voter_count > 1
 
 
-def of_groups(groups: Sequence[Group]) -> Iterator[Alarm]:
+def group_alarms(groups: Sequence[GroupSummary]) -> Iterator[Alarm]:
     """Yields one alarm for all groups with the same problem."""
     if names := [group.name for group in groups if not group.is_available]:
         yield Alarm(Runbook.NO_LEADER, f"No leader with a quorum in {_groups(names)}.", is_critical=True)
@@ -120,22 +120,22 @@ def of_groups(groups: Sequence[Group]) -> Iterator[Alarm]:
         yield Alarm(Runbook.BEHIND, f"{node} is {sum(lags.values()):,} entries behind in {_groups(list(lags))}.")
 
 
-def of_nodes(statuses: Sequence[NodeStatus], silent: Mapping[str, str]) -> Iterator[Alarm]:
+def node_alarms(statuses: Sequence[NodeStatus], unreachable: Mapping[str, str]) -> Iterator[Alarm]:
     """Yields the alarms about individual nodes. `unreachable` has the reason for each node that returned no status."""
-    for name, problem in silent.items():
+    for name, problem in unreachable.items():
         yield Alarm(Runbook.NODE_DOWN, f"{name} is not responding ({problem}).")
     for status in statuses:
-        yield from _of_node(status)
+        yield from _single_node_alarms(status)
     if with_quota := [status for status in statuses if status.quota_bytes]:
-        yield from _of_quota(max(with_quota, key=lambda status: (status.is_over_quota, status.store_bytes / status.quota_bytes)))
+        yield from _quota_alarms(max(with_quota, key=lambda status: (status.is_over_quota, status.store_bytes / status.quota_bytes)))
     if len(releases := {status.version for status in statuses}) > 1:
         yield Alarm(Runbook.MIXED_RELEASES, f"The nodes run different releases: {', '.join(sorted(releases))}.")
 
 
-def _of_node(status: NodeStatus) -> Iterator[Alarm]:
+def _single_node_alarms(status: NodeStatus) -> Iterator[Alarm]:
     name, free_bytes = status.node, status.disk_free_bytes
     if detail := status.ready_detail:
-        runbook = next((runbook for words, runbook in RUNBOOKS_OF_UNREADY.items() if words in detail), Runbook.NODE_DOWN)
+        runbook = next((runbook for words, runbook in RUNBOOKS_BY_UNREADY_REASON.items() if words in detail), Runbook.NODE_DOWN)
         yield Alarm(runbook, f"{name} is not ready: {detail}")
     if status.is_low_on_disk:
         yield Alarm(Runbook.LOW_DISK, f"{name} is low on disk: {free_bytes >> 20:,} MiB free for {status.data_directory}.")
@@ -147,7 +147,7 @@ def _of_node(status: NodeStatus) -> Iterator[Alarm]:
         yield Alarm(Runbook.SLOW_DISK, text)
 
 
-def _of_quota(status: NodeStatus) -> Iterator[Alarm]:
+def _quota_alarms(status: NodeStatus) -> Iterator[Alarm]:
     usage = f"{format_size(status.store_bytes)} of {format_size(status.quota_bytes)}"
     if status.is_over_quota:
         yield Alarm(Runbook.QUOTA, f"The storage quota is exceeded ({usage}): writes that add data are refused.", is_critical=True)
@@ -155,7 +155,7 @@ def _of_quota(status: NodeStatus) -> Iterator[Alarm]:
         yield Alarm(Runbook.QUOTA, f"The store is using {status.store_bytes / status.quota_bytes:.0%} of the storage quota ({usage}).")
 
 
-def of_activities(activities: Mapping[str, Activity]) -> Iterator[Alarm]:
+def activity_alarms(activities: Mapping[str, Activity]) -> Iterator[Alarm]:
     if names := sorted({group for activity in activities.values() for group in activity.unstable_groups}):
         yield Alarm(Runbook.MANY_LEADERS, f"The leader of {_groups(names)} changed {LEADER_CHANGES_COUNT} times or more within an hour.")
     refusal_count = 0
@@ -169,10 +169,10 @@ def of_activities(activities: Mapping[str, Activity]) -> Iterator[Alarm]:
         yield Alarm(Runbook.REFUSALS, f"{refusal_count:,} requests were denied for lack of permission in the last {RATE_MINUTES} minutes.")
 
 
-def of_facts(facts: Iterable[Fact]) -> Iterator[Alarm]:
+def status_line_alarms(facts: Iterable[StatusLine]) -> Iterator[Alarm]:
     for fact in facts:
         if fact.is_alarming:
-            yield Alarm(RUNBOOKS_OF_FACTS.get(fact.what, Runbook.OTHER), f"{fact.what[:1].upper()}{fact.what[1:]}: {fact.how}.")
+            yield Alarm(RUNBOOKS_BY_STATUS_LABEL.get(fact.label, Runbook.OTHER), f"{fact.label[:1].upper()}{fact.label[1:]}: {fact.value}.")
 
 
 def _increase(activity: Activity, minutes: int, count_of: Callable[[Totals], int]) -> int:

@@ -31,7 +31,7 @@ HEX_LINE_BYTES = 16
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
-class Row(NamedTuple):
+class KeyRow(NamedTuple):
     """A key without its value, or a folder if `item` is None."""
 
     path: bytes
@@ -50,7 +50,7 @@ class DumpLine(NamedTuple):
     letters: str
 
 
-class Value(NamedTuple):
+class ValuePreview(NamedTuple):
     """The beginning of a value, as text or as the lines of a hexadecimal dump."""
 
     shown_bytes: int
@@ -103,10 +103,10 @@ async def download(node: HostingNode, query: Query) -> web.Response:
     return web.Response(body=item.value, content_type="application/octet-stream", headers=headers)
 
 
-async def list_prefix(reader: KeyReader, prefix: bytes, start: bytes) -> tuple[list[Row], bytes | None]:
+async def list_prefix(reader: KeyReader, prefix: bytes, start: bytes) -> tuple[list[KeyRow], bytes | None]:
     """Returns one page of rows, and the `start` of the next page if there is one."""
     position, end = prefix + start, commands.prefix(prefix)[1]
-    rows: list[Row] = []
+    rows: list[KeyRow] = []
     while items := (await reader.range(position, end, limit=1)).items:
         [item] = items
         name, separator, _ = item.key[len(prefix) :].partition(SEPARATOR)
@@ -114,10 +114,10 @@ async def list_prefix(reader: KeyReader, prefix: bytes, start: bytes) -> tuple[l
             return rows, name + separator
         if separator:
             folder, position = commands.prefix(prefix + name + separator)
-            rows.append(Row(folder, size=(await reader.range(folder, position, count_only=True)).total))
+            rows.append(KeyRow(folder, size=(await reader.range(folder, position, count_only=True)).total))
         else:
             position = item.key + b"\0"
-            rows.append(Row(item.key, item._replace(value=b""), len(item.value), _text(item.value, PREVIEW_BYTES_MAX)))
+            rows.append(KeyRow(item.key, item._replace(value=b""), len(item.value), _text(item.value, PREVIEW_BYTES_MAX)))
     return rows, None
 
 
@@ -134,13 +134,13 @@ def _text(value: bytes, bytes_max: int) -> str | None:
     return None if CONTROL.search(text) else text
 
 
-def _value(value: bytes) -> Value:
+def _value(value: bytes) -> ValuePreview:
     if (text := _text(value, TEXT_BYTES_MAX)) is not None:
-        return Value(min(len(value), TEXT_BYTES_MAX), text)
+        return ValuePreview(min(len(value), TEXT_BYTES_MAX), text)
     shown = value[:HEX_BYTES_MAX]
     parts = ((offset, shown[offset : offset + HEX_LINE_BYTES]) for offset in range(0, len(shown), HEX_LINE_BYTES))
     lines = (DumpLine(f"{offset:04x}", part.hex(" "), re.sub(rb"[^ -~]", b".", part).decode()) for offset, part in parts)
-    return Value(len(shown), lines=tuple(lines))
+    return ValuePreview(len(shown), lines=tuple(lines))
 
 
 def _crumbs(path: bytes) -> list[tuple[bytes, bytes]]:

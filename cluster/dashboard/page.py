@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from quorate.cluster.client.probe import call
 from quorate.cluster.dashboard import alarms, layout
-from quorate.cluster.dashboard.alarms import Alarm, Group
+from quorate.cluster.dashboard.alarms import Alarm, GroupSummary
 from quorate.cluster.dashboard.charts import Histories
 from quorate.cluster.node.monitoring.activity import METHOD, Activity
-from quorate.cluster.node.services import Fact
-from quorate.cluster.overview.asking import view_endpoints
-from quorate.cluster.overview.diagnosis import sentence, spare
+from quorate.cluster.node.services import StatusLine
+from quorate.cluster.overview.diagnosis import describe_state, spare
+from quorate.cluster.overview.polling import view_endpoints
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
@@ -31,10 +31,10 @@ FIRST_BACKUP_MS = 600_000
 OVERVIEW_GROUPS_MAX, PAGE_GROUPS_MAX = 6, 100
 
 
-class Details(NamedTuple):
+class ClusterDetails(NamedTuple):
     """Data that is derived once from the nodes' responses and shared by all users."""
 
-    groups: Sequence[Group]
+    groups: Sequence[GroupSummary]
     """All groups, with unhealthy groups first and service groups last."""
     alarms: Sequence[Alarm]
     charts: Sequence[tuple[str, str, str]]
@@ -42,7 +42,7 @@ class Details(NamedTuple):
     without_history: Sequence[str]
 
 
-class Row(NamedTuple):
+class NodeRow(NamedTuple):
     """One node in the table of nodes."""
 
     name: str
@@ -58,7 +58,9 @@ class Row(NamedTuple):
     release: str = ""
 
 
-def survey(addresses: Sequence[str], credentials: Credentials, histories: Histories, unix_ms: Callable[[], int]) -> tuple[View, Details]:
+def query_cluster(
+    addresses: Sequence[str], credentials: Credentials, histories: Histories, unix_ms: Callable[[], int]
+) -> tuple[View, ClusterDetails]:
     """Queries all nodes, and blocks until they have responded or timed out."""
 
     def ask(node: NodeView) -> Activity | None:
@@ -75,27 +77,27 @@ def survey(addresses: Sequence[str], credentials: Credentials, histories: Histor
     return view, details_of(view, activities, histories, asked_ms)
 
 
-def details_of(view: View, activities: Mapping[str, Activity], histories: Histories, unix_ms: int) -> Details:
+def details_of(view: View, activities: Mapping[str, Activity], histories: Histories, unix_ms: int) -> ClusterDetails:
     statuses = [node.reported for node in view.nodes if node.reported]
     groups = [_group(view, name) for name in {name for status in statuses for name in status.groups}]
     groups.sort(
         key=lambda each: (each.is_available, not each.behind, each.name != DEFAULT_GROUP, each.name.startswith(OWN_GROUP), each.name)
     )
-    silent = {node.client if node.name == "?" else node.name: node.problem for node in view.nodes if node.reported is None}
+    unreachable = {node.client if node.name == "?" else node.name: node.problem for node in view.nodes if node.reported is None}
     histories.update([node.name for node in view.nodes], activities, unix_ms)
     charts = histories.charts(min((status.quota_bytes for status in statuses if status.quota_bytes), default=0))
-    return Details(
+    return ClusterDetails(
         groups,
-        [*alarms.of_groups(groups), *alarms.of_nodes(statuses, silent), *alarms.of_activities(activities)],
+        [*alarms.group_alarms(groups), *alarms.node_alarms(statuses, unreachable), *alarms.activity_alarms(activities)],
         [(chart.title, chart.caption, json.dumps(chart.data(), separators=(",", ":"))) for chart in charts],
         [node.name for node in view.nodes if node.name not in activities],
     )
 
 
-def _group(whole: View, name: str) -> Group:
+def _group(whole: View, name: str) -> GroupSummary:
     view = View([replace(node, group_name=name) for node in whole.nodes], is_local=False)
     replicas, leader = [node.group for node in view.nodes if node.group], view.leader
-    return Group(
+    return GroupSummary(
         name=name,
         leader=leader.name if leader is not None else "",
         term=max(replica.term for replica in replicas),
@@ -110,15 +112,17 @@ def _group(whole: View, name: str) -> Group:
     )
 
 
-def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice: str = "", details: Details | None = None) -> str:
+def render(
+    view: View, facts: Iterable[StatusLine], *, node: str, unix_ms: int, notice: str = "", details: ClusterDetails | None = None
+) -> str:
     """Renders the overview as `node` sees it at `unix_ms`. `notice` explains why the node knows of no other nodes, if that is the case."""
     details = details or details_of(view, {}, Histories(), unix_ms)
     left, leader = spare(view), view.leader
-    reported = (Fact(fact.what, fact.how, fact.is_alarming) for each in view.nodes if each.reported for fact in each.reported.facts)
+    reported = (StatusLine(fact.what, fact.how, fact.is_alarming) for each in view.nodes if each.reported for fact in each.reported.facts)
     facts = list(dict.fromkeys([_last_backup(view, unix_ms), *facts, *reported]))
-    subjects: dict[str, list[Fact]] = {}
+    subjects: dict[str, list[StatusLine]] = {}
     for fact in facts:
-        subjects.setdefault(fact.what, []).append(fact)
+        subjects.setdefault(fact.label, []).append(fact)
     is_full = leader is not None and leader.reported is not None and leader.reported.is_over_quota
     return layout.render(
         "overview.html",
@@ -130,16 +134,16 @@ def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice
         spare=left,
         leader=leader.name if leader is not None else "",
         since=format_duration(leader.group.leadership_ms if leader is not None and leader.group is not None else 0),
-        state=sentence(view) if view.nodes else "",
+        state=describe_state(view) if view.nodes else "",
         rows=[_row(view, each) for each in view.nodes],
-        alarms=sorted([*details.alarms, *alarms.of_facts(facts)], key=lambda alarm: not alarm.is_critical),
+        alarms=sorted([*details.alarms, *alarms.status_line_alarms(facts)], key=lambda alarm: not alarm.is_critical),
         details=details,
         groups=details.groups[:OVERVIEW_GROUPS_MAX],
         facts=subjects,
     )
 
 
-def render_groups(view: View, details: Details, query: layout.Query, *, node: str, notice: str) -> str:
+def render_groups(view: View, details: ClusterDetails, query: layout.Query, *, node: str, notice: str) -> str:
     """Renders the groups whose names contain the `name` parameter, starting at the offset `start`."""
     name, start = query.get("name", b"").decode("utf-8", "replace").strip(), query.get("start", b"")[:9]
     first = int(start) if start.isdigit() else 0
@@ -159,20 +163,20 @@ def render_groups(view: View, details: Details, query: layout.Query, *, node: st
     )
 
 
-def _last_backup(view: View, unix_ms: int) -> Fact:
+def _last_backup(view: View, unix_ms: int) -> StatusLine:
     if not view.last_backup_unix_ms:
         is_due = any(node.reported and node.reported.uptime_ms > FIRST_BACKUP_MS for node in view.nodes)
-        return Fact("Last backup", "none recorded", is_alarming=is_due)
+        return StatusLine("Last backup", "none recorded", is_alarming=is_due)
     age_ms = max(0, unix_ms - view.last_backup_unix_ms)
-    return Fact("Last backup", f"{format_duration(age_ms)} ago", is_alarming=age_ms > BACKUP_AGE_MS_MAX)
+    return StatusLine("Last backup", f"{format_duration(age_ms)} ago", is_alarming=age_ms > BACKUP_AGE_MS_MAX)
 
 
-def _row(view: View, node: NodeView) -> Row:
+def _row(view: View, node: NodeView) -> NodeRow:
     role, status = view.role(node), node.reported
     if status is None:
-        return Row(node.name, role, "wrong", node.client)
+        return NodeRow(node.name, role, "wrong", node.client)
     share = f" ({status.store_bytes / status.quota_bytes:.0%})" if status.quota_bytes else ""
-    return Row(
+    return NodeRow(
         node.name,
         role,
         "leader" if node is view.leader else "" if role in ("follower", "learner") else "wrong",

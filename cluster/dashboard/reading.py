@@ -28,8 +28,8 @@ class KeyReader:
     def __init__(self, node: HostingNode, query: Query) -> None:
         assert isinstance(node, ServingNode), node
         self._caller = current_caller()
-        if self._caller.why_keys_hidden:
-            raise Forbidden(self._caller.why_keys_hidden)
+        if self._caller.keys_hidden_reason:
+            raise Forbidden(self._caller.keys_hidden_reason)
         with_keys = [replica.group for replica in node.replicas if isinstance(replica.machine, KeyValueMachine)]
         self.groups = [group for group in with_keys if self._caller.may(Permission(Verb.READ, group, None))]
         """The groups in which the caller may read at least one key."""

@@ -17,16 +17,16 @@ if TYPE_CHECKING:
 
     from quorate.cluster.dashboard.charts import Histories
     from quorate.cluster.dashboard.layout import Query
-    from quorate.cluster.dashboard.page import Details
+    from quorate.cluster.dashboard.page import ClusterDetails
     from quorate.cluster.overview.view import View
 
-KEPT_S, KEPT_S_PER_GROUP = 1.0, 0.005
+CACHE_S, CACHE_S_PER_GROUP = 1.0, 0.005
 """How long the nodes' responses are cached and shared between users. The cost of a status request grows with the number of groups."""
 
 
-class _Survey(NamedTuple):
+class _CachedStatus(NamedTuple):
     view: "View"
-    details: "Details"
+    details: "ClusterDetails"
     notice: str
     expires_s: float
 
@@ -37,7 +37,7 @@ class DashboardService(Service):
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
-        self._asking: asyncio.Task[_Survey] | None = None
+        self._refresh_task: asyncio.Task[_CachedStatus] | None = None
         self._histories: Histories | None = None
 
     def routes(self) -> "Iterable[RouteDef]":
@@ -68,14 +68,14 @@ class DashboardService(Service):
         caller = current_caller()
         if caller.is_navigation and not all(map(caller.may, OPERATOR)):
             return web.Response(status=303, headers={"Location": layout.KEYS})
-        view, details, notice, _ = await self._survey()
+        view, details, notice, _ = await self._cached_status()
         node = self.node
         return layout.respond(page.render(view, node.facts(), node=node.name, unix_ms=node.unix_ms(), notice=notice, details=details))
 
     async def _groups(self, query: "Query") -> "Response":
         from quorate.cluster.dashboard import layout, page
 
-        view, details, notice, _ = await self._survey()
+        view, details, notice, _ = await self._cached_status()
         return layout.respond(page.render_groups(view, details, query, node=self.node.name, notice=notice))
 
     async def _runbooks(self, query: "Query") -> "Response":
@@ -99,14 +99,14 @@ class DashboardService(Service):
             return response
         return web.Response(status=303, headers={"Location": layout.OVERVIEW})
 
-    async def _survey(self) -> _Survey:
+    async def _cached_status(self) -> _CachedStatus:
         current_caller().check(OPERATOR)
-        asking, now_s = self._asking, asyncio.get_running_loop().time()
-        if asking is None or (asking.done() and (asking.exception() is not None or asking.result().expires_s < now_s)):
-            asking = self._asking = asyncio.create_task(self._ask())
-        return await asyncio.shield(asking)
+        task, now_s = self._refresh_task, asyncio.get_running_loop().time()
+        if task is None or (task.done() and (task.exception() is not None or task.result().expires_s < now_s)):
+            task = self._refresh_task = asyncio.create_task(self._refresh())
+        return await asyncio.shield(task)
 
-    async def _ask(self) -> _Survey:
+    async def _refresh(self) -> _CachedStatus:
         from quorate.cluster.dashboard import charts, page
 
         addresses, notice = [], ""
@@ -115,5 +115,5 @@ class DashboardService(Service):
         except QuorateError as error:
             notice = error.message
         self._histories = self._histories or charts.Histories()
-        view, details = await asyncio.to_thread(page.survey, addresses, self.node.credentials, self._histories, self.node.unix_ms)
-        return _Survey(view, details, notice, asyncio.get_running_loop().time() + KEPT_S + KEPT_S_PER_GROUP * len(details.groups))
+        view, details = await asyncio.to_thread(page.query_cluster, addresses, self.node.credentials, self._histories, self.node.unix_ms)
+        return _CachedStatus(view, details, notice, asyncio.get_running_loop().time() + CACHE_S + CACHE_S_PER_GROUP * len(details.groups))

@@ -22,7 +22,7 @@ class HttpCaller:
     access: AccessControl | None = None
     has_secret: bool = False
     """True if the user logged in with a password or token rather than a certificate."""
-    why_keys_hidden: str = ""
+    keys_hidden_reason: str = ""
     """The reason why keys must not be shown over this connection regardless of permissions, or an empty string if they may be shown."""
     is_navigation: bool = False
     """True if a browser will display the response as a page."""
@@ -30,13 +30,13 @@ class HttpCaller:
     def check(self, needs: Iterable[Permission]) -> None:
         """Raises Forbidden unless the caller has all of the given permissions."""
         needs = list(needs)
-        if self.why_keys_hidden and any(need.verb is Verb.READ for need in needs):
-            raise Forbidden(self.why_keys_hidden)
+        if self.keys_hidden_reason and any(need.verb is Verb.READ for need in needs):
+            raise Forbidden(self.keys_hidden_reason)
         if self.access is not None:
             self.access.judge(self.request, needs)
 
     def may(self, need: Permission) -> bool:
-        if self.why_keys_hidden and need.verb is Verb.READ:
+        if self.keys_hidden_reason and need.verb is Verb.READ:
             return False
         if self.access is None or not self.access.is_required:
             return True
@@ -47,7 +47,7 @@ class HttpCaller:
         """Returns the disjoint ranges [start, end) that the caller may read, in order. An empty end means that the range is unbounded."""
         if self.may(Permission(Verb.READ, group)):
             return [(b"", b"")]
-        principal = self.access.principal(self.request.user) if self.access is not None and not self.why_keys_hidden else None
+        principal = self.access.principal(self.request.user) if self.access is not None and not self.keys_hidden_reason else None
         return [] if principal is None else principal.rights.ranges(Verb.READ, group)
 
 

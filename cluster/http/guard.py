@@ -84,10 +84,12 @@ class HttpGuard:
             self._check_change(request)
         login = Login() if self.access is None else await self._check_user(self.access, request, path)
         asked = Request(login.user, request.remote or "", f"{request.method} {path}")
-        hidden = self._why_keys_hidden(request)
-        return HttpCaller(asked, self.access, has_secret=bool(login.secret), why_keys_hidden=hidden, is_navigation=is_navigation(request))
+        hidden = self._keys_hidden_reason(request)
+        return HttpCaller(
+            asked, self.access, has_secret=bool(login.secret), keys_hidden_reason=hidden, is_navigation=is_navigation(request)
+        )
 
-    def _why_keys_hidden(self, request: "web.Request") -> str:
+    def _keys_hidden_reason(self, request: "web.Request") -> str:
         """Returns the reason why this caller must not see keys regardless of its permissions, or an empty string if it may.
 
         The HTTP port is often reachable from more machines than the client port, for example through firewall rules that a node cannot see.
@@ -96,13 +98,13 @@ class HttpGuard:
             return 'keys and locks are not shown on this port, because http.show_keys is "never"'
         if self.show_keys == "always" or _is_local(request):
             return ""
-        cure = 'Open the page on the same machine as the node or through an SSH tunnel, or set http.show_keys = "always"'
+        remedy = 'Open the page on the same machine as the node or through an SSH tunnel, or set http.show_keys = "always"'
         if not self.requires_users:
-            return f'keys and locks are not shown to other machines unless access.mode is "required". {cure}'
+            return f'keys and locks are not shown to other machines unless access.mode is "required". {remedy}'
         here = _local_address(request)
         listening = [host for host in map(_address, self.client_hosts()) if host is not None and not host.is_loopback]
         if not any(host == here or host.is_unspecified for host in listening):
-            return f"keys and locks are not shown on an address that the client port does not listen on. {cure}"
+            return f"keys and locks are not shown on an address that the client port does not listen on. {remedy}"
         return ""
 
     def _check_host(self, request: "web.Request") -> None:
@@ -112,7 +114,7 @@ class HttpGuard:
 
     def _check_change(self, request: "web.Request") -> None:
         origin = request.headers.get("Origin")
-        if origin is not None and not _is_own_page(origin, request.host, self.configured_hosts):
+        if origin is not None and not _is_allowed_origin(origin, request.host, self.configured_hosts):
             raise self._refused(request, f"pages from {origin!r:.100} are not allowed to make changes; add that host to http.hosts")
         if request.method == "POST" and request.content_type != "application/json":
             raise NotAllowed(415, "the request body must be JSON, with the header Content-Type: application/json")
@@ -128,7 +130,7 @@ class HttpGuard:
     async def _check_user(self, access: AccessControl, request: "web.Request", path: str) -> Login:
         login = access.login_by_certificate(certificate_of(request.transport) if request.transport is not None else None)
         asked = Request(login.user, request.remote or "", f"{request.method} {path}")
-        user, secret = _secret_in(request.headers.get("Authorization", ""))
+        user, secret = _parse_authorization(request.headers.get("Authorization", ""))
         try:
             if secret:
                 login = await access.log_in(asked, login, user, secret)
@@ -147,7 +149,7 @@ def is_navigation(request: "web.Request") -> bool:
     return request.headers.get("Sec-Fetch-Mode") == "navigate"
 
 
-def _secret_in(authorization: str) -> tuple[str, str]:
+def _parse_authorization(authorization: str) -> tuple[str, str]:
     """Returns a user and password (RFC 7617), an empty user and a token (RFC 6750), or two empty strings if the header has neither."""
     scheme, _, given = authorization.partition(" ")
     if scheme.lower() != "basic":
@@ -159,7 +161,7 @@ def _secret_in(authorization: str) -> tuple[str, str]:
     return user, password
 
 
-def _is_own_page(origin: str, asked: str, configured: Collection[str]) -> bool:
+def _is_allowed_origin(origin: str, asked: str, configured: Collection[str]) -> bool:
     try:
         site = urlsplit(origin)
         host = site.hostname or ""

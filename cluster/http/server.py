@@ -72,13 +72,13 @@ class AdminServer:
         self._modules = ("quorate.cluster.http.application", *modules)
         self._runner: AppRunner | None = None
         self._loading: asyncio.Task[None] | None = None
-        self._accepted: set[_Accepted] = set()
+        self._accepted: set[_AcceptedConnection] = set()
         """The open connections that have not been handed over to aiohttp."""
         self.address = ""
 
     async def listen(self, address: str, *, backlog: int = 100) -> None:
         host, port = split_address(address)
-        served = Port(lambda: _Accepted(self), self._refusal)
+        served = Port(lambda: _AcceptedConnection(self), self._refusal)
         self._server = await listen(served, await hosts_to_listen_on(host), port, tls=self._guard.tls, backlog=backlog)
         self.address = join_address(*self._server.sockets[0].getsockname()[:2])
 
@@ -109,7 +109,7 @@ class AdminServer:
         for name in self._modules:
             import_module(name)
 
-    def _serve_with_application(self, connection: "_Accepted") -> None:
+    def _serve_with_application(self, connection: "_AcceptedConnection") -> None:
         if self._runner is not None:
             assert self._runner.server is not None
             connection.hand_over(self._runner.server())
@@ -134,7 +134,7 @@ class AdminServer:
         finally:
             self._loading = None
 
-    def _waiting(self) -> list["_Accepted"]:
+    def _waiting(self) -> list["_AcceptedConnection"]:
         return [connection for connection in self._accepted if connection.needs_application]
 
     def _probe(self, path: str) -> tuple[int, str]:
@@ -151,7 +151,7 @@ class AdminServer:
         return ready, {"ready": ready, "detail": "" if self._guard.requires_users else detail}
 
 
-class _Accepted(asyncio.Protocol):
+class _AcceptedConnection(asyncio.Protocol):
     """A newly accepted connection. It is either refused, sent the response to a probe, or handed over to aiohttp."""
 
     def __init__(self, server: AdminServer) -> None:

@@ -19,9 +19,9 @@ from quorate.errors import QuorateError
 from quorate.logs import logger
 from quorate.protocols.core import MoveMember, NodeId
 
-PAUSE_S = 0.2
+SCAN_DELAY_S = 0.2
 """The delay before each scan of all groups. It lets one scan cover a thousand elections, and spaces out retries of a refused change."""
-CHANGE_S = 5.0
+CHANGE_TIMEOUT_S = 5.0
 
 
 class AddressRecorder:
@@ -33,7 +33,7 @@ class AddressRecorder:
         self._taken: dict[NodeId, tuple[str, int]] = {}
         """The storage id and incarnation of each member whose addresses this leader has confirmed as recorded."""
         self._wanted = asyncio.Event()
-        network.on_heard = self._wanted.set
+        network.on_peer_hello = self._wanted.set
 
     def watch(self, replica: Replica) -> None:
         replica.on_configuration.append(self._wanted.set)
@@ -46,7 +46,7 @@ class AddressRecorder:
     async def _keep_recording(self, default: Replica) -> None:
         while True:
             await self._wanted.wait()
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(SCAN_DELAY_S)
             self._wanted.clear()
             led = [replica for replica in self._node.replicas if replica.is_leader]
             moves = {replica: [*(self._announced(default) if replica is default else _differences(replica, default))] for replica in led}
@@ -56,7 +56,7 @@ class AddressRecorder:
         self._wanted.set()  # The next scan checks the outcome.
         with suppress(QuorateError):
             for move in moves:
-                await replica.reconfigure(move, timeout=CHANGE_S)
+                await replica.reconfigure(move, timeout=CHANGE_TIMEOUT_S)
                 logger().info("member moved", group=replica.group, member=move.name, peer=move.peer_address, client=move.client_address)
 
     def _announced(self, default: Replica) -> Iterator[MoveMember]:

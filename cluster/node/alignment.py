@@ -18,15 +18,15 @@ from quorate.logs import logger
 from quorate.protocols.core import AddLearner, Configuration, MembershipChange, PromoteLearner, RemoveMember
 
 COMPARE_S = 5.0
-LOOKS_PER_COMPARISON = 10
+CHECKS_PER_COMPARISON = 10
 """How often the default group is checked for a new member between two comparisons. Such a member is not ready until it is added."""
 BARRIER_S = 2.0
-CHANGE_S = 5.0
-SAME_MIN = 3
+CHANGE_TIMEOUT_S = 5.0
+STABLE_COMPARISONS_MIN = 3
 """The number of consecutive comparisons that must show the same difference before it is corrected."""
 CHANGES_MAX = 16
 """The maximum number of consecutive change attempts. Any remaining changes wait for later comparisons."""
-UNHEARD_MAX = 6
+FAILED_BARRIERS_MAX = 6
 """The number of consecutive failed barriers after which this node transfers leadership, because it may have been removed from
 the cluster.
 """
@@ -40,31 +40,31 @@ class MemberAlignment(Service):
     async def lead(self, replica: Replica) -> None:
         default = self.node.replica(DEFAULT_GROUP)
         last: MembershipChange | None = None
-        same = unheard = 0
+        same = failed_barriers = 0
         while True:
             before = default.applier.configuration
-            for _ in range(LOOKS_PER_COMPARISON):
-                await asyncio.sleep(COMPARE_S / LOOKS_PER_COMPARISON)
-                if _lacks_newcomer(replica, default, before):
+            for _ in range(CHECKS_PER_COMPARISON):
+                await asyncio.sleep(COMPARE_S / CHECKS_PER_COMPARISON)
+                if _lacks_new_member(replica, default, before):
                     break
             try:
                 await default.barrier(timeout=BARRIER_S)
             except QuorateError:
-                unheard += 1
-                if unheard % UNHEARD_MAX == 0:
+                failed_barriers += 1
+                if failed_barriers % FAILED_BARRIERS_MAX == 0:
                     with suppress(QuorateError):
-                        await replica.transfer(replica.successor(), timeout=CHANGE_S)
+                        await replica.transfer(replica.successor(), timeout=CHANGE_TIMEOUT_S)
                 continue
-            unheard = 0
+            failed_barriers = 0
             change = next_change(replica.applier.configuration, default.applier.configuration)
             same = same + 1 if change == last else 1
             last = change
-            if change is not None and (same >= SAME_MIN or _lacks_newcomer(replica, default, before)):
+            if change is not None and (same >= STABLE_COMPARISONS_MIN or _lacks_new_member(replica, default, before)):
                 with suppress(QuorateError):  # The next comparison checks the outcome.
                     await _align(replica, default.applier.configuration)
 
 
-def _lacks_newcomer(replica: Replica, default: Replica, before: Configuration) -> bool:
+def _lacks_new_member(replica: Replica, default: Replica, before: Configuration) -> bool:
     """Returns whether the default group has gained a member or a replacement disk since `before` that the replica's group lacks."""
     known = {(member.name, member.storage) for member in (*before.members, *replica.core.configuration.members)}
     return any((member.name, member.storage) not in known for member in default.applier.configuration.members)
@@ -76,7 +76,7 @@ async def _align(replica: Replica, default: Configuration) -> None:
         if (change := next_change(replica.core.configuration, default)) is None:
             return
         try:
-            await replica.reconfigure(change, timeout=CHANGE_S)
+            await replica.reconfigure(change, timeout=CHANGE_TIMEOUT_S)
         except ChangeRefused as refusal:
             if not refusal.retry_after:
                 raise
@@ -93,7 +93,7 @@ def next_change(members: Configuration, default: Configuration) -> MembershipCha
     for wanted in default.members:
         known = members.get(wanted.name)
         if known is None:
-            number = wanted.number if wanted.number not in _given_numbers(members) else members.free_number
+            number = wanted.number if wanted.number not in _used_numbers(members) else members.free_number
             if number is None:
                 continue
             return AddLearner(replace(wanted, number=number, voter=False, promote=wanted.voter or wanted.promote))
@@ -104,5 +104,5 @@ def next_change(members: Configuration, default: Configuration) -> MembershipCha
     return next((RemoveMember(member.name) for member in members.members if default.get(member.name) is None), None)
 
 
-def _given_numbers(members: Configuration) -> set[int]:
+def _used_numbers(members: Configuration) -> set[int]:
     return {member.number for member in members.members}.union(members.former)

@@ -13,7 +13,7 @@ from random import Random
 from quorate.clock import Clock
 from quorate.cluster.config.settings import GROUPS_MAX, NodeConfig
 from quorate.cluster.node.environment import Environment
-from quorate.cluster.node.own_groups import OwnGroups
+from quorate.cluster.node.service_groups import ServiceGroups
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.peers.peers import GroupTransport, PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -29,11 +29,11 @@ from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
 
-HAND_OVER_S = 2.0
+TRANSFER_TIMEOUT_S = 2.0
 """How long a leader that is shutting down waits for its leadership transfers."""
 
 
-class Hosting:
+class GroupHost:
     """Creates the replicas of all groups, starts them together, and routes messages to them."""
 
     def __init__(
@@ -63,7 +63,7 @@ class Hosting:
         self._start = start
         self._groups = groups
         self._on_members = on_members
-        self._own = OwnGroups(config, directory, start, self._make_recovered, self._begin)
+        self._service_groups = ServiceGroups(config, directory, start, self._make_recovered, self._begin)
         self.on_hosted: Callable[[Replica], None] = lambda replica: None
         """Called with each replica once it is running."""
         self.on_upgraded: Callable[[], None] = lambda: None
@@ -81,28 +81,28 @@ class Hosting:
         """Starts the default group from `initial` and `recovered`, and every other group from its own stored state."""
         made = [await self._make(DEFAULT_GROUP, initial, recovered)]
         for group in self._config.groups:
-            if group not in self._own.names:
+            if group not in self._service_groups.names:
                 made.append(await self._make_recovered(group, self._directory.bootstrap or Configuration()))
                 await asyncio.sleep(0)
-        made += await self._own.recorded()
+        made += await self._service_groups.recorded()
         if left := [name for name in self._journal.names if name != DEFAULT_GROUP and name not in self._config.groups]:
             self._log.warning(
                 "the log contains groups that are not in the configuration; their data is kept, but they are not hosted", groups=left
             )
         self._begin(made)
-        self._own.serve()
+        self._service_groups.serve()
 
     async def _make_recovered(self, group: str, initial: Configuration) -> Replica:
         return await self._make(group, initial, self._journal.group(group).load())
 
     async def _make(self, group: str, initial: Configuration, recovered: Recovered) -> Replica:
-        config, environment, directory = self._config.of_group(group), self._environment, self._directory
+        config, environment, directory = self._config.for_group(group), self._environment, self._directory
         log = self._journal.group(group)
         snapshots = SnapshotStore(
             directory.snapshots_path(group),
             files=directory.files,
             marked=lambda: log.marked,
-            beside=environment.in_background,
+            in_background=environment.in_background,
             rng=environment.rng,
         )
         transport = GroupTransport(self._network, group)
@@ -110,7 +110,7 @@ class Hosting:
             config, initial, Random(environment.rng.getrandbits(64)), directory.incarnation, replace(recovered, storage=directory.storage)
         )
         inner = make_machine(config.machine)
-        machine = self._own.default_machine(inner, self._present_members) if group == DEFAULT_GROUP else GroupMachine(inner)
+        machine = self._service_groups.default_machine(inner, self._committed_members) if group == DEFAULT_GROUP else GroupMachine(inner)
         machine.is_upgraded, machine.on_upgraded = lambda: directory.is_upgraded, self.on_upgraded
         work = ReplicaSnapshots(snapshots, transport, self._start, config.log.snapshot_mib << 20)
         replica = Replica(
@@ -155,7 +155,7 @@ class Hosting:
         """Starts the replicas together, because one hello message covers all groups."""
         self._groups.update((replica.group, replica) for replica in made)
         if len(made) > 1:
-            self._network.groups_known()
+            self._network.on_groups_loaded()
         self._on_configuration(made[0])
         for replica in made:
             replica.start()
@@ -167,9 +167,9 @@ class Hosting:
     @property
     def absent(self) -> list[str]:
         """The service groups that this node will host but does not host yet."""
-        return [group for group in self._own.expected if group not in self._groups]
+        return [group for group in self._service_groups.expected if group not in self._groups]
 
-    def _present_members(self) -> Configuration:
+    def _committed_members(self) -> Configuration:
         """Returns the committed members of the default group."""
         return self._groups[DEFAULT_GROUP].applier.configuration
 
@@ -178,7 +178,7 @@ class Hosting:
         replica = self._groups.get(DEFAULT_GROUP)
         return replica.core.configuration if replica is not None else Configuration()
 
-    def further_configurations(self) -> Mapping[str, Configuration]:
+    def additional_configurations(self) -> Mapping[str, Configuration]:
         return {name: replica.core.configuration for name, replica in self._groups.items() if name != DEFAULT_GROUP}
 
     def _on_configuration(self, replica: Replica) -> None:
@@ -188,7 +188,7 @@ class Hosting:
         else:
             self._network.group_changed(replica.group, replica.core.configuration)
         peers: dict[NodeId, str] = {}
-        for configuration in (*self.further_configurations().values(), self.configuration()):
+        for configuration in (*self.additional_configurations().values(), self.configuration()):
             peers.update((member.name, member.peer_address) for member in configuration.members)
         self._network.connect(peers)
         if is_default:
@@ -209,7 +209,7 @@ class Hosting:
                     remedy="check whether the peer's data was lost or restored from a copy, and whether it runs the same version",
                 )
                 raise ProtocolError(f"{type(message).__name__}: {problem}") from None
-        elif group in self._own.names:
+        elif group in self._service_groups.names:
             pass  # The group has been created and will soon be hosted here too.
         elif self._groups and group not in self.unknown and len(self.unknown) < GROUPS_MAX:
             self.unknown[group] = None
@@ -239,8 +239,8 @@ class Hosting:
 
     async def stop(self) -> None:
         """Transfers leadership of the groups that this node leads, and then stops all replicas."""
-        self._own.stop()
+        self._service_groups.stop()
         replicas = list(self._groups.values())
-        await asyncio.gather(*(replica.hand_over(HAND_OVER_S, self._network.is_up) for replica in replicas))
+        await asyncio.gather(*(replica.hand_over(TRANSFER_TIMEOUT_S, self._network.is_up) for replica in replicas))
         for replica in replicas:
             replica.stop()

@@ -23,7 +23,7 @@ class LeaderTask:
         self._node = node
         self._service = service
         self._replica = replica
-        self._alone = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._log = logger().bind(service=service.name, group=replica.group)
 
@@ -39,7 +39,7 @@ class LeaderTask:
         self._task = self._node.start(self._lead()) if self._replica.is_leader else None
 
     async def _lead(self) -> None:
-        async with self._alone:
+        async with self._lock:
             while True:
                 try:
                     await self._replica.barrier(timeout=BARRIER_S)

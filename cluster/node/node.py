@@ -19,7 +19,7 @@ from quorate.cluster.node.monitoring import health, status
 from quorate.cluster.node.restored import install_restored
 from quorate.cluster.node.services import NoSettings, Service
 from quorate.cluster.node.wiring import WiredNode, describe_cluster
-from quorate.cluster.peers.forming import Forming
+from quorate.cluster.peers.bootstrap import Bootstrapper
 from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -147,13 +147,13 @@ class Node(WiredNode):
         if initial.members and await install_restored(directory, journal, initial):
             recovered = journal.group(DEFAULT_GROUP).load()
         await self.opened.hosting.host(initial, recovered)
-        self._forming_done()
+        self._on_bootstrap_done()
         self.start(self.readiness.run())
         if self.config.discover.is_on:
-            self.start(MemberDiscovery(self.config.discover, network.identity, self.environment.resolve).keep_finding(network))
+            self.start(MemberDiscovery(self.config.discover, network.identity, self.environment.resolve).keep_discovering(network))
         if self.config.disk.reserve_mib:
             network.on_low_disk = self.reserve.on_peer_low
-            self.start(self.reserve.watch(network.tell_low_disk))
+            self.start(self.reserve.watch(network.notify_low_disk))
         self.start(self.quota.watch())
         self.environment.on_hosting()
 
@@ -165,7 +165,7 @@ class Node(WiredNode):
         for service in self.services:
             if type(service).lead is not Service.lead:
                 LeaderTask(self, service, replica).begin()
-        if replica.group in self.own_groups:
+        if replica.group in self.service_groups:
             LeaderTask(self, MemberAlignment(self, NoSettings()), replica).begin()
 
     async def _initial_configuration(self, recovered: Recovered) -> Configuration:
@@ -174,20 +174,20 @@ class Node(WiredNode):
             return directory.bootstrap
         if recovered.snapshot is not None or recovered.entries or self.config.join:
             return Configuration()
-        self._forming = Forming(self.config, identity, self.environment.resolve)
-        initial = await self._forming.run()
+        self._bootstrapper = Bootstrapper(self.config, identity, self.environment.resolve)
+        initial = await self._bootstrapper.run()
         if initial.members:
-            if self._forming.is_upgraded:
+            if self._bootstrapper.is_upgraded:
                 directory.record_upgraded()
             directory.record_bootstrap(initial)
             describe_cluster(identity, directory)
             self._log.info("joined the cluster", members=list(initial.names), cluster_id=self.cluster_id)
         return initial
 
-    def _forming_done(self) -> None:
+    def _on_bootstrap_done(self) -> None:
         if self.replica(DEFAULT_GROUP).core.configuration.get(self.config.node) is not None:
-            self._forming = None
-        elif self._forming is None:
+            self._bootstrapper = None
+        elif self._bootstrapper is None:
             self._detail = f"waiting to be added: run `quorate member add {self.config.node}`"
 
     def _on_members(self, configuration: Configuration) -> None:
@@ -195,6 +195,6 @@ class Node(WiredNode):
         identity, mine = self.opened.network.identity, configuration.get(self.config.node)
         identity.member = mine is not None and mine.storage == self.opened.directory.storage
         if identity.member:
-            self._forming = None
+            self._bootstrapper = None
             node = self.config.node
             self._detail = f"{node} was removed from the cluster: stop it, or add it again with `quorate member add {node}`"

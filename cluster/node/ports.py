@@ -65,17 +65,17 @@ class Ports:
         # Routes that do not declare their imports are built now, because those imports would later block a serving node.
         if any(type(service).routes is not Service.routes and not service.http_modules for service in self._services):
             await admin.start_application()
-        if why := exposure(config):
-            logs.logger().warning("not protected", what=why)
+        if reason := exposure(config):
+            logs.logger().warning("not protected", what=reason)
         if self._security.tls is not None:
             self._node.start(self._security.tls.keep_checking())
         if config.http.enabled:
-            with _naming("http", config.http.listen):
+            with _reporting_setting("http", config.http.listen):
                 await admin.listen(config.http.listen, backlog=self.limit.backlog)
             self.http_address = admin.address
-        with _naming("peer", config.peer.listen):
+        with _reporting_setting("peer", config.peer.listen):
             await network.listen(config.peer.listen, backlog=self.limit.backlog)
-        with _naming("client", config.client.listen):
+        with _reporting_setting("client", config.client.listen):
             self._clients = await self._listen_to_clients()
         logs.logger().info(
             "listening", peers=config.peer.listen, clients=config.client.listen, http=self.http_address, data=str(config.data)
@@ -99,8 +99,8 @@ class Ports:
                 for route in service.routes():
                     owner = "the node" if route.path in PATHS else owners.setdefault(route.path, service).name
                     if owner != service.name:
-                        why = f"the route {route.path} is already used by {owner}; choose another path"
-                        raise BadRequest(f"service {service.name!r}: {why}")
+                        reason = f"the route {route.path} is already used by {owner}; choose another path"
+                        raise BadRequest(f"service {service.name!r}: {reason}")
                     yield route
 
         guard = HttpGuard(
@@ -159,10 +159,10 @@ class Ports:
 
 
 @contextmanager
-def _naming(section: str, address: str) -> Iterator[None]:
+def _reporting_setting(section: str, address: str) -> Iterator[None]:
     """Converts an OSError about an address into an error that names the corresponding setting."""
     try:
         yield
     except OSError as error:
-        why = f"{section}.listen = {address}: {error.strerror or error}"
-        raise Unavailable(f"{why}; stop the process that is using the address, or choose another address") from None
+        reason = f"{section}.listen = {address}: {error.strerror or error}"
+        raise Unavailable(f"{reason}; stop the process that is using the address, or choose another address") from None

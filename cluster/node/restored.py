@@ -51,7 +51,7 @@ async def install_restored(directory: DataDirectory, journal: Journal, members: 
         journal.group(group).begin_after(snapshot, durable.set_result)
         await durable
         logger().info("restored from a backup", group=group, index=snapshot.index, bytes=snapshot.size)
-    directory.forget_restored()
+    directory.remove_restored()
     return True
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from quorate.clock import utc_date
 from quorate.cluster.config.settings import ConfigError, NodeConfig, is_loopback
 from quorate.cluster.node.monitoring.metrics import Reading
-from quorate.cluster.node.services import Fact, HostingNode
+from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.security.access.accounts import Accounts
@@ -22,11 +22,11 @@ from quorate.cluster.wire.tcp import split_address
 from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.core import Member
 
-BARRIER_S, BARRIER_PAUSE_S = 5.0, 0.1
+BARRIER_S, BARRIER_RETRY_S = 5.0, 0.1
 """The timeout for this node's users and roles to catch up, and the delay between attempts."""
-ALARM_S = 14 * 86_400
+EXPIRY_ALARM_S = 14 * 86_400
 """A certificate that expires within this time raises an alarm on the dashboard, as it does in deploy/alerts.yaml."""
-CURES = (
+REMEDIES = (
     'set tls.mode and access.mode to "required" (docs/operations/security.md), listen on 127.0.0.1, '
     "or set insecure = true if only trusted machines can reach it"
 )
@@ -36,14 +36,14 @@ def exposure(config: NodeConfig) -> str:
     """Returns a warning with remedies if the node is open to untrusted machines, or an empty string if it is not or `insecure` is set."""
     for section, listener in (("client", config.client), ("peer", config.peer)):
         if not (is_loopback(listener.listen) or config.access.mode == "required" or config.insecure):
-            return f"anyone who can reach {section}.listen = {listener.listen} can read and change everything: {CURES}"
+            return f"anyone who can reach {section}.listen = {listener.listen} can read and change everything: {REMEDIES}"
     return ""
 
 
 def check_start(config: NodeConfig) -> None:
     """Raises ConfigError if the TLS files are unusable, or if a node without data would start unprotected."""
-    if (why := exposure(config)) and not DataDirectory.was_started(config.data):
-        raise ConfigError(why)
+    if (reason := exposure(config)) and not DataDirectory.was_started(config.data):
+        raise ConfigError(reason)
     _tls_of(config, lambda node: _peer_hosts(config, (), node), FailedHandshakes())
 
 
@@ -85,7 +85,7 @@ class NodeSecurity:
             return 'none, tls.mode is "off"'
         if problem := self.tls.reload():
             return f"the previous certificates stay in use: {problem}"
-        return f"valid until {utc_date(min(self._ends_unix_s().values()))}"
+        return f"valid until {utc_date(min(self._expiry_unix_s().values()))}"
 
     def http_hosts(self) -> set[str]:
         """Returns the host names that this node accepts in addition to `http.hosts`."""
@@ -102,14 +102,14 @@ class NodeSecurity:
 
     def on_hosted(self, replica: Replica) -> None:
         if replica.group == ACCESS_GROUP and self.access is not None:
-            self._node.start(self._learn_users())
+            self._node.start(self._load_users())
 
-    async def _learn_users(self) -> None:
+    async def _load_users(self) -> None:
         while True:
             try:
                 return await self._catch_up()
             except QuorateError:
-                await asyncio.sleep(BARRIER_PAUSE_S)
+                await asyncio.sleep(BARRIER_RETRY_S)
 
     async def _catch_up(self) -> None:
         """Waits until all earlier changes to users and roles are in effect on this node."""
@@ -146,31 +146,31 @@ class NodeSecurity:
             "tls": self._config.tls.mode,
             "access": self._config.access.mode,
             "administrators": self._config.access.administrators,
-            "ends_unix_s": self._ends_unix_s(),
+            "ends_unix_s": self._expiry_unix_s(),
             "problem": self.tls.problem if self.tls is not None else "",
         }
 
-    def _ends_unix_s(self) -> dict[str, int]:
+    def _expiry_unix_s(self) -> dict[str, int]:
         return self.tls.ends_unix_s() if self.tls is not None else {}
 
     def readings(self) -> Iterator[Reading]:
-        for file, ends in self._ends_unix_s().items():
+        for file, ends in self._expiry_unix_s().items():
             yield "certificate_expiry_timestamp_seconds", {"file": file}, ends
         yield "tls_files_unusable", {}, int(self.tls is not None and bool(self.tls.problem))
         yield "tls_handshakes_failed", {}, self.failed_handshakes.count
         yield "access_refusals", {}, self._audit.refusal_count
 
-    def facts(self) -> Iterator[Fact]:
+    def facts(self) -> Iterator[StatusLine]:
         config = self._config
-        yield Fact("security", f"TLS {config.tls.mode}, access {config.access.mode}", is_alarming=bool(exposure(config)))
+        yield StatusLine("security", f"TLS {config.tls.mode}, access {config.access.mode}", is_alarming=bool(exposure(config)))
         if self.tls is not None:
-            file, ends = min(self._ends_unix_s().items(), key=lambda item: item[1])
+            file, ends = min(self._expiry_unix_s().items(), key=lambda item: item[1])
             when = f"the {file} of {config.node} expires on {utc_date(ends)}"
-            yield Fact("certificates", when, is_alarming=ends - self._node.unix_ms() / 1000 < ALARM_S)
+            yield StatusLine("certificates", when, is_alarming=ends - self._node.unix_ms() / 1000 < EXPIRY_ALARM_S)
             if self.tls.problem:
-                yield Fact("new certificates", f"not in use: {self.tls.problem}", is_alarming=True)
+                yield StatusLine("new certificates", f"not in use: {self.tls.problem}", is_alarming=True)
         if self.access is not None:
-            yield Fact("refusals", f"{self._audit.refusal_count:,} on {config.node} since it started")
+            yield StatusLine("refusals", f"{self._audit.refusal_count:,} on {config.node} since it started")
 
 
 def _peer_hosts(config: NodeConfig, members: Sequence[Member], node: str | None) -> list[str]:

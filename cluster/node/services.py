@@ -88,7 +88,7 @@ class HostingNode(ABC):
         """The credentials that this node uses as a client of the other nodes. They carry all permissions."""
         return Credentials()
 
-    def facts(self) -> "Iterable[Fact]":
+    def facts(self) -> "Iterable[StatusLine]":
         """Returns the dashboard status lines of the node and all its services."""
         return ()
 
@@ -116,11 +116,11 @@ class HostingNode(ABC):
         """
 
 
-class Fact(NamedTuple):
+class StatusLine(NamedTuple):
     """One line in the Status section of the dashboard's overview page."""
 
-    what: str
-    how: str
+    label: str
+    value: str
     is_alarming: bool = False
     path: str = ""
     """The path of a page on this node that has more details."""
@@ -329,7 +329,7 @@ class Service:
         """Returns the service's metrics. This method is called for each request to `/metrics`."""
         return ()
 
-    def facts(self) -> Iterable[Fact]:
+    def facts(self) -> Iterable[StatusLine]:
         """Returns status lines for the dashboard. Every operator sees them, so they must not contain keys that the viewer may not read."""
         return ()
 
@@ -353,7 +353,7 @@ class Service:
 
 
 @cache
-def installed() -> Mapping[str, type[Service]]:
+def installed_services() -> Mapping[str, type[Service]]:
     """Returns all installed services, keyed by name."""
     points = {point.name: point for point in (KEYVALUE, ACCESS, *entry_points(group=ENTRY_POINTS))}
     return {name: _load(point) for name, point in points.items()}
@@ -361,13 +361,13 @@ def installed() -> Mapping[str, type[Service]]:
 
 def settings_of_services() -> Mapping[str, type[BaseModel]]:
     """Returns the settings model of each service, keyed by service name."""
-    return {name: service.Settings for name, service in installed().items()}
+    return {name: service.Settings for name, service in installed_services().items()}
 
 
 def groups_of_services() -> Mapping[str, str]:
     """Maps each service group to the name of the service that provides it."""
     owners: dict[str, str] = {}
-    for name, service in installed().items():
+    for name, service in installed_services().items():
         for group in service.groups:
             if not group.startswith(OWN_GROUP):
                 raise BadRequest(f"service {name!r}: the names of its groups must begin with {OWN_GROUP!r}, got {group!r}")
@@ -391,7 +391,7 @@ def _load(point: EntryPoint) -> type[Service]:
 
 def make_machine(name: str) -> StateMachine:
     """Creates a state machine by name. Raises a BadRequest that lists the known names if there is no such machine."""
-    services = installed()
+    services = installed_services()
     machine = services[name].machine() if name in services else None
     if machine is not None:
         return machine

@@ -9,7 +9,7 @@ are created after the marker (group_machine.py). A cluster whose initial members
 import asyncio
 from collections.abc import Iterator
 
-from quorate.cluster.node.services import Fact, HostingNode
+from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -21,7 +21,7 @@ from quorate.cluster.wire.rpc import Method
 from quorate.errors import ChangeRefused, Uncertain
 from quorate.logs import logger
 
-FINISH_S = 10.0
+FINISH_TIMEOUT_S = 10.0
 """The timeout for committing and applying the version marker."""
 
 
@@ -38,9 +38,9 @@ class Upgrade:
         needs = audited("finish the upgrade")
         return {"finish_upgrade": Method(lambda connection, id: self._node.answer(connection, id, self._finish()), (), needs)}
 
-    def facts(self) -> Iterator[Fact]:
+    def facts(self) -> Iterator[StatusLine]:
         if self._network.identity.member and not self._directory.is_upgraded:
-            yield Fact("upgrade", "not finished: see `quorate upgrade status`")
+            yield StatusLine("upgrade", "not finished: see `quorate upgrade status`")
 
     def on_finished(self) -> None:
         """Records that the log contains the version marker. Raises OSError if that cannot be stored."""
@@ -54,7 +54,7 @@ class Upgrade:
         replica = self._node.replica(DEFAULT_GROUP)
         machine = replica.applier.machine
         assert isinstance(machine, GroupMachine), machine
-        await replica.barrier(timeout=FINISH_S)
+        await replica.barrier(timeout=FINISH_TIMEOUT_S)
         if self._directory.is_upgraded:
             return
         if not replica.is_leader:
@@ -63,15 +63,17 @@ class Upgrade:
         if not self._directory.cluster_id:
             # No member knows the id, because all initial members were replaced under a release that had no cluster ids.
             self._network.identity.adopt_cluster_id(cluster_id_of(replica.core.configuration))
-            self._network.say_hello_again()
-        replica.propose_own(machine.mark(COMMANDS_VERSION))
+            self._network.repeat_handshakes()
+        replica.propose_internal(machine.mark(COMMANDS_VERSION))
         try:
-            async with asyncio.timeout(FINISH_S):
+            async with asyncio.timeout(FINISH_TIMEOUT_S):
                 async for _ in replica.changes():
                     if machine.version == COMMANDS_VERSION:
                         return
         except TimeoutError:
-            raise Uncertain(f"timed out after {FINISH_S:g} s, but the upgrade may still finish; see `quorate upgrade status`") from None
+            raise Uncertain(
+                f"timed out after {FINISH_TIMEOUT_S:g} s, but the upgrade may still finish; see `quorate upgrade status`"
+            ) from None
 
     def _check_members(self, replica: Replica) -> None:
         """Checks that all members run this release. Learners are included, because every recipient of the log must be able to read it."""

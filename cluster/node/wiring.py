@@ -17,20 +17,20 @@ from quorate.cluster.node.addresses import AddressRecorder, announces_addresses
 from quorate.cluster.node.capacity.disk_reserve import DiskReserve
 from quorate.cluster.node.capacity.quota import Quota, own_limit, with_bounded_log
 from quorate.cluster.node.environment import Environment
-from quorate.cluster.node.hosting import Hosting
+from quorate.cluster.node.hosting import GroupHost
 from quorate.cluster.node.monitoring.activity import ActivityRecorder, Readings
 from quorate.cluster.node.monitoring.metrics import RecentSyncs
 from quorate.cluster.node.monitoring.readiness import Readiness
 from quorate.cluster.node.ports import CONNECTIONS_MAX, Ports
 from quorate.cluster.node.rpc.backup import BackupService
-from quorate.cluster.node.rpc.client import ClientService, ServingNode, answering
+from quorate.cluster.node.rpc.client import ClientService, ServingNode, respond_with
 from quorate.cluster.node.security import NodeSecurity
-from quorate.cluster.node.services import Fact, Service, groups_of_services, installed
+from quorate.cluster.node.services import Service, StatusLine, groups_of_services, installed_services
 from quorate.cluster.node.upgrade import Upgrade
-from quorate.cluster.peers.forming import Forming
+from quorate.cluster.peers.bootstrap import Bootstrapper
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.peers import PeerNetwork
-from quorate.cluster.replica.group_machine import UNFINISHED
+from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OLDER_OWN_GROUPS
@@ -51,7 +51,7 @@ class OpenParts:
     directory: DataDirectory
     journal: Journal
     recent_syncs: RecentSyncs
-    hosting: Hosting
+    hosting: GroupHost
     network: PeerNetwork
     addresses: AddressRecorder
     upgrade: Upgrade
@@ -61,9 +61,9 @@ class WiredNode(ServingNode):
     """The components and state of a node. `Node` adds the life cycle and the reports."""
 
     def __init__(self, config: NodeConfig, environment: Environment) -> None:
-        self.own_groups = groups_of_services()
+        self.service_groups = groups_of_services()
         if config.engine not in UNSAFE:
-            own = {group: GroupConfig(machine=service) for group, service in self.own_groups.items()}
+            own = {group: GroupConfig(machine=service) for group, service in self.service_groups.items()}
             config = config.model_copy(update={"groups": {**config.groups, **own}})
         self.environment = environment
         limit = own_limit(config, environment.memory_limits())
@@ -76,7 +76,7 @@ class WiredNode(ServingNode):
         self.stopping = asyncio.Event()
         self._outbox = Outbox()
         self.security = NodeSecurity(self, config, CONNECTIONS_MAX)
-        self.services = [kind(self, getattr(config.services, name, None) or kind.Settings()) for name, kind in installed().items()]
+        self.services = [kind(self, getattr(config.services, name, None) or kind.Settings()) for name, kind in installed_services().items()]
         self._started: set[asyncio.Task[None]] = set()
         """The background tasks that services have started and that are still running."""
         self.ports = Ports(self, config, environment, self.security, self.services, self._outbox)
@@ -85,7 +85,7 @@ class WiredNode(ServingNode):
         self.readiness = Readiness(environment.clock, config.timing)
         self._tasks = asyncio.TaskGroup()
         self._detail = "starting"
-        self._forming: Forming | None = None
+        self._bootstrapper: Bootstrapper | None = None
         self._opened: OpenParts | None = None
 
     @property
@@ -98,10 +98,10 @@ class WiredNode(ServingNode):
     ) -> None:
         """Creates the parts that need the data directory. Nothing listens or runs yet."""
         config, environment = self.config, self.environment
-        journal.on_answered = self._outbox.flush
+        journal.on_synced = self._outbox.flush
         scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
         start = self._tasks.create_task  # Unlike with `self.start`, an error in such a task ends the node.
-        hosting = Hosting(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
+        hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
         hosting.on_hosted = on_hosted
         identity = PeerIdentity(
             config.cluster,
@@ -111,7 +111,7 @@ class WiredNode(ServingNode):
             config.peer_address,
             hosting.configuration,
             engine=config.engine,
-            groups=hosting.further_configurations,
+            groups=hosting.additional_configurations,
         )
         identity.tls = self.security.tls
         identity.quota_bytes = self.quota.own.size_bytes
@@ -138,7 +138,7 @@ class WiredNode(ServingNode):
 
     def method_table(self, faults: Mapping[str, Method]) -> Mapping[str, Method]:
         """Collects the methods of the node's parts and services. Raises BadRequest for a duplicate name or a method without `needs`."""
-        backups = BackupService(self, lambda group: self.config.of_group(group).machine, self.opened.directory.record_backup)
+        backups = BackupService(self, lambda group: self.config.for_group(group).machine, self.opened.directory.record_backup)
         methods = ClientService(self).methods() | backups.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
         methods |= faults
@@ -188,7 +188,7 @@ class WiredNode(ServingNode):
         return self.security.credentials
 
     def service_of(self, group: str) -> Service:
-        machine = self.config.of_group(group).machine
+        machine = self.config.for_group(group).machine
         return next((service for service in self.services if service.name == machine), None) or super().service_of(group)
 
     @property
@@ -200,24 +200,24 @@ class WiredNode(ServingNode):
         if replica is not None:
             return replica
         if not self.groups:
-            raise Unavailable(f"{self.config.node} is not serving yet: {self.waits_for}")
-        if group in self.own_groups:
+            raise Unavailable(f"{self.config.node} is not serving yet: {self.waiting_reason}")
+        if group in self.service_groups:
             if self.config.engine in UNSAFE:
                 raise BadRequest(f"service group {group!r} requires another engine: {UNSAFE[self.config.engine]}")
             if self._awaits_upgrade(group):
-                raise Unavailable(self.why_absent(group))
+                raise Unavailable(self.absence_reason(group))
             raise Unavailable(f"{self.config.node} does not host group {group!r} yet; the leader of the default group must create it first")
         raise BadRequest(f"no group {group!r} on this node; available groups: {', '.join(self.groups)}")
 
     def _awaits_upgrade(self, group: str) -> bool:
-        return group in self.own_groups and group not in OLDER_OWN_GROUPS and not self.opened.directory.is_upgraded
+        return group in self.service_groups and group not in OLDER_OWN_GROUPS and not self.opened.directory.is_upgraded
 
-    def why_absent(self, group: str) -> str:
+    def absence_reason(self, group: str) -> str:
         if not self.groups:
-            return self.waits_for
-        return f"group {group!r} is new, and {UNFINISHED}" if self._awaits_upgrade(group) else f"no group {group!r} on this node"
+            return self.waiting_reason
+        return f"group {group!r} is new, and {UNFINISHED_UPGRADE}" if self._awaits_upgrade(group) else f"no group {group!r} on this node"
 
-    def facts(self) -> Iterator[Fact]:
+    def facts(self) -> Iterator[StatusLine]:
         for service in self.services:
             yield from service.facts()
         yield from self.security.facts()
@@ -239,12 +239,12 @@ class WiredNode(ServingNode):
             )
 
     def answer(self, connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
-        self._tasks.create_task(answering(connection, id, work))
+        self._tasks.create_task(respond_with(connection, id, work))
 
     @property
-    def waits_for(self) -> str:
+    def waiting_reason(self) -> str:
         """The reason why this node is not a serving member of a cluster."""
-        return self._forming.detail if self._forming is not None else self._detail
+        return self._bootstrapper.detail if self._bootstrapper is not None else self._detail
 
 
 def describe_cluster(identity: PeerIdentity, directory: DataDirectory) -> None:

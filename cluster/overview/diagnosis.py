@@ -8,7 +8,7 @@ from quorate.cluster.replicated_log import OWN_GROUP
 GROUPS_SHOWN = 8
 """The maximum number of groups listed for each leader. `--json` lists all of them."""
 LOG_SHIPPING = "logship"
-BY_HAND = "This engine has no elections: restart the primary, or see `quorate member promote-by-hand --help`."
+MANUAL_PROMOTION_ADVICE = "This engine has no elections: restart the primary, or see `quorate member promote-by-hand --help`."
 
 
 def spare(view: View) -> int | None:
@@ -16,38 +16,38 @@ def spare(view: View) -> int | None:
     if view.leader is None:
         return None
     voters = [member.name for member in view.members.values() if member.voter]
-    if _ships_its_log(view.leader):
+    if _uses_log_shipping(view.leader):
         return len(voters) - 1
-    counting = _counting(view)
+    counting = _quorum_nodes(view)
     return sum(name in counting for name in voters) - (len(voters) // 2 + 1)
 
 
-def _counting(view: View) -> set[str]:
+def _quorum_nodes(view: View) -> set[str]:
     """Returns the nodes that count towards a quorum: those that respond, have caught up, and use the disk that the cluster expects."""
     left_out = {*(node.name for node in view.nodes if view.lost_disk(node) or node.role == "failed"), *view.behind}
     return {node.name for node in view.nodes if node.reported is not None and node.name not in left_out}
 
 
-def sentence(view: View) -> str:
+def describe_state(view: View) -> str:
     """Returns a description of the cluster's state, with advice on what to do."""
     leader = view.leader
     total = len(view.nodes)
     if leader is None or leader.group is None:
         answer = f"{'node' if total == 1 else 'nodes'} {'is' if view.answering == 1 or total == 1 else 'are'} responding"
-        by_hand = f"{BY_HAND} " if any(_ships_its_log(node) for node in view.nodes) else ""
+        by_hand = f"{MANUAL_PROMOTION_ADVICE} " if any(_uses_log_shipping(node) for node in view.nodes) else ""
         return f"No leader: {view.answering} of {total} {answer}. {by_hand}{_remedy(view)}"
     members = view.members
     voters = [member.name for member in members.values() if member.voter]
     lost = [node.name for node in view.nodes if view.lost_disk(node)]
     stopped = [node.name for node in view.nodes if node.role == "failed"]
     behind = view.behind
-    counting = _counting(view)
+    counting = _quorum_nodes(view)
     alive = sum(name in counting for name in voters)
     left = alive - (len(voters) // 2 + 1)
     text = f"{leader.name} is the leader; {alive} of {len(voters)} voters are up"
     if learners := [member.name for member in members.values() if not member.voter]:
         text += f", learners: {', '.join(learners)}"
-    if _ships_its_log(leader):
+    if _uses_log_shipping(leader):
         text += f"; it commits without a quorum, and acknowledged writes may be lost if it fails ({LOG_SHIPPING})."
     else:
         text += f"; {left} more can fail." if left >= 0 else "; too few to commit anything."
@@ -60,11 +60,11 @@ def sentence(view: View) -> str:
     for name, lag in behind.items():
         text += f" {name} is responding, but is {lag:,} entries behind, and does not count until it has caught up."
     if outside := [node.name for node in view.nodes if members and node.name not in members and node.reported]:
-        text += f" Not a member: {', '.join(outside)} (`quorate member add {outside[0]}{_where(view, outside[0])}`)."
+        text += f" Not a member: {', '.join(outside)} (`quorate member add {outside[0]}{_client_option(view, outside[0])}`)."
     return f"{text} {_remedy(view)}" if any(node.reported is None for node in view.nodes) else text
 
 
-def _ships_its_log(node: NodeView) -> bool:
+def _uses_log_shipping(node: NodeView) -> bool:
     return node.reported is not None and node.reported.engine == LOG_SHIPPING
 
 
@@ -85,24 +85,24 @@ def other_groups(view: View) -> str:
     led: dict[str, list[str]] = {}
     for name, (_, leader) in sorted(leaders.items()):
         led.setdefault(leader, []).append(name)
-    parts = [f"{leader} leads {_some(names)}" for leader, names in sorted(led.items()) if leader]
+    parts = [f"{leader} leads {_abbreviate(names)}" for leader, names in sorted(led.items()) if leader]
     if "" in led:
-        parts.append(f"no leader for {_some(led[''])}")
+        parts.append(f"no leader for {_abbreviate(led[''])}")
     lacking = [node for node in view.nodes if node.reported and node.reported.unknown_groups]
     lacks = "".join(
-        f" {node.name} does not host {_some(node.reported.unknown_groups)}: add them to its configuration and restart it."
+        f" {node.name} does not host {_abbreviate(node.reported.unknown_groups)}: add them to its configuration and restart it."
         for node in lacking
         if node.reported
     )
     return f"{len(leaders)} groups: {'; '.join(parts)}.{lacks}"
 
 
-def _some(names: Sequence[str]) -> str:
+def _abbreviate(names: Sequence[str]) -> str:
     """Joins the first few names, and summarizes the rest as a count."""
     return ", ".join(names) if len(names) <= GROUPS_SHOWN else f"{', '.join(names[:GROUPS_SHOWN])} and {len(names) - GROUPS_SHOWN} more"
 
 
-def _where(view: View, name: str) -> str:
+def _client_option(view: View, name: str) -> str:
     """Returns the option that a command needs to find the node: none for a local cluster, and its address otherwise."""
     return "" if view.is_local else next(f" --client {node.client}" for node in view.nodes if node.name == name)
 
@@ -140,9 +140,9 @@ def _remedy(view: View) -> str:
         return f"Resume it with `quorate kill {paused[0]} --signal CONT`."
     if view.is_local and view.answering < len(view.nodes):
         return "See `quorate logs` for details."
-    silent = [f"{node.name} {node.client}" if node.name != "?" else node.client for node in view.nodes if node.reported is None]
-    if silent:
-        return f"Start or check {', '.join(silent)}."
+    unreachable = [f"{node.name} {node.client}" if node.name != "?" else node.client for node in view.nodes if node.reported is None]
+    if unreachable:
+        return f"Start or check {', '.join(unreachable)}."
     where = "see `quorate logs`" if view.is_local else "check the nodes' logs"
     waiting = next((node for node in view.nodes if node.reported is not None and node.reported.ready_detail), None)
     reason = f"{waiting.name} reports: {waiting.reported.ready_detail}. " if waiting is not None and waiting.reported is not None else ""

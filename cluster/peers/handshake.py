@@ -105,7 +105,7 @@ class PeerIdentity:
             return highest
         remedy = "only two consecutive releases can run in one cluster, and only until `quorate upgrade finish`"
         if highest == OLDER_PROTOCOL_VERSION:
-            remedy = f"the cluster of {self.node} has finished its upgrade, so install the same release on {peer}. {_if_foreign(peer)}"
+            remedy = f"the cluster of {self.node} has finished its upgrade, so install the same release on {peer}. {_leftover_advice(peer)}"
         raise BadRequest(f"{peer} speaks peer protocol {_versions(theirs)}, {self.node} speaks {_versions(ours)}: {remedy}")
 
     def check_hello(self, hello: Hello) -> None:
@@ -116,7 +116,7 @@ class PeerIdentity:
         is_anonymous_member = hello.claim and not hello.cluster_id
         if is_anonymous_member and self.is_upgraded and not self._is_member(hello.source, hello.storage):
             # All members know the id by the end of an upgrade, so this peer joined some other cluster under the older release.
-            raise BadRequest(f"{hello.source} is a member of a cluster whose id it does not know. {_if_foreign(hello.source)}")
+            raise BadRequest(f"{hello.source} is a member of a cluster whose id it does not know. {_leftover_advice(hello.source)}")
 
     def check_welcome(self, peer: NodeId, welcome: Welcome) -> None:
         """Checks a peer's welcome before anything is sent to that peer."""
@@ -132,7 +132,7 @@ class PeerIdentity:
             raise BadRequest(
                 f"{peer} and {self.node} belong to different clusters named {self.cluster!r}, with the ids {cluster_id} and "
                 f"{self.cluster_id}: one was restored from a backup, or they were bootstrapped with different members. "
-                f"{_if_foreign(peer)}"
+                f"{_leftover_advice(peer)}"
             )
         if self._is_member(peer, storage):
             with suppress(OSError):  # The next hello carries the id again.
@@ -196,5 +196,5 @@ def _versions(spoken: range) -> str:
     return " to ".join(map(str, sorted({spoken.start, spoken.stop - 1})))
 
 
-def _if_foreign(peer: NodeId) -> str:
+def _leftover_advice(peer: NodeId) -> str:
     return f"If {peer} is left over from a previous cluster, start it with an empty data directory and run `quorate member replace {peer}`"

@@ -65,7 +65,7 @@ class Hello:
         return range(self.oldest_protocol or self.protocol, self.protocol + 1)
 
     @property
-    def is_sound(self) -> bool:
+    def has_valid_claims(self) -> bool:
         """True if every claim is either empty or a (term, index) pair."""
         claims = (self.claim, *self.group_claims.values())
         return all(type(claim) is list and [type(part) for part in claim] in ([], [int, int]) for claim in claims)
@@ -113,6 +113,6 @@ def _is_required(field: dataclasses.Field[object]) -> bool:
     return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
 
 
-def demands_older(refusal: QuorateError) -> bool:
+def requires_older_protocol(refusal: QuorateError) -> bool:
     """Returns whether this error is a version 5 node's response to a newer hello. Only the message text identifies it."""
     return re.match(rf"the caller speaks peer protocol \d+, \S+ speaks {OLDER_PROTOCOL_VERSION}:", refusal.message) is not None

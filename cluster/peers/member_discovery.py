@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorate.cluster.config.address_checks import addresses_of, destination_problems
 from quorate.cluster.config.setting_values import load_values, read_toml
 from quorate.cluster.config.settings import DiscoverConfig, MemberConfig, Members, Section, checked_dialable
-from quorate.cluster.peers.dialling import say_hello
+from quorate.cluster.peers.dialing import say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import ANY_NODE, Welcome
 from quorate.cluster.peers.peers import PeerNetwork
@@ -24,11 +24,11 @@ from quorate.protocols.core import NUMBER_MAX, NodeId
 if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
 
-AGAIN_S = 2.0
+REDISCOVERY_INTERVAL_S = 2.0
 """The interval between searches by a member that cannot reach all other members."""
 
 
-class Found(NamedTuple):
+class DiscoveryResult(NamedTuple):
     """The members that have been found so far."""
 
     members: dict[NodeId, MemberConfig]
@@ -48,45 +48,45 @@ class MemberDiscovery:
         self._identity = identity
         self._resolve = resolve
 
-    async def find(self) -> Found:
+    async def find(self) -> DiscoveryResult:
         config = self._config
         members, problem = await (self._from_dns(str(config.dns)) if config.file is None else asyncio.to_thread(_from_file, config.file))
         if not problem and config.expect not in (None, len(members)):
             problem = f"lists {', '.join(members) or 'no members'}, but discover.expect is {config.expect}"
         if not problem and self._identity.node not in members:
             problem = f"lists {', '.join(members) or 'no members'}, but not {self._identity.node}"
-        return Found(members, problem and f"{config.file or config.dns} ({problem})")
+        return DiscoveryResult(members, problem and f"{config.file or config.dns} ({problem})")
 
-    async def keep_finding(self, network: PeerNetwork) -> None:
+    async def keep_discovering(self, network: PeerNetwork) -> None:
         """Repeats the search while any link is down. If all members moved at once, this is the only way to find them."""
         while True:
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(REDISCOVERY_INTERVAL_S)
             if not all(link.is_up for link in network.links.values()):
                 network.set_listed({name: member.peer for name, member in (await self.find()).members.items()})
 
-    async def _from_dns(self, service: str) -> Found:
+    async def _from_dns(self, service: str) -> DiscoveryResult:
         from dns.exception import DNSException  # Imported lazily, so that a node without `discover` starts faster.
 
         try:
             resolver = self._resolver()
             records = await resolver.resolve(service, "SRV", search=True)
         except (DNSException, OSError) as error:
-            return Found({}, str(error))
+            return DiscoveryResult({}, str(error))
         targets = sorted({(record.target.to_text(omit_final_dot=True), record.port) for record in records})
         if len(targets) > NUMBER_MAX:
-            return Found({}, f"has {len(targets)} records, which exceeds the maximum cluster size")
+            return DiscoveryResult({}, f"has {len(targets)} records, which exceeds the maximum cluster size")
         nodes: dict[NodeId, Welcome] = {}
         problems: list[str] = []
-        for target, answer in zip(targets, await asyncio.gather(*(self._ask(resolver, *target) for target in targets))):
-            if isinstance(answer, str):
-                problems.append(f"{join_address(*target)}: {answer}")
-            elif nodes.setdefault(answer.node, answer).storage != answer.storage:
-                problems.append(f"two nodes are named {answer.node}")
+        for target, response in zip(targets, await asyncio.gather(*(self._query(resolver, *target) for target in targets))):
+            if isinstance(response, str):
+                problems.append(f"{join_address(*target)}: {response}")
+            elif nodes.setdefault(response.node, response).storage != response.storage:
+                problems.append(f"two nodes are named {response.node}")
         members = {
             name: MemberConfig(number=number, peer=nodes[name].address, client=nodes[name].client_address)
             for number, name in enumerate(sorted(nodes), 1)
         }
-        return Found(members, "; ".join(problems))
+        return DiscoveryResult(members, "; ".join(problems))
 
     def _resolver(self) -> "Resolver":
         from dns.asyncresolver import Resolver
@@ -98,7 +98,7 @@ class MemberDiscovery:
             resolver.nameservers = [host]
         return resolver
 
-    async def _ask(self, resolver: "Resolver", host: str, port: int) -> Welcome | str:
+    async def _query(self, resolver: "Resolver", host: str, port: int) -> Welcome | str:
         """Returns the welcome of the node at this address, or the reason why it could not be obtained."""
         from dns.exception import DNSException
 
@@ -125,10 +125,10 @@ def member_file_problems(config: DiscoverConfig) -> list[str]:
     return [f"discover.file: {config.file}: {problem}" for problem in problems]
 
 
-def _from_file(path: Path) -> Found:
+def _from_file(path: Path) -> DiscoveryResult:
     try:
-        return Found(load_values(MembersFile, read_toml(path)).members)
+        return DiscoveryResult(load_values(MembersFile, read_toml(path)).members)
     except OSError as error:
-        return Found({}, error.strerror or str(error))
+        return DiscoveryResult({}, error.strerror or str(error))
     except ValueError as error:
-        return Found({}, str(error))
+        return DiscoveryResult({}, str(error))

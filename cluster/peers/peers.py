@@ -14,7 +14,7 @@ from dataclasses import replace
 from random import Random
 
 from quorate.backoff import Backoff
-from quorate.cluster.peers.dialling import HELLO_S_MAX, PEER_SILENT_S, PeerOutbound, say_hello
+from quorate.cluster.peers.dialing import HELLO_S_MAX, PEER_TIMEOUT_S, PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message, unpack_heartbeats
 from quorate.cluster.peers.hello import ANY_NODE, Hello, from_row, to_row
@@ -31,9 +31,9 @@ LINK_QUEUE_MAX = 32 << 20
 """The number of unsent bytes on a link above which messages are dropped. It equals two full replication windows."""
 REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
 """The backoff between connection attempts. A peer that connects to this node is dialed back immediately."""
-REFUSED_PAUSE_S = 2.0
+REFUSED_BACKOFF_S = 2.0
 """The delay after a refusal, which usually persists until an operator intervenes."""
-UNFINISHED_S_MAX = 4.0
+FRAME_TIMEOUT_S = 4.0
 """The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
 LOW_DISK_PROTOCOL = 6
 """The protocol version that introduced the "low_disk" notification."""
@@ -54,15 +54,15 @@ class PeerInbound(Stream):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        end_if_silent(transport, PEER_SILENT_S)
-        self.end_if_unfinished(UNFINISHED_S_MAX)
+        end_if_silent(transport, PEER_TIMEOUT_S)
+        self.end_if_unfinished(FRAME_TIMEOUT_S)
         self._network.inbound[self] = None
         if refusal := self._network.refusal(descriptor(transport)):
             self.close(refusal)
             return
-        self._hello_timer = asyncio.get_running_loop().call_later(HELLO_S_MAX, self._end_without_hello)
+        self._hello_timer = asyncio.get_running_loop().call_later(HELLO_S_MAX, self._on_hello_timeout)
 
-    def _end_without_hello(self) -> None:
+    def _on_hello_timeout(self) -> None:
         if self.hello is None:
             self.close(f"no hello received within {HELLO_S_MAX:g} s")
 
@@ -94,7 +94,7 @@ class PeerInbound(Stream):
 
     def _receive(self, source: NodeId, group: str, message: Message) -> None:
         if group in self.unrecognized_in:
-            self._network.strange_count += 1
+            self._network.unrecognized_count += 1
         else:
             self._network.on_message(group, source, message)
 
@@ -102,7 +102,7 @@ class PeerInbound(Stream):
         match frame:
             case [0, int(request_id), "hello", [int(version), *_] as row]:
                 try:
-                    self._let_in(request_id, self._read_hello(version, list(row)))
+                    self._admit(request_id, self._read_hello(version, list(row)))
                 except BadRequest as refusal:
                     self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
                     self.close(refusal.message)
@@ -115,13 +115,13 @@ class PeerInbound(Stream):
         except ProtocolError:
             self._network.identity.common_protocol("the caller", range(version, version + 1))  # A version mismatch is the likelier cause.
             raise
-        if not hello.is_sound:
+        if not hello.has_valid_claims:
             raise ProtocolError(
                 f"the claims in a hello must be (term, index) pairs, got {hello.claim!r:.50} and {hello.group_claims!r:.100}"
             )
         return hello
 
-    def _let_in(self, request_id: int, hello: Hello) -> None:
+    def _admit(self, request_id: int, hello: Hello) -> None:
         identity = self._network.identity
         try:
             if identity.tls is not None:
@@ -176,24 +176,24 @@ class PeerLink:
     def dial_now(self) -> None:
         self._dial_now.set()
 
-    def drop(self, because: str) -> None:
+    def drop(self, reason: str) -> None:
         """Closes the connection, so that a new one is opened and verified."""
         if self._stream is not None:
-            self._stream.abort(because)
+            self._stream.abort(reason)
 
     async def _keep_connected(self) -> None:
-        pause = REDIAL_BACKOFF_S.first
+        backoff = REDIAL_BACKOFF_S.first
         while True:
-            pause = await self._try_addresses(pause)
+            backoff = await self._try_addresses(backoff)
             self.address = self.addresses[0]
             self._dial_now.clear()
             try:
-                async with asyncio.timeout(REDIAL_BACKOFF_S.jittered(pause, self._network.rng)):
+                async with asyncio.timeout(REDIAL_BACKOFF_S.jittered(backoff, self._network.rng)):
                     await self._dial_now.wait()
             except TimeoutError:
                 pass
 
-    async def _try_addresses(self, pause: float) -> float:
+    async def _try_addresses(self, backoff: float) -> float:
         """Tries each address until one connects, and waits for that connection to close. Returns the backoff that follows `pause`."""
         refusals: list[str] = []
         for address in self.addresses:
@@ -207,11 +207,11 @@ class PeerLink:
                 # ValueError means that the address is invalid. If it were not caught, it would end this task and the link permanently.
                 refusals.append(str(error))
         if not refusals:
-            return REDIAL_BACKOFF_S.after(pause)
+            return REDIAL_BACKOFF_S.after(backoff)
         if self.refusal != (refusal := "; ".join(dict.fromkeys(refusals))):
             self.refusal = refusal
             self._network.on_refused(self.peer, refusal)
-        return REFUSED_PAUSE_S
+        return REFUSED_BACKOFF_S
 
     async def _connect_once(self) -> None:
         stream, welcome = await say_hello(self._network.identity, self.peer, self.address, self._network.outbox, self._network.resolve)
@@ -220,7 +220,7 @@ class PeerLink:
             self.refusal = ""
             self._stream, self.protocol = stream, welcome.protocol
             self._network.on_link(self.peer, True)
-            self._network.on_told(welcome.connected)
+            self._network.on_reported_addresses(welcome.connected)
             await stream.ended
         finally:
             was_up, self._stream = self._stream is not None, None
@@ -269,12 +269,12 @@ class PeerNetwork:
         self._listed: Mapping[NodeId, str] = {}
         self._last_hellos: dict[NodeId, Hello] = {}
         """The last hello from each peer that has a link."""
-        self._told: dict[NodeId, str] = {}
+        self._reported: dict[NodeId, str] = {}
         """The latest address of each peer as reported by other nodes."""
-        self.on_heard: Callable[[], None] = lambda: None
+        self.on_peer_hello: Callable[[], None] = lambda: None
         """Called after each hello."""
         self.corrupt_count = 0
-        self.strange_count = 0
+        self.unrecognized_count = 0
         """The number of messages that were dropped because their group does not recognize the sender's disk."""
         self.sent_count = 0
         self.frame_count = 0
@@ -335,28 +335,28 @@ class PeerNetwork:
         """Returns the addresses of the connected peers. Peers behind a proxy announce none, because their own addresses would bypass it."""
         return {name: hello.address for name, hello in self.hellos().items() if hello.client_address}
 
-    def on_told(self, addresses: Mapping[NodeId, object]) -> None:
+    def on_reported_addresses(self, addresses: Mapping[NodeId, object]) -> None:
         for peer, address in addresses.items():
             if peer in self.links and isinstance(address, str):
-                self._told[peer] = address
+                self._reported[peer] = address
                 self._update_link(peer)
 
     def _addresses_of(self, peer: NodeId) -> list[str]:
         if peer in self._routes:
             return [self._routes[peer]]  # Use only the route, because a proxy that refuses connections must not be bypassed.
-        addresses = [known[peer] for known in (self._wanted, self._listed, self._told) if peer in known]
+        addresses = [known[peer] for known in (self._wanted, self._listed, self._reported) if peer in known]
         if (hello := self._last_hellos.get(peer)) is not None:
             is_first = hello.client_address or peer not in self._wanted
             addresses.insert(0 if is_first else len(addresses), hello.address)
         return list(dict.fromkeys(addresses))
 
-    def _update_link(self, peer: NodeId, *, is_heard: bool = False) -> None:
+    def _update_link(self, peer: NodeId, *, has_connected: bool = False) -> None:
         """Creates or updates the link to a peer. A link restarts if its preferred address changes, because it could hang on the old one."""
         addresses, link = self._addresses_of(peer), self.links.get(peer)
         if link is not None:
-            has_news = addresses[0] != link.addresses[0] or (is_heard and not link.is_up)
+            has_changed = addresses[0] != link.addresses[0] or (has_connected and not link.is_up)
             link.addresses = addresses
-            if link.address == addresses[0] or not has_news:
+            if link.address == addresses[0] or not has_changed:
                 return
             link.task.cancel()
         self.links[peer] = PeerLink(self, peer, addresses)
@@ -364,16 +364,16 @@ class PeerNetwork:
     def _forget(self, peer: NodeId) -> None:
         self.links.pop(peer).task.cancel()
         self._last_hellos.pop(peer, None)
-        self._told.pop(peer, None)
+        self._reported.pop(peer, None)
 
-    def groups_known(self) -> None:
+    def on_groups_loaded(self) -> None:
         """Updates which peers each group accepts after the additional groups are loaded, and repeats the handshake on existing links."""
         for connection in self.inbound:
             if connection.hello is not None:
                 connection.unrecognized_in = self.identity.unrecognized_in(connection.hello)
-        self.say_hello_again()
+        self.repeat_handshakes()
 
-    def say_hello_again(self) -> None:
+    def repeat_handshakes(self) -> None:
         for link in self.links.values():
             link.drop("the hello on this link is out of date")
 
@@ -417,7 +417,7 @@ class PeerNetwork:
             self._last_message, self._last_group = message, group
         link.send(self._last_frame)
 
-    def tell_low_disk(self) -> None:
+    def notify_low_disk(self) -> None:
         """Notifies the peers that this node is low on disk (disk_reserve.py). Older peers are skipped, because they would close the
         connection.
         """
@@ -431,9 +431,9 @@ class PeerNetwork:
         """
         if hello.source in self.links or len(self.links) < len(self._wanted) + NONMEMBERS_MAX:
             self._last_hellos[hello.source] = hello
-            self._update_link(hello.source, is_heard=True)
+            self._update_link(hello.source, has_connected=True)
             self.links[hello.source].dial_now()
-            self.on_heard()
+            self.on_peer_hello()
 
     def on_inbound_closed(self, connection: PeerInbound) -> None:
         self.inbound.pop(connection, None)

@@ -127,7 +127,7 @@ class Applier:
                 return
             self._on_applied()
         if self._reads:
-            self._answer_reads()
+            self._serve_reads()
         if self._queue:
             self._wake()
 
@@ -144,13 +144,13 @@ class Applier:
                         responder, request_id, _ = waiter
                         responder.reply(request_id, result)
                 else:
-                    self._apply_own(entry)
+                    self._apply_internal(entry)
                 self.index = entry.index
                 self.term = entry.term
             if self._work_s() > until:
                 return
 
-    def _apply_own(self, entry: Entry) -> None:
+    def _apply_internal(self, entry: Entry) -> None:
         """Applies an entry that is not a command, meaning a configuration or an empty entry."""
         if entry.kind == Kind.CONFIGURATION:
             self.configuration = Configuration.decode(entry.data, entry.index)
@@ -158,7 +158,7 @@ class Applier:
             responder, request_id, _ = waiter
             responder.reply(request_id, None)
 
-    def _answer_reads(self) -> None:
+    def _serve_reads(self) -> None:
         later: deque[tuple[int, list[Read]]] = deque()
         for index, reads in self._reads:
             if index > self.index:
@@ -188,14 +188,14 @@ class Applier:
         """Returns whether the snapshot is ahead of everything that has been committed on this node."""
         return snapshot.index > max(self.index, self._queued_index)
 
-    def start_again(self, snapshot: Snapshot) -> None:
+    def roll_back(self, snapshot: Snapshot) -> None:
         """Like `expect`, for a snapshot that may be older than the applied state. Pending reads fail, because their indexes refer to
         another history.
         """
         self.expect(snapshot)
         self.index, self.term = snapshot.index, snapshot.term
-        given_up, self._reads = self._reads, deque()
-        for _, reads in given_up:
+        abandoned, self._reads = self._reads, deque()
+        for _, reads in abandoned:
             self.waiting_reads -= len(reads)
             for read in reads:
                 read.responder.fail(read.request_id, Unavailable("this node has discarded its log history; retry the read"))
@@ -255,19 +255,19 @@ class Applier:
         finally:
             self._release()
 
-    def give_up(self, token: Token, error: QuorateError) -> None:
+    def fail_proposal(self, token: Token, error: QuorateError) -> None:
         waiter = self.waiting.pop(token, None)
         if waiter is not None:
             responder, request_id, _ = waiter
             responder.fail(request_id, error)
 
-    def give_up_until(self, token: Token, why: str) -> None:
+    def fail_proposals_until(self, token: Token, reason: str) -> None:
         """Fails the proposals up to this origin as Uncertain, because they have waited too long but may still commit."""
         while self.waiting:
             oldest = next(iter(self.waiting))
             if oldest > token:
                 return
-            self.give_up(oldest, Uncertain(why))
+            self.fail_proposal(oldest, Uncertain(reason))
 
     def fail_all(self, error: QuorateError) -> None:
         """Fails all pending proposals and reads, because the replica is stopping."""
@@ -281,4 +281,4 @@ class Applier:
 
     def _fail_waiting(self, error: QuorateError) -> None:
         while self.waiting:
-            self.give_up(next(iter(self.waiting)), error)
+            self.fail_proposal(next(iter(self.waiting)), error)

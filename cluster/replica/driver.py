@@ -37,7 +37,7 @@ class EffectHandler(Protocol):
         """Proposes the commands that are due and fails overdue requests. It is called ten times per second."""
 
 
-class _Held(NamedTuple):
+class _HeldSends(NamedTuple):
     """The messages of batch `serial`, which are sent once the write `after` is durable."""
 
     after: int
@@ -61,7 +61,7 @@ class Driver:
         self.due = 0
         self._is_idle = False
         self.is_woken = False
-        self._held: deque[_Held] = deque()
+        self._held: deque[_HeldSends] = deque()
         self._written = 0
         """The serial of the last batch that was passed to the log."""
         self._durable = 0
@@ -153,7 +153,7 @@ class Driver:
         self._handler.start_reads()
         effects = self.core.take()
         if effects is not None:
-            self._carry_out(effects)
+            self._execute(effects)
         is_awaited = effects is not None and bool(effects.committed and effects.sends_after_sync and effects.writes)
         self._applies_later = is_awaited and not self._applies_later
         due = self._idling.due_ticks if self._idling is not None and not self._applies_later else 1
@@ -173,16 +173,16 @@ class Driver:
         self._timer_count = scheduler.timer_count
         self._is_idle = False
 
-    def _carry_out(self, effects: Effects) -> None:
+    def _execute(self, effects: Effects) -> None:
         send = self._transport.send
         for item in effects.sends:
             send(item.to, item.message)
         if effects.writes:
             self._written = effects.serial
-            self._held.append(_Held(effects.serial, effects.serial, effects.sends_after_sync))
+            self._held.append(_HeldSends(effects.serial, effects.serial, effects.sends_after_sync))
             self._storage.write(effects, self._on_synced)
         else:
-            self._held.append(_Held(self._written, effects.serial, effects.sends_after_sync))
+            self._held.append(_HeldSends(self._written, effects.serial, effects.sends_after_sync))
         self._handler.handle_effects(effects)
         if self._durable >= self._written:
             self._release()

@@ -22,7 +22,7 @@ from quorate.protocols.core import Configuration, RenumberedMachine, StateMachin
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, ChunkReader, Sessions, Status
 
 VERSION = 6
-FOUND = 7
+CREATE_GROUP = 7
 """The envelope kinds that follow those in sessions.py. Only a leader proposes them."""
 
 RETRY_MS = 5_000
@@ -34,12 +34,12 @@ MARKED = 0xFFFFFFFF
 HEAD_BYTES = 32
 """The number of bytes of a command that the proposal check reads. It covers the operation code without copying a large value."""
 
-UPGRADE = "install the newer release on this node"
-UNFINISHED = "the upgrade of this cluster is not finished: once all members run this release, run `quorate upgrade finish`"
+UPGRADE_ADVICE = "install the newer release on this node"
+UNFINISHED_UPGRADE = "the upgrade of this cluster is not finished: once all members run this release, run `quorate upgrade finish`"
 
 _DONE = bytes((Status.DONE,))
 _VERSION = Struct("<BII")
-_FOUND = Struct("<BB")
+_CREATE_GROUP = Struct("<BB")
 _MARK = Struct("<I")
 _HEADER = Struct("<III")
 _ROW = Struct("<BI")
@@ -55,9 +55,9 @@ class GroupMachine(Sessions):
     def __init__(
         self,
         inner: StateMachine,
-        own_groups: Collection[str] = (),
+        service_groups: Collection[str] = (),
         members: Callable[[], Configuration] = Configuration,
-        on_founded: Callable[[], None] = lambda: None,
+        on_group_created: Callable[[], None] = lambda: None,
     ) -> None:
         """The last three arguments apply to the default group. They give the groups to create, its current members, and a callback for new
         groups.
@@ -65,7 +65,7 @@ class GroupMachine(Sessions):
         super().__init__(inner)
         self.version = 0
         """The release's command version as of the last applied entry, or 0 before the first marker."""
-        self.founded: Mapping[str, Configuration] = {}
+        self.created_groups: Mapping[str, Configuration] = {}
         """The initial members of each created group."""
         self.is_upgraded: Callable[[], bool] = lambda: True
         """Returns whether the log may contain entries that the older release cannot read."""
@@ -73,9 +73,9 @@ class GroupMachine(Sessions):
         """Called when the log reaches this release's command version."""
         self._versioned = inner if isinstance(inner, VersionedMachine) else None
         self._begin_version(0, 0)
-        self._own_groups = own_groups
+        self._service_groups = service_groups
         self._members = members
-        self._on_founded = on_founded
+        self._on_group_created = on_group_created
         self._proposed: dict[bytes, int] = {}
         """The time at which each envelope was proposed in this term, so that it is not proposed again while it is being replicated."""
         self._term = -1
@@ -89,15 +89,15 @@ class GroupMachine(Sessions):
         if versioned is None or kind > IN_SESSION:
             return
         begins = COMMAND_OFFSET if kind == IN_SESSION else 1
-        brought = versioned.version_of(envelope[begins : begins + HEAD_BYTES])
-        if brought is None or brought > self._machine_version:
-            self._refuse(versioned, brought)
+        required_version = versioned.version_of(envelope[begins : begins + HEAD_BYTES])
+        if required_version is None or required_version > self._machine_version:
+            self._refuse(versioned, required_version)
 
-    def _refuse(self, versioned: VersionedMachine, brought: int | None) -> None:
-        if brought is None or brought > versioned.newest_version:
-            raise BadRequest(f"this node does not support the command; if the client is from a newer release, {UPGRADE}")
+    def _refuse(self, versioned: VersionedMachine, required_version: int | None) -> None:
+        if required_version is None or required_version > versioned.newest_version:
+            raise BadRequest(f"this node does not support the command; if the client is from a newer release, {UPGRADE_ADVICE}")
         if self.version and not self.is_upgraded():
-            raise BadRequest(f"the command is new in this release, and {UNFINISHED}")
+            raise BadRequest(f"the command is new in this release, and {UNFINISHED_UPGRADE}")
         raise Unavailable("the log does not accept the commands of this release yet; retry shortly")
 
     def opening(self, now_ms: int, term: int) -> Iterable[bytes]:
@@ -138,9 +138,9 @@ class GroupMachine(Sessions):
         if self.version < allowed or (is_newest and self._machine_version < self._newest_machine_version):
             yield self.mark(allowed)
             return
-        for group in self._own_groups:
-            if group not in self.founded and (is_newest or group in OLDER_OWN_GROUPS):
-                yield found(group, self._members())
+        for group in self._service_groups:
+            if group not in self.created_groups and (is_newest or group in OLDER_OWN_GROUPS):
+                yield create_group_envelope(group, self._members())
 
     def _govern(self, kind: int, index: int, data: bytes) -> bytes:
         if kind == VERSION and len(data) == _VERSION.size:
@@ -150,20 +150,20 @@ class GroupMachine(Sessions):
             return _DONE
         if not self.version or kind <= EXPIRE:
             return super()._govern(kind, index, data)
-        if kind != FOUND:
-            raise UnknownCommands(f"the log contains an envelope of kind {kind}, which this release does not support; {UPGRADE}")
-        size = _FOUND.unpack_from(data)[1]
-        group, members = data[_FOUND.size :][:size].decode(), data[_FOUND.size + size :]
-        if group not in self.founded:
+        if kind != CREATE_GROUP:
+            raise UnknownCommands(f"the log contains an envelope of kind {kind}, which this release does not support; {UPGRADE_ADVICE}")
+        size = _CREATE_GROUP.unpack_from(data)[1]
+        group, members = data[_CREATE_GROUP.size :][:size].decode(), data[_CREATE_GROUP.size + size :]
+        if group not in self.created_groups:
             # The mapping is copied, because a snapshot may still be reading the old one.
-            self.founded = {**self.founded, group: Configuration.decode(members, 0)}
-            self._on_founded()
+            self.created_groups = {**self.created_groups, group: Configuration.decode(members, 0)}
+            self._on_group_created()
         return _DONE
 
     def _check_version(self, version: int, machine_version: int) -> None:
         if version > COMMANDS_VERSION:
             raise UnknownCommands(
-                f"the log contains commands of version {version}, but this release supports only up to {COMMANDS_VERSION}; {UPGRADE}"
+                f"the log contains commands of version {version}, but this release supports only up to {COMMANDS_VERSION}; {UPGRADE_ADVICE}"
             )
         newest = self._newest_machine_version
         if machine_version > newest:
@@ -187,16 +187,16 @@ class GroupMachine(Sessions):
     def begin_anew(self, index: int) -> None:
         """Resets the state for a new cluster whose log starts after `index`. Service groups are created again with the new members."""
         self.forget_sessions()
-        self.founded = {}
+        self.created_groups = {}
         if isinstance(self.inner, RenumberedMachine):
             self.inner.begin_anew(index)
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
-        header = _MARK.pack(MARKED) + _HEADER.pack(self.version, self._machine_version, len(self.founded))
-        founded, encode = self.founded, super().freeze()
+        header = _MARK.pack(MARKED) + _HEADER.pack(self.version, self._machine_version, len(self.created_groups))
+        created_groups, encode = self.created_groups, super().freeze()
 
         def encode_all() -> Iterator[bytes]:
-            rows = [(group.encode(), members.encode()) for group, members in founded.items()]
+            rows = [(group.encode(), members.encode()) for group, members in created_groups.items()]
             yield header + b"".join(_ROW.pack(len(group), len(members)) + group + members for group, members in rows)
             yield from encode()
 
@@ -206,37 +206,37 @@ class GroupMachine(Sessions):
         reader = ChunkReader(chunks)
         first = reader.take(_MARK.size)
         version = machine_version = 0
-        founded: dict[str, Configuration] = {}
+        created_groups: dict[str, Configuration] = {}
         if _MARK.unpack(first) == (MARKED,):
             first = b""
             version, machine_version, count = _HEADER.unpack(reader.take(_HEADER.size))
             self._check_version(version, machine_version)
-            founded = _read_founded(reader, count)
+            created_groups = _read_created_groups(reader, count)
         freeing = yield from super().restore(chain((first,), reader.rest()))
         # There is no yield between the swap of the sessions and this point, so the whole state appears to change atomically.
         self._begin_version(version, machine_version)
-        self.founded = founded
-        if founded:
-            self._on_founded()
+        self.created_groups = created_groups
+        if created_groups:
+            self._on_group_created()
         return freeing
 
 
-def founded_in(beginning: bytes) -> list[str]:
+def created_groups_in(beginning: bytes) -> list[str]:
     """Returns the created groups that are listed at the start of an encoded state. Raises ValueError if the list is truncated."""
     reader = ChunkReader([beginning])
     if _MARK.unpack(reader.take(_MARK.size)) != (MARKED,):
         return []
     _, _, count = _HEADER.unpack(reader.take(_HEADER.size))
-    return list(_read_founded(reader, count))
+    return list(_read_created_groups(reader, count))
 
 
-def _read_founded(reader: ChunkReader, count: int) -> dict[str, Configuration]:
-    founded: dict[str, Configuration] = {}
+def _read_created_groups(reader: ChunkReader, count: int) -> dict[str, Configuration]:
+    created_groups: dict[str, Configuration] = {}
     for _ in range(count):
         group_size, members_size = _ROW.unpack(reader.take(_ROW.size))
         group = reader.take(group_size).decode()
-        founded[group] = Configuration.decode(reader.take(members_size), 0)
-    return founded
+        created_groups[group] = Configuration.decode(reader.take(members_size), 0)
+    return created_groups
 
 
 def version_mark(version: int, machine_version: int) -> bytes:
@@ -244,7 +244,7 @@ def version_mark(version: int, machine_version: int) -> bytes:
     return _VERSION.pack(VERSION, version, machine_version)
 
 
-def found(group: str, members: Configuration) -> bytes:
+def create_group_envelope(group: str, members: Configuration) -> bytes:
     """Returns the envelope that creates a group with these initial members."""
     name = group.encode()
-    return _FOUND.pack(FOUND, len(name)) + name + members.encode()
+    return _CREATE_GROUP.pack(CREATE_GROUP, len(name)) + name + members.encode()

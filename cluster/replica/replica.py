@@ -14,7 +14,7 @@ from quorate.protocols.shared import sessions
 
 T = TypeVar("T")
 
-HAND_OVER_POLL_S = 0.1
+TRANSFER_POLL_S = 0.1
 """How often a node that is transferring leadership checks that its successor is still connected."""
 
 
@@ -144,7 +144,7 @@ class Replica(RequestHandler):
             return
         transfer = asyncio.create_task(self.transfer(successor, timeout=timeout))
         while not transfer.done() and is_up(successor):
-            await asyncio.wait([transfer], timeout=HAND_OVER_POLL_S)
+            await asyncio.wait([transfer], timeout=TRANSFER_POLL_S)
         transfer.cancel()
         with contextlib.suppress(QuorateError, asyncio.CancelledError):
             await transfer
@@ -169,17 +169,17 @@ class Replica(RequestHandler):
 
         A slow consumer sees several changes as one.
         """
-        return _each(self.on_applied, lambda: None)
+        return _observe(self.on_applied, lambda: None)
 
     def leadership(self) -> AsyncIterator[Leadership]:
         """Returns an iterator that yields the current leadership state, and then each change.
 
         A slow consumer sees only the latest state.
         """
-        return _each(self.on_leadership, lambda: self.current_leadership)
+        return _observe(self.on_leadership, lambda: self.current_leadership)
 
 
-async def _each(callbacks: list[Callable[[], None]], value: Callable[[], T]) -> AsyncIterator[T]:
+async def _observe(callbacks: list[Callable[[], None]], value: Callable[[], T]) -> AsyncIterator[T]:
     """Yields `value()` immediately, and again after the callbacks have been called. Cleanup awaits nothing, because the loop
     may be closed.
     """

@@ -42,10 +42,10 @@ WAITING_MAX = 16_384
 # The number of unapplied committed entries above which proposals are refused. It is about one second of work.
 BACKLOG_MAX = 50_000
 
-WARNINGS = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
+WARNING_NOTES = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
 """The kinds of notes that are logged as warnings, because they report that acknowledged writes are at risk or were lost."""
 
-CHANGE_S = 0.05
+CHANGE_RETRY_S = 0.05
 """The time within which a membership change in flight, or the first entry of a new leader, has usually committed."""
 
 
@@ -211,7 +211,7 @@ class RequestHandler:
         waiting = self._waiting
         if len(waiting) >= WAITING_MAX or self.applier.backlog > BACKLOG_MAX:
             raise Overloaded(f"{self.node} has {len(waiting)} proposals waiting and {self.applier.backlog} entries to apply")
-        self._check_working()
+        self._check_running()
         self._check_command(command)
         admission, size = self.admission, len(command) + ENTRY_BYTES
         has_room = admission.in_flight_bytes + size <= admission.in_flight_bytes_max
@@ -248,7 +248,7 @@ class RequestHandler:
 
     def read_for(self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency) -> None:
         """Serves `query` at the given consistency level."""
-        self._check_working()
+        self._check_running()
         read = Read(responder, request_id, query)
         if consistency == 2:  # Consistency.LOCAL
             self.applier.answer(read)
@@ -261,12 +261,12 @@ class RequestHandler:
         self.driver.wake()
 
     def reconfigure_for(self, responder: Responder, request_id: int, change: MembershipChange) -> None:
-        self._check_working()
+        self._check_running()
         token = self._changing_token(responder, request_id)
         self.driver.feed(lambda: self.core.reconfigure(change, token))
 
     def transfer_for(self, responder: Responder, request_id: int, to: NodeId) -> None:
-        self._check_working()
+        self._check_running()
         token = self._changing_token(responder, request_id)
         self._transfers.add(token)
         self.driver.feed(lambda: self.core.transfer(to, token))
@@ -276,7 +276,7 @@ class RequestHandler:
         self._changing[token] = responder, request_id
         return token
 
-    def _check_working(self) -> None:
+    def _check_running(self) -> None:
         if self.failure:
             raise Unavailable(f"{self.node} stopped: {self.failure}; fix the cause and restart the node")
 
@@ -322,7 +322,7 @@ class RequestHandler:
         for transfer in effects.transfers:
             self.snapshots.send(transfer.to, transfer.snapshot)
         for note in effects.notes:
-            log = self._log.warning if note.kind in WARNINGS else self._log.info
+            log = self._log.warning if note.kind in WARNING_NOTES else self._log.info
             log(note.kind.replace("_", " "), **note.fields)
         if effects.packed:
             self.snapshots.logged(len(effects.packed))
@@ -342,7 +342,7 @@ class RequestHandler:
             responder, request_id = self._changing.pop(refused.token)
             responder.fail(request_id, error)
         else:
-            self.applier.give_up(refused.token, error)
+            self.applier.fail_proposal(refused.token, error)
 
     def _error_of(self, refused: RequestRefused) -> QuorateError:
         match refused.reason:
@@ -355,8 +355,8 @@ class RequestHandler:
             case Reason.OVERLOADED:
                 return Overloaded(f"{self.node} has too much uncommitted work; retry shortly")
             case reason:
-                why = f"{reason.value}{': ' if refused.detail else ''}{refused.detail}"
-                return ChangeRefused(why, retry_after=CHANGE_S) if reason is Reason.CHANGE_IN_FLIGHT else ChangeRefused(why)
+                message = f"{reason.value}{': ' if refused.detail else ''}{refused.detail}"
+                return ChangeRefused(message, retry_after=CHANGE_RETRY_S) if reason is Reason.CHANGE_IN_FLIGHT else ChangeRefused(message)
 
     def not_leader(self) -> NotLeader:
         leader = self.core.leader
@@ -431,11 +431,13 @@ class RequestHandler:
         deadlines = self._deadlines
         deadlines.advance(now_ms, self._origins.newest)
         if (overdue := deadlines.take_overdue()) is not None:
-            self._give_up_until(overdue, f"timed out after {PROPOSAL_MS_MAX // 1000} s; the request may still be committed")
+            self._fail_requests_until(overdue, f"timed out after {PROPOSAL_MS_MAX // 1000} s; the request may still be committed")
         if (deposed := deadlines.take_deposed()) is not None:
             # Losing leadership is the purpose of a transfer. The core reports its outcome once it knows the new leader.
             self._transfers &= self._changing.keys()
-            self._give_up_until(deposed, f"{self.node} is no longer the leader; the request may still be committed", spared=self._transfers)
+            self._fail_requests_until(
+                deposed, f"{self.node} is no longer the leader; the request may still be committed", spared=self._transfers
+            )
         self.snapshots.check_deadlines(deadlines.passed_ms)
 
     def _propose_due(self, now_ms: int) -> None:
@@ -447,15 +449,15 @@ class RequestHandler:
             if status.last == status.commit == self.applier.index:
                 commands = self._group_machine.opening(now_ms, status.term)
         for command in commands:
-            self.propose_own(command)
+            self.propose_internal(command)
 
-    def propose_own(self, envelope: bytes) -> None:
+    def propose_internal(self, envelope: bytes) -> None:
         """Proposes an envelope on behalf of the leader itself, without checks and without a response."""
         self.core.propose(envelope, self._new_origin())
         self.driver.wake()
 
-    def _give_up_until(self, token: Token, why: str, *, spared: Collection[Token] = ()) -> None:
-        self.applier.give_up_until(token, why)
+    def _fail_requests_until(self, token: Token, reason: str, *, spared: Collection[Token] = ()) -> None:
+        self.applier.fail_proposals_until(token, reason)
         for old in [old for old in self._changing if old <= token and old not in spared]:
             responder, request_id = self._changing.pop(old)
-            responder.fail(request_id, Uncertain(why))
+            responder.fail(request_id, Uncertain(reason))

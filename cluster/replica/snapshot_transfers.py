@@ -16,11 +16,11 @@ from quorate.protocols.core import Message, NodeId, Snapshot, Transport, message
 
 CHUNK_BYTES = 256 << 10
 """The size of a chunk. It is small enough not to delay a heartbeat behind it, and large enough to make the round trip negligible."""
-PULL_AGAIN_MS = 500
+PULL_RETRY_MS = 500
 """The time after which a chunk is considered lost and is requested again."""
-GIVE_UP_MS = 10_000
+STALL_TIMEOUT_MS = 10_000
 """The time without progress after which a transfer is abandoned. The engine may then start another."""
-TAKE_OVER_MS = 2_000
+SENDER_TIMEOUT_MS = 2_000
 """The time without progress after which the sender is considered down, and another sender's equally recent snapshot is accepted instead."""
 
 
@@ -59,7 +59,7 @@ class Taken(Message):
 @dataclass(slots=True)
 class _Outgoing:
     snapshot: Snapshot
-    moved_ms: int
+    progress_ms: int
     offered_ms: int
 
 
@@ -68,8 +68,8 @@ class _Incoming:
     sender: NodeId
     snapshot: Snapshot
     receiver: SnapshotReceiver
-    moved_ms: int
-    asked_ms: int
+    progress_ms: int
+    requested_ms: int
     finishing: bool = False
 
 
@@ -143,7 +143,7 @@ class SnapshotTransfers:
             if newest.id == snapshot.id:
                 self._report_received(sender, snapshot)
             return
-        if incoming is None or self._yields_to(incoming, snapshot):
+        if incoming is None or self._should_switch(incoming, snapshot):
             self._stop_receiving()
             try:
                 receiver = self._store.receive(snapshot)
@@ -152,15 +152,15 @@ class SnapshotTransfers:
                 self._transport.send(sender, Taken(snapshot.id, False))
                 return
             self._incoming = incoming = _Incoming(sender, snapshot, receiver, self._now_ms, self._now_ms)
-            self._go_on(incoming)
+            self._continue(incoming)
         elif incoming.snapshot.id == snapshot.id and incoming.sender != sender:
             incoming.sender = sender
-            self._go_on(incoming)
+            self._continue(incoming)
 
-    def _yields_to(self, incoming: _Incoming, offered: Snapshot) -> bool:
+    def _should_switch(self, incoming: _Incoming, offered: Snapshot) -> bool:
         if incoming.finishing or incoming.snapshot.id == offered.id:
             return False
-        return incoming.snapshot.index < offered.index or self._now_ms - incoming.moved_ms > TAKE_OVER_MS
+        return incoming.snapshot.index < offered.index or self._now_ms - incoming.progress_ms > SENDER_TIMEOUT_MS
 
     def _stop_receiving(self) -> None:
         """Stops the incoming transfer. The data received so far stays on disk."""
@@ -168,7 +168,7 @@ class SnapshotTransfers:
             self._incoming.receiver.close()
             self._incoming = None
 
-    def _go_on(self, incoming: _Incoming) -> None:
+    def _continue(self, incoming: _Incoming) -> None:
         """Requests the next chunk, or finishes the transfer if nothing is missing. An earlier incarnation may have received everything."""
         if incoming.finishing:
             return
@@ -179,14 +179,14 @@ class SnapshotTransfers:
             self._start(self._finish(incoming))
 
     def _pull(self, incoming: _Incoming) -> None:
-        incoming.asked_ms = self._now_ms
+        incoming.requested_ms = self._now_ms
         self._transport.send(incoming.sender, Pull(incoming.snapshot.id, incoming.receiver.offset))
 
     def _on_pull(self, sender: NodeId, pull: Pull) -> None:
         outgoing = self._outgoing.get(sender)
         if outgoing is None or outgoing.snapshot.id != pull.id:
             return
-        outgoing.moved_ms = self._now_ms
+        outgoing.progress_ms = self._now_ms
         try:
             data = self._store.read_chunk(outgoing.snapshot, pull.offset, CHUNK_BYTES)
         except (OSError, StorageError) as error:
@@ -206,7 +206,7 @@ class SnapshotTransfers:
             return
         if self._replica.driver.stopped:
             return
-        incoming.moved_ms = self._now_ms
+        incoming.progress_ms = self._now_ms
         try:
             incoming.receiver.write(chunk.data)
         except (ValueError, OSError) as error:
@@ -214,7 +214,7 @@ class SnapshotTransfers:
             self._stop_receiving()
             self._transport.send(sender, Taken(chunk.id, False))
             return
-        self._go_on(incoming)
+        self._continue(incoming)
 
     async def _finish(self, incoming: _Incoming) -> None:
         try:
@@ -251,16 +251,16 @@ class SnapshotTransfers:
         """Repeats lost requests and abandons stalled transfers. It is called ten times per second."""
         self._now_ms = now_ms
         for peer, outgoing in list(self._outgoing.items()):
-            if now_ms - outgoing.moved_ms > GIVE_UP_MS:
+            if now_ms - outgoing.progress_ms > STALL_TIMEOUT_MS:
                 self._end_outgoing(peer, ok=False)
-            elif now_ms - max(outgoing.moved_ms, outgoing.offered_ms) > PULL_AGAIN_MS:
+            elif now_ms - max(outgoing.progress_ms, outgoing.offered_ms) > PULL_RETRY_MS:
                 # The offer was lost, or the receiver has restarted.
                 outgoing.offered_ms = now_ms
                 self._transport.send(peer, Offer(outgoing.snapshot))
         incoming = self._incoming
         if incoming is None or incoming.finishing:
             return
-        if now_ms - incoming.moved_ms > GIVE_UP_MS:
+        if now_ms - incoming.progress_ms > STALL_TIMEOUT_MS:
             self._stop_receiving()
-        elif now_ms - incoming.asked_ms > PULL_AGAIN_MS:
+        elif now_ms - incoming.requested_ms > PULL_RETRY_MS:
             self._pull(incoming)

@@ -47,7 +47,7 @@ class ReplicaSnapshots:
         self._taking = False
         self._offered_bytes = self._offered_ms = 0
         """The bytes of log covered by the snapshot last offered to the core, until the core compacts them, and the time of that offer."""
-        self._is_second = False
+        self._is_retry = False
         """True if the next snapshot is a retry, because the core did not use the previous one within RETRY_MS."""
         self._failed_ms: int | None = None
         self._now_ms = 0
@@ -106,9 +106,9 @@ class ReplicaSnapshots:
         is_replayed = self._replica.applier.index >= self._replayed_index
         if is_replayed and not self._taking and not self._taking_bytes and self._failed_ms is None:
             self._taking_bytes, self._logged_bytes = self._logged_bytes, 0
-            self._start(self._take_by_itself(self._taking_bytes))
+            self._start(self._take_automatically(self._taking_bytes))
 
-    async def _take_by_itself(self, logged_bytes: int) -> None:
+    async def _take_automatically(self, logged_bytes: int) -> None:
         try:
             await self.take()
         except (ChangeRefused, Unavailable, StorageError, OSError) as error:
@@ -118,8 +118,8 @@ class ReplicaSnapshots:
         else:
             # The core may ignore the snapshot. Multi-Paxos does not compact its log while a membership change is pending. The next snapshot
             # is then taken early, but only once, because Fast Paxos ignores every snapshot of its last slots.
-            self._offered_bytes, self._offered_ms = 0 if self._is_second else logged_bytes, self._now_ms
-            self._is_second = False
+            self._offered_bytes, self._offered_ms = 0 if self._is_retry else logged_bytes, self._now_ms
+            self._is_retry = False
         finally:
             self._taking_bytes = 0
 
@@ -202,7 +202,7 @@ class ReplicaSnapshots:
         self.newest = to if to.index else None
         self._transfers.forget_received()
         self._logged_bytes = self._offered_bytes = self._replayed_index = 0
-        self._replica.applier.start_again(to)
+        self._replica.applier.roll_back(to)
         self._start(self._install(to))
 
     async def _install(self, snapshot: Snapshot) -> None:
@@ -226,5 +226,5 @@ class ReplicaSnapshots:
         if self._failed_ms is not None and now_ms - self._failed_ms > RETRY_MS:
             self._failed_ms = None
         if self._offered_bytes and now_ms - self._offered_ms > RETRY_MS:
-            self._logged_bytes, self._offered_bytes, self._is_second = self._logged_bytes + self._offered_bytes, 0, True
+            self._logged_bytes, self._offered_bytes, self._is_retry = self._logged_bytes + self._offered_bytes, 0, True
         self._transfers.check_deadlines(now_ms)

@@ -58,13 +58,13 @@ class TurnScheduler:
         """The number of ticks that the timer was set for. It excludes ticks that passed while the process was paused."""
         self._drivers: tuple[dict[ScheduledDriver, None], ...] = tuple({} for _ in range(CHECK_INTERVAL))
         """The drivers, spread over the timer's rounds so that only some of them check their deadlines in each round."""
-        self._places = count()
+        self._slots = count()
         self._woken: list[ScheduledDriver] = []
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, driver: ScheduledDriver) -> None:
-        self._drivers[next(self._places) % CHECK_INTERVAL][driver] = None
+        self._drivers[next(self._slots) % CHECK_INTERVAL][driver] = None
         if self._timer is None:
             self._start_timer()
 
@@ -97,8 +97,8 @@ class TurnScheduler:
             for driver in drivers:
                 if driver.due <= ticks and not driver.is_woken:
                     self.wake(driver)
-        for place in range(first, self.timer_count + 1):
-            for driver in list(self._drivers[place % CHECK_INTERVAL]):
+        for position in range(first, self.timer_count + 1):
+            for driver in list(self._drivers[position % CHECK_INTERVAL]):
                 driver.check_deadlines()
 
     def _read_clock(self) -> None:
@@ -124,10 +124,10 @@ class TurnScheduler:
     def _apply(self, woken: list[ScheduledDriver]) -> None:
         """Lets the drivers apply entries within one shared time slice. Drivers that miss out go first in the next turn."""
         until = self._work_s() + SLICE_S
-        for place, driver in enumerate(woken, 1):
+        for position, driver in enumerate(woken, 1):
             driver.apply()
-            if place < len(woken) and self._work_s() > until:
-                skipped = [other for other in woken[place:] if not other.is_woken]
+            if position < len(woken) and self._work_s() > until:
+                skipped = [other for other in woken[position:] if not other.is_woken]
                 woken_since, self._woken = self._woken, []
                 for other in skipped:
                     self.wake(other)

@@ -177,7 +177,7 @@ class GroupCommit:
         control = self.retention.oldest_needed(self.wal.segment)
         if control > self.retention.oldest:
             pieces.append(pack_control(control))
-        answers: DurableSerials = {}
+        durable: DurableSerials = {}
         written: list[QueuedRecord] = []
         groups: set[str] = set()
         if self._to_copy:
@@ -191,15 +191,15 @@ class GroupCommit:
             if write.blob:
                 pieces.append(write.blob)
             if write.synced is not None:
-                answers[write.group] = (write.serial, write.synced)
+                durable[write.group] = (write.serial, write.synced)
             written.append(write)
         size = sum(map(len, pieces))
         if size:
             self._append(pieces, size)
             self._note(written)
         counters.taken_bytes += taken
-        if answers:
-            self._post(self._synced, answers)
+        if durable:
+            self._post(self._synced, durable)
         if control > self.retention.oldest:
             self._release(control)
 

@@ -43,14 +43,14 @@ FORMAT = 3
 """
 OLDER_FORMAT = 2
 
-OF_BACKUP = "@"
+BACKUP_SEPARATOR = "@"
 """In a storage id, this separator precedes the identifier of the backup that the disk was restored from."""
-STARTED_AT = "+"
+START_TIME_SEPARATOR = "+"
 """In the storage id of a restored disk, this separator precedes the Unix time of the node's first start, in milliseconds. It comes before
 OF_BACKUP.
 """
 
-UNUSED = ("lock", "lost+found")
+IGNORED_ENTRIES = ("lock", "lost+found")
 """The entries that a directory may contain and still count as empty."""
 
 Fields = Mapping[str, str | int | bool]
@@ -76,7 +76,7 @@ class DataDirectory:
         self.last_backup_unix_ms = 0
         self.incarnation = 0
         self.bootstrap: Configuration | None = None
-        self.founded: dict[str, Configuration] = {}
+        self.created_groups: dict[str, Configuration] = {}
         """The initial members of each service group that this node knows of."""
         self._release: Callable[[], None] | None = release
         self._has_journal = False
@@ -111,7 +111,7 @@ class DataDirectory:
         files = files or RealFiles()
         where = os.path.abspath(path)
         make_directory(files, where)
-        directory = DataDirectory(where, files, rng or SystemRandom(), _claim(files, where))
+        directory = DataDirectory(where, files, rng or SystemRandom(), _lock(files, where))
         try:
             directory._identify(cluster, node, engine, unix_ms)
             directory._begin()
@@ -129,7 +129,7 @@ class DataDirectory:
         where = os.path.abspath(path)
         if not files.exists(os.path.join(where, "identity.json")):
             raise WrongDirectory(f"{where} is not the data directory of a node: it has no identity.json", path=where)
-        directory = DataDirectory(where, files, SystemRandom(), _claim(files, where))
+        directory = DataDirectory(where, files, SystemRandom(), _lock(files, where))
         try:
             identity, state = directory._read("identity.json"), directory._read("state.json")
             assert identity is not None, where
@@ -152,11 +152,11 @@ class DataDirectory:
         """Opens an empty directory for `record_restored`. Raises WrongDirectory if it is not empty."""
         files, where = RealFiles(), os.path.abspath(path)
         make_directory(files, where)
-        if found := [name for name in files.list(where) if name not in UNUSED]:
+        if found := [name for name in files.list(where) if name not in IGNORED_ENTRIES]:
             raise WrongDirectory(
                 f"{where} is not empty (it contains {found[0]}); a backup can be restored only into an empty directory", path=where
             )
-        return DataDirectory(where, files, SystemRandom(), _claim(files, where))
+        return DataDirectory(where, files, SystemRandom(), _lock(files, where))
 
     def __enter__(self) -> "DataDirectory":
         return self
@@ -216,7 +216,7 @@ class DataDirectory:
         # one.
         self._write("identity.json", {"format": FORMAT, "cluster": cluster, "engine": engine, "node": node, "backup": origin})
 
-    def forget_restored(self) -> None:
+    def remove_restored(self) -> None:
         """Removes the backup file once its contents are in the snapshots and the log."""
         self.files.remove(self.restored_path)
         self.files.sync_directory(self.path)
@@ -225,12 +225,12 @@ class DataDirectory:
         self.last_backup_unix_ms = unix_ms
         self._write("last-backup.json", {"unix_ms": unix_ms})
 
-    def record_founded(self, group: str, members: Configuration) -> None:
+    def record_created_group(self, group: str, members: Configuration) -> None:
         """Durably records a new group before this node participates in it, so that the node can host it immediately after a restart."""
-        assert self.founded.get(group, members) == members, (group, self.founded)
-        founded = {**self.founded, group: members}
-        self._write("groups.json", {name: began.encode().decode() for name, began in founded.items()})
-        self.founded = founded
+        assert self.created_groups.get(group, members) == members, (group, self.created_groups)
+        created_groups = {**self.created_groups, group: members}
+        self._write("groups.json", {name: began.encode().decode() for name, began in created_groups.items()})
+        self.created_groups = created_groups
 
     def open_journal(self, loop: Loop, options: JournalOptions | None = None) -> Journal:
         """Recovers the log, and compares it with the clean-shutdown mark if there is one. Raises DamagedLog if the log is corrupt."""
@@ -283,7 +283,7 @@ class DataDirectory:
                 raise WrongDirectory(
                     f"{self.path}: `quorate restore` was interrupted; empty the directory and run it again", path=self.path
                 )
-            self._sync_own_name()
+            self._sync_parent()
             self.storage = self._rng.randbytes(16).hex()
             self._amend_identity(format=OLDER_FORMAT, cluster=cluster, engine=engine, node=node, storage=self.storage)
             return
@@ -297,12 +297,14 @@ class DataDirectory:
                 )
         self._identity = identity
         if "backup" in identity and "storage" not in identity:
-            self._amend_identity(storage=f"{self._rng.randbytes(16).hex()}{STARTED_AT}{unix_ms}{OF_BACKUP}{identity['backup']}")
+            self._amend_identity(
+                storage=f"{self._rng.randbytes(16).hex()}{START_TIME_SEPARATOR}{unix_ms}{BACKUP_SEPARATOR}{identity['backup']}"
+            )
         self.storage = _text(self._identity, "storage", path)
         if not self.is_upgraded:
             self._amend_identity(format=OLDER_FORMAT)
 
-    def _sync_own_name(self) -> None:
+    def _sync_parent(self) -> None:
         """Syncs the parent directory, because an earlier start may have created this directory and failed to sync its name."""
         try:
             self.files.sync_directory(os.path.dirname(self.path))
@@ -320,8 +322,8 @@ class DataDirectory:
         elif self.files.exists(self._path("wal")):
             raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
         self._read_bootstrap()
-        founded, where = self._read("groups.json") or {}, self._path("groups.json")
-        self.founded = {group: _configuration(founded, group, where) for group in founded}
+        created_groups, where = self._read("groups.json") or {}, self._path("groups.json")
+        self.created_groups = {group: _configuration(created_groups, group, where) for group in created_groups}
         with suppress(DamagedDirectory):  # The time is only informational, so the file may be missing or damaged.
             self.last_backup_unix_ms = _integer(self._read("last-backup.json") or {}, "unix_ms", self.path)
         self.next_incarnation()  # This also syncs the directory.
@@ -366,7 +368,7 @@ class DataDirectory:
 
 def first_start_unix_ms(storage: str) -> int | None:
     """Returns the time at which the restored disk with this storage id was first started, or None if the id contains no time."""
-    unix_ms = storage.partition(OF_BACKUP)[0].partition(STARTED_AT)[2]
+    unix_ms = storage.partition(BACKUP_SEPARATOR)[0].partition(START_TIME_SEPARATOR)[2]
     return int(unix_ms) if unix_ms.isdecimal() else None
 
 
@@ -378,7 +380,7 @@ def cluster_id_of(first: Configuration) -> str:
     return blake2b(json.dumps(members).encode(), digest_size=8).hexdigest()
 
 
-def _claim(files: Files, path: str) -> Callable[[], None]:
+def _lock(files: Files, path: str) -> Callable[[], None]:
     """Locks the directory. Raises DirectoryInUse if another process holds the lock."""
     try:
         return files.claim(os.path.join(path, "lock"))

@@ -14,7 +14,9 @@ QuorateError
 
 from quorate.errors import QuorateError
 
-REPLACE = "If the disk is lost, wipe the data directory and run `quorate member replace` for this node. Never copy another node's files."
+REPLACE_ADVICE = (
+    "If the disk is lost, wipe the data directory and run `quorate member replace` for this node. Never copy another node's files."
+)
 
 
 class StorageError(QuorateError):
@@ -25,7 +27,7 @@ class DamagedLog(StorageError):
     """The log is damaged in a way that a crash cannot explain."""
 
     def __init__(self, path: str, offset: int, what: str) -> None:
-        super().__init__(f"{path}: damaged at offset {offset}: {what}. {REPLACE}", path=path, offset=offset)
+        super().__init__(f"{path}: damaged at offset {offset}: {what}. {REPLACE_ADVICE}", path=path, offset=offset)
         self.path = path
         self.offset = offset
 
@@ -34,7 +36,7 @@ class DamagedSnapshot(StorageError):
     """A snapshot file is corrupt."""
 
     def __init__(self, path: str, what: str) -> None:
-        super().__init__(f"{path}: damaged snapshot: {what}. {REPLACE}", path=path)
+        super().__init__(f"{path}: damaged snapshot: {what}. {REPLACE_ADVICE}", path=path)
         self.path = path
 
 
@@ -49,7 +51,7 @@ class DamagedDirectory(StorageError):
     """A file in the data directory cannot be read."""
 
     def __init__(self, path: str, what: str) -> None:
-        super().__init__(f"{path}: {what}. {REPLACE}", path=path)
+        super().__init__(f"{path}: {what}. {REPLACE_ADVICE}", path=path)
         self.path = path
 
 

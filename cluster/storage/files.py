@@ -142,7 +142,7 @@ def _file_system(fd: int) -> str:
         return ""
 
 
-def _obeys_dsync(file_system: str) -> bool:
+def _supports_dsync(file_system: str) -> bool:
     return hasattr(os, "RWF_DSYNC") and file_system in DSYNC_FILE_SYSTEMS
 
 
@@ -180,7 +180,7 @@ class RealFile(File):
     def write_synced(self, pieces: Sequence[Buffer], offset: int) -> None:
         # With one call instead of two, this thread releases and reacquires the GIL only once.
         if self._one_call is None:
-            self._one_call = _obeys_dsync(_file_system(self._fd))
+            self._one_call = _supports_dsync(_file_system(self._fd))
         if self._one_call:
             try:
                 self._write(pieces, offset, os.RWF_DSYNC)
@@ -255,7 +255,7 @@ class RealFiles(Files):
             file_system = _file_system(fd)
         finally:
             os.close(fd)
-        return f"{'RWF_DSYNC' if _obeys_dsync(file_system) else 'fdatasync'} on {file_system or 'an unknown file system'}"
+        return f"{'RWF_DSYNC' if _supports_dsync(file_system) else 'fdatasync'} on {file_system or 'an unknown file system'}"
 
     def claim(self, path: str) -> Callable[[], None]:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
@@ -270,7 +270,7 @@ class RealFiles(Files):
         return lambda: os.close(fd)
 
 
-class UnchangedFile(RealFile):
+class ReadOnlyFile(RealFile):
     """A read-only file that silently discards writes."""
 
     __slots__ = ()
@@ -288,13 +288,13 @@ class UnchangedFile(RealFile):
         pass
 
 
-class UnchangedFiles(RealFiles):
+class ReadOnlyFiles(RealFiles):
     """A file system that is never modified. Recovery can read it, and any repairs are discarded."""
 
     __slots__ = ()
 
-    def open(self, path: str) -> UnchangedFile:
-        return UnchangedFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+    def open(self, path: str) -> ReadOnlyFile:
+        return ReadOnlyFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
     def create(self, path: str) -> RealFile:
         raise OSError(EROFS, "cannot create a file in a directory that was opened read-only", path)

@@ -140,13 +140,13 @@ class Journal:
         self.counters = Counters()
         self.failed: LogFailed | None = None
         self.on_failed: Callable[[LogFailed], None] = lambda problem: None
-        self.on_answered: Callable[[], None] = lambda: None
+        self.on_synced: Callable[[], None] = lambda: None
         """Called after the groups have been notified of a disk write, so that the resulting messages can be sent immediately
         and together.
         """
         self.on_held_back: Callable[[dict[str, int]], None] = lambda sizes: None
         """Called with the active groups that pin old segments, and the bytes of log that each keeps on disk."""
-        self._is_of_parent = False
+        self._is_forked_child = False
         self._on_put = options.on_put
         self._segments = segments
         self._folds = folds
@@ -240,13 +240,13 @@ class Journal:
         while not self._background.empty():
             job = self._background.get()
             if job is not None:
-                self._do(job)
+                self._run_job(job)
                 busy = True
         return busy
 
     def close(self) -> LogPosition | None:
         """Writes the queued records and stops. Returns the end of the log for the clean-shutdown mark, or None if the log has failed."""
-        if self._is_of_parent:
+        if self._is_forked_child:
             self._commit.wal.close()
             return None
         if self._threads:
@@ -263,7 +263,7 @@ class Journal:
 
     def leave_to_parent(self) -> None:
         """Disables all writes, including those on close, in a forked child process. The child does not have the log's threads."""
-        self._is_of_parent = True
+        self._is_forked_child = True
 
     def _start(self, target: Callable[[], None], name: str) -> None:
         thread = Thread(target=target, name=name, daemon=True)
@@ -275,18 +275,18 @@ class Journal:
             job = self._background.get()
             if job is None:
                 return
-            self._do(job)
+            self._run_job(job)
 
-    def _do(self, job: Callable[[], None]) -> None:
+    def _run_job(self, job: Callable[[], None]) -> None:
         try:
             job()
         except Exception:  # Creating a spare segment or copying records failed. It is retried with the next segment.
             self.counters.background_failed_count += 1
 
-    def _on_synced(self, answers: DurableSerials) -> None:
-        for name, (serial, synced) in answers.items():
+    def _on_synced(self, durable: DurableSerials) -> None:
+        for name, (serial, synced) in durable.items():
             self._groups[name].durable(serial, synced)
-        self.on_answered()
+        self.on_synced()
 
     def _on_failed(self, problem: LogFailed) -> None:
         self.failed = problem

@@ -66,15 +66,15 @@ def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: L
     torn: TornTail | None = None
     data = b""
     end = HEADER_BYTES
-    for place, number in enumerate(numbers):
+    for position, number in enumerate(numbers):
         path = segments.path(number)
-        if number != numbers[0] + place:
-            raise DamagedLog(segments.path(numbers[0] + place), 0, f"this segment is missing, but {path} exists")
+        if number != numbers[0] + position:
+            raise DamagedLog(segments.path(numbers[0] + position), 0, f"this segment is missing, but {path} exists")
         data = _read(segments, number)
         chain = _check_header(SegmentHeader.decode(data[:HEADER_BYTES], path), number, path, chain)
         end = _read_batches(data, number, chain, replay)
         if number == numbers[-1]:
-            torn = _judge_end(data, path, end, chain, clean)
+            torn = _check_tail(data, path, end, chain, clean)
         elif chain.sequence + 1 != _next_header(segments, number + 1).first:
             raise DamagedLog(
                 path, end, f"batch {chain.sequence + 1} is missing or corrupt, but the later segment {segments.path(number + 1)} exists"
@@ -153,7 +153,7 @@ def _read_batches(data: bytes, number: int, chain: _Chain, replay: Replay) -> in
     return offset
 
 
-def _judge_end(data: bytes, path: str, end: int, chain: _Chain, clean: LogPosition | None) -> TornTail | None:
+def _check_tail(data: bytes, path: str, end: int, chain: _Chain, clean: LogPosition | None) -> TornTail | None:
     """Checks the end of the chain. A crash can tear only the very last batch, so any other defect is damage."""
     later = _later_batch(data, end, chain)
     if later is not None:

@@ -55,12 +55,12 @@ class SnapshotStore:
         *,
         files: Files | None = None,
         marked: Callable[[], Snapshot | None] | None = None,
-        beside: Callable[[Callable[[], None]], None] = start_thread,
+        in_background: Callable[[Callable[[], None]], None] = start_thread,
         rng: Random | None = None,
     ) -> None:
         self.directory = os.fspath(directory)
         self.files: Files = files or RealFiles()
-        self.in_background = beside
+        self.in_background = in_background
         self._marked = marked
         self._rng = rng or SystemRandom()
         self._sending: tuple[str, File] | None = None
@@ -196,7 +196,7 @@ class SnapshotWriter:
         self._file = store.files.create(store.partial_path(snapshot))
         self._size = 0
         self._hash = xxh3_64()
-        self._early = EarlySync(self._file, store.in_background)
+        self._early = BackgroundSync(self._file, store.in_background)
         self._finished = False
 
     def __enter__(self) -> "SnapshotWriter":
@@ -231,7 +231,7 @@ class SnapshotReceiver:
         self._store = store
         self._path = path
         self._file = store.files.open(path) if store.files.exists(path) else store.files.create(path)
-        self._early = EarlySync(self._file, store.in_background)
+        self._early = BackgroundSync(self._file, store.in_background)
         self.offset = min(self._file.size(), snapshot.size)
         """The number of bytes received, which is the offset of the next chunk."""
         self._found_size = self.offset
@@ -253,7 +253,7 @@ class SnapshotReceiver:
         assert self.offset == self.snapshot.size, self
         try:
             self._early.finish()
-            write_again(self._file, self._found_size)
+            rewrite_prefix(self._file, self._found_size)
             check_contents(self._file, self.snapshot)
         except DamagedSnapshot:
             self._file.close()
@@ -267,7 +267,7 @@ class SnapshotReceiver:
         self._early.close()
 
 
-class EarlySync:
+class BackgroundSync:
     """Syncs a growing file periodically in the background, one sync at a time. If any sync fails, the whole file fails."""
 
     def __init__(self, file: File, in_background: Callable[[Callable[[], None]], None]) -> None:
@@ -320,7 +320,7 @@ def _pieces(file: File, size: int) -> Iterator[bytes]:
         file.close()
 
 
-def write_again(file: File, size: int) -> None:
+def rewrite_prefix(file: File, size: int) -> None:
     """Rewrites the first `size` bytes unchanged, so that the next sync covers them.
 
     Otherwise the sync would skip pages that an earlier sync failed to write, in this process or another (see recovery.py).

@@ -15,7 +15,7 @@ from quorate.cluster.http.caller import HttpCaller
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.results import KeyValue
-from quorate.cluster.node.services import Fact, HostingNode
+from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.needs import Permission, Verb
 from quorate.primitives.backends.interface import PREFIX
@@ -111,7 +111,7 @@ def _age(now_ms: int, since_ms: int) -> str:
     return f"{minutes // 60}:{minutes % 60:02}:{seconds:02}"
 
 
-def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
+def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> StatusLine:
     """Counts the locks of the default group. The most contended one is named only to a caller that may read all of them."""
     start, end = commands.prefix(f"{PREFIX}lock/".encode())
     found = decoding.decode_range(machine.query(commands.encode(commands.range(start, end, limit=OVERVIEW_KEYS_MAX))))
@@ -123,4 +123,4 @@ def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
         if not found.more and caller is not None and caller.may(Permission(Verb.READ, DEFAULT_GROUP, start, end)):
             longest = max(wait_queues, key=lambda wait_queue: len(wait_queue.waiting))
             how += visible(f"; the most contended is {longest.name:.200}, held by {longest.holders[0].who:.200}")
-    return Fact("Locks", how, path=layout.LOCKS)
+    return StatusLine("Locks", how, path=layout.LOCKS)

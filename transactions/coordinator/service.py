@@ -14,7 +14,7 @@ from msgpack import packb
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.node.services import Fact, HostingNode, Service
+from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import Unavailable
@@ -109,7 +109,7 @@ class TransactionsService(Service):
             if replica.group == GROUP and isinstance(replica.machine, CoordinatorMachine):
                 yield from samples(replica.machine, self.node.unix_ms())
 
-    def facts(self) -> Iterable[Fact]:
+    def facts(self) -> Iterable[StatusLine]:
         if any(replica.group == GROUP for replica in self.node.replicas):
             yield fact(local_machine(self.node), self.node.unix_ms())
 

@@ -11,7 +11,7 @@ from itertools import islice
 from operator import attrgetter
 
 from quorate.cluster.http.samples import Sample
-from quorate.cluster.node.services import Fact, HostingNode
+from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.transactions.coordinator.driver import Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import GROUP, Branch, BranchState, State, Transaction
@@ -106,14 +106,14 @@ def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
         yield Sample(DECISIONS, "counter", DECISIONS_HELP, {"decision": LABELS[state]}, count)
 
 
-def fact(machine: CoordinatorMachine, unix_ms: int) -> Fact:
+def fact(machine: CoordinatorMachine, unix_ms: int) -> StatusLine:
     """Returns the dashboard's status line, which is flagged if a decided transaction has been unfinished for too long."""
     first = next(iter(machine.unfinished.values()), None)
     if first is None:
-        return Fact("Transactions", "none unfinished", path="/transactions")
+        return StatusLine("Transactions", "none unfinished", path="/transactions")
     since_ms = max((unix_ms - transaction.decided_ms for transaction in decided(machine)), default=0)
     how = f"{len(machine.unfinished):,} unfinished, the oldest began {format_duration(max(0, unix_ms - first.began_ms))} ago"
-    return Fact("Transactions", how, is_alarming=since_ms > ALARMING_MS, path="/transactions")
+    return StatusLine("Transactions", how, is_alarming=since_ms > ALARMING_MS, path="/transactions")
 
 
 def _gauge(name: str, value: float, labels: Mapping[str, str] | None = None) -> Sample:

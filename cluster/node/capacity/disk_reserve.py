@@ -21,14 +21,14 @@ from quorate.protocols.core import NodeId
 
 CHECK_S = 0.25
 """The interval between checks. A log that grows by 100 MiB per second uses a tenth of the default reserve in this time."""
-NOTICE_MS = 2_000
+NOTIFICATION_TTL_MS = 2_000
 """How long a peer is considered low on disk after its last notification."""
-RECOVERED = 1.125
+RECOVERY_FACTOR = 1.125
 """The multiple of the reserve that must be free before a node recovers. Without this hysteresis, every small file could flip the state."""
-HAND_OVER_S = 2.0
-HAND_OVER_PAUSE_S = 5.0
+TRANSFER_TIMEOUT_S = 2.0
+TRANSFER_INTERVAL_S = 5.0
 """The interval between leadership transfer attempts. A group accepts no writes during a transfer, and a successor may refuse every time."""
-SNAPSHOT_PAUSE_S = 10.0
+SNAPSHOT_INTERVAL_S = 10.0
 """The interval between snapshots. Deletes free their space after two intervals. A group that has not changed takes no snapshot."""
 
 
@@ -47,26 +47,26 @@ class DiskReserve:
         self._remedies: list[asyncio.Task[None]] = []
 
     def on_peer_low(self, peer: NodeId) -> None:
-        self._peers_low_until_ms[peer] = self._node.clock.now_ms() + NOTICE_MS
+        self._peers_low_until_ms[peer] = self._node.clock.now_ms() + NOTIFICATION_TTL_MS
 
-    async def watch(self, tell_peers: Callable[[], None]) -> None:
+    async def watch(self, notify_peers: Callable[[], None]) -> None:
         """Checks the disk until it is cancelled. `notify_peers` is called after each check at which this node is low on disk."""
         while True:
             self._check_disk()
             if self.is_low:
-                tell_peers()
+                notify_peers()
             self._check_groups()
             await asyncio.sleep(CHECK_S)
 
     def _check_disk(self) -> None:
         free, reserve = self._free_bytes(), self._config.disk.reserve_mib << 20
-        if free is None or self.is_low == (free < (reserve * RECOVERED if self.is_low else reserve)):
+        if free is None or self.is_low == (free < (reserve * RECOVERY_FACTOR if self.is_low else reserve)):
             return
         self.is_low = not self.is_low
         log = logger().bind(data=str(self._config.data), free_mib=free >> 20, reserve_mib=reserve >> 20)
         if self.is_low:
             log.warning("low on disk", remedy="free up space on the file system, or enlarge it")
-            self._remedies = [self._node.start(self._keep_handing_over()), self._node.start(self._keep_compacting())]
+            self._remedies = [self._node.start(self._keep_transferring()), self._node.start(self._keep_compacting())]
         else:
             log.info("no longer low on disk")
             for task in self._remedies:
@@ -85,24 +85,24 @@ class DiskReserve:
                 replica.restrict(partial(_refuse_new_data, replica, ", ".join(sorted(low))))
                 self._refusing.append(replica)
 
-    async def _keep_handing_over(self) -> None:
+    async def _keep_transferring(self) -> None:
         await asyncio.sleep(3 * CHECK_S)  # Identical disks fill up together, so first learn which peers are low too.
         while self._config.engine not in UNSAFE:  # With an unsafe engine, an operator chooses the primary.
-            await asyncio.gather(*(self._hand_over(replica) for replica in self._node.replicas if replica.is_leader))
-            await asyncio.sleep(HAND_OVER_PAUSE_S)
+            await asyncio.gather(*(self._transfer_leadership(replica) for replica in self._node.replicas if replica.is_leader))
+            await asyncio.sleep(TRANSFER_INTERVAL_S)
 
-    async def _hand_over(self, replica: Replica) -> None:
+    async def _transfer_leadership(self, replica: Replica) -> None:
         status = replica.core.status
         for name, progress in status.progress.items():
             if name in status.configuration.voters - self._low and progress.recently_active and progress.caught_up:
                 with suppress(QuorateError):
-                    await replica.transfer(name, timeout=HAND_OVER_S)
+                    await replica.transfer(name, timeout=TRANSFER_TIMEOUT_S)
                     return
 
     async def _keep_compacting(self) -> None:
         """Takes snapshots periodically. They are normally triggered by log growth, but the log barely grows while writes are refused."""
         while True:
-            await asyncio.sleep(SNAPSHOT_PAUSE_S)
+            await asyncio.sleep(SNAPSHOT_INTERVAL_S)
             for replica in list(self._refusing):
                 with suppress(QuorateError, OSError):
                     await replica.snapshots.free_space(self._free_bytes() or 0)

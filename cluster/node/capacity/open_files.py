@@ -19,7 +19,7 @@ RESERVED_PARTS = {"client": 1.0, "http": 0.75, "peer": 0.5}
 """The fraction of the reserve that the connections on each port must leave free. /health still responds when clients have used their share,
 and peers can still connect when HTTP clients have used theirs.
 """
-WARNING_S = 10.0
+WARNING_INTERVAL_S = 10.0
 """The minimum interval between warnings about refused connections. A persistent client retries many times per second."""
 
 
@@ -42,7 +42,7 @@ class ConnectionLimit:
         """The listen backlog of each port. The event loop accepts all pending connections in one iteration, and can refuse them only in the
         next.
         """
-        self._warned_at = -WARNING_S
+        self._warned_at = -WARNING_INTERVAL_S
         self.refused_count = 0
 
     def refusal(self, port: str, descriptor: int) -> str:
@@ -51,12 +51,12 @@ class ConnectionLimit:
             return ""
         return self.refuse(f"this process is limited to {self._files_max} open files, and the remaining ones are reserved for its log")
 
-    def refuse(self, why: str) -> str:
+    def refuse(self, reason: str) -> str:
         """Counts a refusal, and logs it unless another one was logged recently."""
         self.refused_count += 1
         now = get_running_loop().time()
-        if now - self._warned_at >= WARNING_S:
+        if now - self._warned_at >= WARNING_INTERVAL_S:
             self._warned_at = now
             remedy = "close unused connections, or raise the limit (ulimit -n, LimitNOFILE=)"
-            logger().warning("connection refused", reason=why, refused=self.refused_count, remedy=remedy)
-        return why
+            logger().warning("connection refused", reason=reason, refused=self.refused_count, remedy=remedy)
+        return reason

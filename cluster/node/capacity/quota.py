@@ -58,25 +58,25 @@ UNMEASURED_SNAPSHOT_S = 10.0
 """While the quota is exceeded, a state machine that cannot report its size is measured by a snapshot this often."""
 
 
-class Limit(NamedTuple):
+class QuotaLimit(NamedTuple):
     """A node's quota and where it comes from. A size of 0 means that there is no quota."""
 
     size_bytes: int
     source: str
 
 
-def own_limit(config: NodeConfig, memory: Iterable[MemoryLimit]) -> Limit:
+def own_limit(config: NodeConfig, memory: Iterable[MemoryLimit]) -> QuotaLimit:
     """Returns the configured quota or, if there is none, a default derived from the tightest memory limit."""
     if config.store.quota_mib is not None:
-        return Limit(config.store.quota_mib * MIB, "store.quota_mib")
+        return QuotaLimit(config.store.quota_mib * MIB, "store.quota_mib")
     host = _machine(config.peer_address)
     node_count = 1 + sum(_machine(member.peer) == host for name, member in config.members.items() if name != config.node)
     limits = []
     for limit in memory:
         sharing = node_count if limit.is_shared else 1
         size = max(DEFAULT_BYTES_MIN, (limit.size_bytes // sharing - PROCESS_BYTES) // MEMORY_PER_QUOTA // MIB * MIB)
-        limits.append(Limit(size, f"{limit.source} of {limit.size_bytes // MIB} MiB{f' for {sharing} nodes' if sharing > 1 else ''}"))
-    return min(limits, default=Limit(0, "unknown memory"))
+        limits.append(QuotaLimit(size, f"{limit.source} of {limit.size_bytes // MIB} MiB{f' for {sharing} nodes' if sharing > 1 else ''}"))
+    return min(limits, default=QuotaLimit(0, "unknown memory"))
 
 
 def _machine(address: str) -> str:
@@ -84,7 +84,7 @@ def _machine(address: str) -> str:
     return "localhost" if is_loopback(address) else split_address(address)[0]
 
 
-def with_bounded_log(config: NodeConfig, limit: Limit) -> NodeConfig:
+def with_bounded_log(config: NodeConfig, limit: QuotaLimit) -> NodeConfig:
     """Lowers the log settings to fit a small quota. Recovery and the rewriting of idle groups read whole segments into memory."""
     if not limit.size_bytes:
         return config
@@ -97,7 +97,7 @@ def with_bounded_log(config: NodeConfig, limit: Limit) -> NodeConfig:
 
 
 @dataclass(slots=True)
-class _Group:
+class _GroupUsage:
     """The last measurement of one group."""
 
     replica: Replica
@@ -123,7 +123,7 @@ class _Group:
 class Quota(AdmissionControl):
     """Measures the store of one node, and admits or refuses the proposals of the groups that it leads."""
 
-    def __init__(self, node: HostingNode, own: Limit, peer_limits: Callable[[], Mapping[NodeId, int]]) -> None:
+    def __init__(self, node: HostingNode, own: QuotaLimit, peer_limits: Callable[[], Mapping[NodeId, int]]) -> None:
         """`peer_limits` returns the quotas in bytes that the peers have announced."""
         self.own = own
         self.limit_bytes = own.size_bytes
@@ -132,7 +132,7 @@ class Quota(AdmissionControl):
         self._node = node
         self._log = logger()
         self._peer_limits = peer_limits
-        self._groups: dict[str, _Group] = {}
+        self._groups: dict[str, _GroupUsage] = {}
         self._data_bytes = self._history_bytes = self._log_bytes = 0
         self._unchecked_bytes = 0
         self._was_exceeded = False
@@ -142,7 +142,9 @@ class Quota(AdmissionControl):
 
     def add(self, replica: Replica, service: Service) -> None:
         """Puts a hosted group under the quota. `service` owns the group's state machine."""
-        self._groups[replica.group] = _Group(replica, service, replica.machine if isinstance(replica.machine, MeasuredMachine) else None)
+        self._groups[replica.group] = _GroupUsage(
+            replica, service, replica.machine if isinstance(replica.machine, MeasuredMachine) else None
+        )
         replica.admission = self
 
     @property
@@ -174,7 +176,7 @@ class Quota(AdmissionControl):
     def admit(self, group: str, command: bytes, size: int) -> None:
         if self._measure():
             self._make_room()
-            self._note_change()
+            self._log_state_change()
         limit, service = self.limit_bytes, self._groups[group].service
         if self._data_bytes + self._history_bytes + self.in_flight_bytes + size > limit and service.may_use_quota_reserve(command):
             limit = self._limit_with_reserve(self._groups[group].replica)
@@ -229,7 +231,7 @@ class Quota(AdmissionControl):
         if not self._measure():
             self._count_in_flight()  # The limit may have changed, and proposals may have timed out.
         self._make_room()
-        self._note_change()
+        self._log_state_change()
 
     def _find_limit(self) -> None:
         voters = self._node.replica(DEFAULT_GROUP).core.configuration.voters
@@ -272,7 +274,7 @@ class Quota(AdmissionControl):
                 if group.machine is None and not group.replica.group.startswith(OWN_GROUP):
                     group.replica.snapshots.take_soon()
 
-    def _note_change(self) -> None:
+    def _log_state_change(self) -> None:
         if self._was_exceeded == self.is_exceeded:
             return
         self._was_exceeded, self._reserve_start_bytes = self.is_exceeded, None
@@ -283,7 +285,7 @@ class Quota(AdmissionControl):
             log.info("storage quota no longer exceeded")
 
 
-async def _trim(group: _Group, keep_bytes: int) -> None:
+async def _trim(group: _GroupUsage, keep_bytes: int) -> None:
     with suppress(QuorateError):  # The next check retries, on this node or on the next leader.
         await group.service.trim_history(group.replica, keep_bytes)
 

@@ -135,7 +135,7 @@ class ActivityRecorder:
             group, status = replica.group, replica.core.status
             entry_count += max(0, status.last - self._last_indexes.get(group, status.last))
             self._last_indexes[group] = status.last
-            self._note_leader(group, status.leader, now_ms)
+            self._record_leader(group, status.leader, now_ms)
             _add_lags(replica, status, lags)
         point = Point(
             slot=round(self._node.unix_ms() / SLOT_MS),
@@ -150,7 +150,7 @@ class ActivityRecorder:
         self._points.append(point)
         self._totals, self._recorded_ms = totals, now_ms
 
-    def _note_leader(self, group: str, leader: str | None, now_ms: int) -> None:
+    def _record_leader(self, group: str, leader: str | None, now_ms: int) -> None:
         if leader is not None and self._leaders.setdefault(group, leader) != leader:
             self._leaders[group] = leader
             self._leader_changes_ms[group] = [*self._leader_changes_ms.get(group, ()), now_ms][-LEADER_CHANGES_COUNT:]

@@ -16,7 +16,7 @@ def health(node: WiredNode) -> tuple[bool, str]:
     if node.opened.journal.failed is not None:
         return False, f"the log failed: {node.opened.journal.failed}"
     stopped = [f"{name}: stopped: {replica.failure}" for name, replica in node.groups.items() if replica.failure]
-    works = not node.groups or any(not replica.failure for name, replica in node.groups.items() if name not in node.own_groups)
+    works = not node.groups or any(not replica.failure for name, replica in node.groups.items() if name not in node.service_groups)
     return works, "; ".join(stopped[:STOPPED_GROUPS_SHOWN])
 
 
@@ -27,10 +27,10 @@ def ready(node: WiredNode) -> tuple[bool, str]:
     if node.opened.journal.failed is not None:
         return False, f"the log failed: {node.opened.journal.failed}"
     if not node.groups:
-        return False, node.waits_for
+        return False, node.waiting_reason
     for name, replica in node.groups.items():
-        if not is_ignored(node, replica) and (obstacle := obstacle_of(node, name, replica)):
-            return False, obstacle
+        if not is_ignored(node, replica) and (reason := unready_reason(node, name, replica)):
+            return False, reason
     if absent := node.opened.hosting.absent:
         return False, f"{absent[0]}: the group is not hosted here yet"
     return True, ""
@@ -41,19 +41,19 @@ def is_ignored(node: WiredNode, replica: Replica) -> bool:
 
     A faulty service must not make all nodes unready, and the rolling restart that installs a service must be able to continue.
     """
-    if replica.group not in node.own_groups or replica.group in BUILT_IN_GROUPS:
+    if replica.group not in node.service_groups or replica.group in BUILT_IN_GROUPS:
         return False
     return bool(replica.failure) or (replica.core.leader is None and not replica.core.status.last)
 
 
-def obstacle_of(node: WiredNode, group: str, replica: Replica) -> str:
+def unready_reason(node: WiredNode, group: str, replica: Replica) -> str:
     """Returns the reason why this group is not ready, or an empty string if it is ready."""
     status = replica.core.status
     if replica.failure:
         return f"{group}: stopped: {replica.failure}"
     mine = status.configuration.get(node.config.node)
     if mine is None or mine.storage != node.opened.directory.storage:
-        return f"{group}: {'waiting for its leader to add this node' if group in node.own_groups else node.waits_for}"
+        return f"{group}: {'waiting for its leader to add this node' if group in node.service_groups else node.waiting_reason}"
     if status.leader is None:
         return f"{group}: no leader is known"
     if not node.readiness.is_caught_up(group):

@@ -123,7 +123,7 @@ def samples(readings: Iterable[Reading]) -> Iterator[Sample]:
             yield Sample(PREFIX + old, kind, f"the old name of {PREFIX}{name}", labels, round(value * factor))
 
 
-def of_disk(data: Path) -> Iterator[Reading]:
+def disk_readings(data: Path) -> Iterator[Reading]:
     with suppress(OSError):  # The directory no longer exists.
         found = os.statvfs(data)
         yield "disk_free_bytes", {}, found.f_bavail * found.f_frsize
@@ -138,7 +138,7 @@ def disk_size_bytes(data: Path) -> int:
         return 0
 
 
-def of_requests(meters: RequestMeters) -> Iterator[Reading]:
+def request_readings(meters: RequestMeters) -> Iterator[Reading]:
     bounds = [bound / NS_PER_S for bound in LATENCY_NS_BOUNDS]
     for kind, meter in (("write", meters.writes), ("read", meters.reads)):
         yield "requests", {"kind": kind}, meter.count
@@ -170,18 +170,18 @@ class RecentSyncs:
         raise AssertionError("unreachable")
 
 
-def of_peers(network: PeerNetwork) -> Iterator[Reading]:
+def peer_readings(network: PeerNetwork) -> Iterator[Reading]:
     yield "peer_messages_sent", {}, network.sent_count
     yield "peer_frames_sent", {}, network.frame_count
     yield "peer_sent_bytes", {}, network.byte_count
-    yield "peer_messages_strange", {}, network.strange_count
+    yield "peer_messages_strange", {}, network.unrecognized_count
     yield "peer_frames_corrupt", {}, network.corrupt_count
     for peer, link in network.links.items():
         yield "peer_up", {"peer": peer}, link.is_up
         yield "peer_messages_dropped", {"peer": peer}, link.dropped_count
 
 
-def of_log(counters: Counters) -> Iterator[Reading]:
+def log_readings(counters: Counters) -> Iterator[Reading]:
     yield "log_syncs", {}, counters.sync_count
     yield "log_sync_seconds", {}, counters.sync_ns_sum / NS_PER_S
     bounds = [bound / NS_PER_S for bound in SYNC_NS_BOUNDS]
@@ -210,7 +210,7 @@ def spare_voters(status: Status) -> int:
     return len(counting) - (len(voters) // 2 + 1)
 
 
-def of_group(replica: Replica) -> Iterator[Reading]:
+def group_readings(replica: Replica) -> Iterator[Reading]:
     status, labels = replica.core.status, {"group": replica.group}
     yield "has_leader", labels, status.leader is not None
     yield "is_leader", labels, status.leader == replica.node

@@ -53,20 +53,20 @@ class Readiness:
         self._lags[replica.group] = _Lag(replica, self._clock, self._tolerance_ms)
 
     def is_caught_up(self, group: str) -> bool:
-        self._notice_pause()
+        self._detect_pause()
         lag = self._lags.get(group)
         if lag is None:
             return False
-        lag.was_asked = True
+        lag.was_queried = True
         return lag.check()
 
     async def run(self) -> None:
         """Starts barriers as they become due, until it is cancelled."""
         while True:
-            self._notice_pause()
+            self._detect_pause()
             self._polled_ms = self._clock.now_ms()
             interval_ms = max(BARRIER_INTERVAL_MS, BARRIER_INTERVAL_MS_PER_GROUP * len(self._lags))
-            room, is_waiting = BARRIERS_MAX - sum(lag.is_under_way for lag in self._lags.values()), False
+            room, is_waiting = BARRIERS_MAX - sum(lag.is_in_flight for lag in self._lags.values()), False
             # The group whose last barrier is oldest comes first, so groups that keep failing cannot starve the others.
             for group, lag in sorted(self._lags.items(), key=lambda item: item[1].began_ms):
                 if group == DEFAULT_GROUP:
@@ -76,7 +76,7 @@ class Readiness:
                 is_waiting |= lag.is_catching_up
             await asyncio.sleep(min(POLL_S, max(CATCHING_UP_POLL_S, POLL_S_PER_GROUP * len(self._lags))) if is_waiting else POLL_S)
 
-    def _notice_pause(self) -> None:
+    def _detect_pause(self) -> None:
         """Resets readiness after the process was paused, because the node may be far behind even though every group still knows
         its leader.
         """
@@ -98,7 +98,7 @@ class _Lag:
         self._tolerance_ms = tolerance_ms
         self._reporting = replica.core if isinstance(replica.core, HearsPrimary) else None
         self._is_caught_up = False
-        self.was_asked = False
+        self.was_queried = False
         """True if this group's readiness has been queried since the latest barrier began."""
         self._examined_ms = 0
         self._position = (0, 0)
@@ -118,14 +118,14 @@ class _Lag:
         return self._is_caught_up
 
     def forget(self) -> None:
-        self._is_caught_up &= self._leads_alone
+        self._is_caught_up &= self._is_sole_voter
 
     @property
     def is_catching_up(self) -> bool:
         return not self._is_caught_up and self._has_leader
 
     @property
-    def is_under_way(self) -> bool:
+    def is_in_flight(self) -> bool:
         """True if a barrier counts against BARRIERS_MAX. An overdue barrier does not count, because it may never complete."""
         return self._is_pending and self._clock.now_ms() - self.began_ms <= 2 * self._tolerance_ms
 
@@ -140,11 +140,11 @@ class _Lag:
         return self._is_pending
 
     def _is_due(self, now_ms: int, interval_ms: int) -> bool:
-        if now_ms - self._examined_ms < interval_ms or self._leads_alone:
+        if now_ms - self._examined_ms < interval_ms or self._is_sole_voter:
             return False
         self._examined_ms = now_ms
         # A log shipping replica never forgets its primary, so only missing heartbeats show that it is cut off.
-        return self.was_asked or self._position != self._current_position() or self._reporting is not None
+        return self.was_queried or self._position != self._current_position() or self._reporting is not None
 
     def _current_position(self) -> tuple[int, int]:
         return self._replica.core.status.last, self._replica.applier.index
@@ -154,13 +154,13 @@ class _Lag:
         return self._replica.core.leader is not None and not self._replica.failure
 
     @property
-    def _leads_alone(self) -> bool:
+    def _is_sole_voter(self) -> bool:
         """True if this node is the leader and the only voter, so no other node can commit anything."""
         replica = self._replica
         return replica.is_leader and replica.core.configuration.voters == {replica.node}
 
     def _begin(self, now_ms: int) -> None:
-        self._is_pending, self.was_asked = True, False
+        self._is_pending, self.was_queried = True, False
         self.began_ms = self._examined_ms = now_ms
         self._position = self._current_position()
         if self._waiting_since_ms is None:

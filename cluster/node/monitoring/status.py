@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.monitoring import metrics
-from quorate.cluster.node.monitoring.health import is_ignored, obstacle_of, ready
+from quorate.cluster.node.monitoring.health import is_ignored, ready, unready_reason
 from quorate.cluster.node.wiring import VERSION, WiredNode
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.replica.replica import Replica
@@ -37,7 +37,7 @@ def status(node: WiredNode) -> dict[str, object]:
         "http_address": node.ports.http_address,
         "disk_free_bytes": node.environment.free_bytes(node.config.data),
         "disk_size_bytes": metrics.disk_size_bytes(node.config.data),
-        "facts": [{"what": fact.what, "how": fact.how, "is_alarming": fact.is_alarming} for fact in node.security.facts()],
+        "facts": [{"what": fact.label, "how": fact.value, "is_alarming": fact.is_alarming} for fact in node.security.facts()],
         "data_directory": node.opened.directory.path,
         "is_low_on_disk": node.reserve.is_low,
         "last_backup_unix_ms": node.opened.directory.last_backup_unix_ms,
@@ -54,11 +54,11 @@ def status_of(node: WiredNode, group: str) -> dict[str, object]:
     """
     replica = node.groups.get(group)
     if replica is None:
-        return identity(node) | {"ready": False, "ready_detail": node.why_absent(group)}
-    obstacle = obstacle_of(node, group, replica)
+        return identity(node) | {"ready": False, "ready_detail": node.absence_reason(group)}
+    reason = unready_reason(node, group, replica)
     return identity(node) | {
-        "ready": not obstacle,
-        "ready_detail": obstacle,
+        "ready": not reason,
+        "ready_detail": reason,
         "groups": {group: _group_status(node, replica)},
     }
 
@@ -120,13 +120,13 @@ def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
     yield "up", {"node": node.config.node, "version": VERSION}, 1
     yield "client_connections", {}, len(node.ports.connections)
     yield "connections_refused", {}, node.ports.limit.refused_count
-    yield from metrics.of_requests(node.ports.meters)
+    yield from metrics.request_readings(node.ports.meters)
     yield "last_backup_timestamp_seconds", {}, node.opened.directory.last_backup_unix_ms / 1000
     yield "disk_low", {}, node.reserve.is_low
     yield from node.quota.readings()
-    yield from metrics.of_disk(node.config.data)
+    yield from metrics.disk_readings(node.config.data)
     yield from node.security.readings()
-    yield from metrics.of_peers(node.opened.network)
-    yield from metrics.of_log(node.opened.journal.counters)
+    yield from metrics.peer_readings(node.opened.network)
+    yield from metrics.log_readings(node.opened.journal.counters)
     for replica in node.groups.values():
-        yield from metrics.of_group(replica)
+        yield from metrics.group_readings(replica)

@@ -19,7 +19,7 @@ _log_path: str | None = None
 """The path of the standard error file before any rotation. It is empty if standard error is not a file, and None until that is known."""
 
 
-def hold_back() -> None:
+def block_signal() -> None:
     """Keeps SIGHUP pending until a thread waits for it. New threads and child processes inherit the mask, so the signal cannot
     kill them.
     """

@@ -45,9 +45,9 @@ def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
         with suppress(RuntimeError):  # The loop is closed, so the node is already shutting down.
             stop()
         sleep_blocking(within_s)
-        why = f"still running {within_s:g} s after the stop signal; the disk may be unresponsive"
+        reason = f"still running {within_s:g} s after the stop signal; the disk may be unresponsive"
         # The log file may be on that disk too.
-        logging = Thread(target=logs.logger().error, args=("exiting without a clean shutdown",), kwargs={"reason": why}, daemon=True)
+        logging = Thread(target=logs.logger().error, args=("exiting without a clean shutdown",), kwargs={"reason": reason}, daemon=True)
         logging.start()
         logging.join(1)
         os._exit(1)
@@ -85,7 +85,7 @@ def run(
     """Runs one node until SIGTERM or SIGINT, and returns the exit code. `warnings` about its settings are logged first."""
     # Blocked signals stay pending until the signal thread takes them. New threads inherit the mask.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    hangup.hold_back()
+    hangup.block_signal()
     if config.logging.file is not None:
         check_log_file(config)
         hangup.log_to(config.logging.file)
@@ -113,11 +113,11 @@ async def _run(config: NodeConfig, environment: Environment | None, stop_within_
         node, loop = Node(config, environment), asyncio.get_running_loop()
         _stop_on_signal(lambda: loop.call_soon_threadsafe(node.stop), stop_within_s)
         _reload_on_signal(node, loop)
-        telling = asyncio.create_task(systemd.tell_when_ready(lambda: node.is_serving))
+        notifying = asyncio.create_task(systemd.notify_when_ready(lambda: node.is_serving))
         try:
             return await node.run()
         finally:
-            telling.cancel()
+            notifying.cancel()
     except ExceptionGroup as group:
         # The task group wraps the errors that stopped it. Report the first one.
         raise group.exceptions[0] from None

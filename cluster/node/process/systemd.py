@@ -56,7 +56,7 @@ def _quoted(path: Path) -> str:
     return shlex.quote(str(path.absolute())).replace("%", "%%")
 
 
-async def tell_when_ready(is_ready: Callable[[], bool]) -> None:
+async def notify_when_ready(is_ready: Callable[[], bool]) -> None:
     """Notifies systemd once the node is ready. Does nothing if NOTIFY_SOCKET is not set."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:

@@ -11,18 +11,18 @@ from types import FrameType
 
 KILLED = 128 + signal.SIGKILL
 """The exit status that shells and container engines report for a killed process."""
-STOP_S = 20.0
+STOP_TIMEOUT_S = 20.0
 """How long a process may take to stop before it is killed."""
 
 
-def end_on_signals() -> None:
+def exit_on_signals() -> None:
     """Makes SIGTERM and SIGHUP terminate PID 1 like any other process, until it installs its own handlers."""
     if os.getpid() == 1:
         for number in (signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, _end)
+            signal.signal(number, _exit)
 
 
-def _end(number: int, frame: FrameType | None) -> None:
+def _exit(number: int, frame: FrameType | None) -> None:
     os._exit(128 + number)
 
 
@@ -32,14 +32,14 @@ def kill_self() -> None:
     os._exit(KILLED)  # Only PID 1 reaches this line.
 
 
-def end_with_stdin() -> None:
+def exit_when_stdin_closes() -> None:
     """Stops this process when standard input is closed. Only the parent process holds the other end."""
 
     def watch() -> None:
         while os.read(0, 4096):
             pass
         os.kill(os.getpid(), signal.SIGTERM)
-        threading.Event().wait(STOP_S)  # Every command imports this module first, so it avoids quorate.clock.
+        threading.Event().wait(STOP_TIMEOUT_S)  # Every command imports this module first, so it avoids quorate.clock.
         kill_self()
 
     # The signal must reach the main thread, which stops the node gracefully, so it is blocked in the mask that the new thread inherits.

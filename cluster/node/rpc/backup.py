@@ -19,15 +19,15 @@ from quorate.cluster.wire.needs import OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded
 
-PIECE_BYTES = 256 << 10
+CHUNK_BYTES = 256 << 10
 """The size of a chunk. It is small enough not to delay other responses, and large enough to make the round trip negligible."""
 READERS_MAX = 4
 """The maximum number of concurrent backups. Each may keep a copy of overwritten data in memory, up to the size of the state."""
 BUSY_ENTRIES = 16
 """A node is considered busy if it has applied this many entries since the last chunk."""
-PAUSE_PER_WORK = 30
+THROTTLE_FACTOR = 30
 """A busy node waits this many times as long as a chunk took to encode, so a backup gets a thirtieth of its time."""
-PAUSE_S_MAX = 0.25
+THROTTLE_S_MAX = 0.25
 """The maximum wait, which is far below the client's timeout for a chunk."""
 BARRIER_S = 10.0
 """How long to wait for a leader, which is enough for a few failovers."""
@@ -46,17 +46,17 @@ class FrozenState:
         self._ready = bytearray()
         self._size = 0
         self._hash = xxh3_128()
-        self._is_whole = False
+        self._is_complete = False
 
     async def next(self) -> bytes | dict[str, object]:
         """Returns the next chunk or, after the last one, the {size, digest} of the entire state."""
-        await self._give_way()
-        while len(self._ready) < PIECE_BYTES and not self._is_whole:
+        await self._throttle()
+        while len(self._ready) < CHUNK_BYTES and not self._is_complete:
             began = self._cpu_s()
             part = next(self._parts, None)
             self._work_s += self._cpu_s() - began
             if part is None:
-                self._is_whole = True
+                self._is_complete = True
                 break
             self._ready += part
             self._size += len(part)
@@ -64,16 +64,16 @@ class FrozenState:
             await asyncio.sleep(0)
         if not self._ready:
             return {"size": self._size, "digest": self._hash.hexdigest()}
-        piece = bytes(self._ready[:PIECE_BYTES])
-        del self._ready[:PIECE_BYTES]
+        piece = bytes(self._ready[:CHUNK_BYTES])
+        del self._ready[:CHUNK_BYTES]
         return piece
 
-    async def _give_way(self) -> None:
+    async def _throttle(self) -> None:
         count, work_s = self._applied_count(), self._work_s
         is_busy = count - self._last_count >= BUSY_ENTRIES
         self._last_count, self._work_s = count, 0.0
         if is_busy:
-            await asyncio.sleep(min(work_s * PAUSE_PER_WORK, PAUSE_S_MAX))
+            await asyncio.sleep(min(work_s * THROTTLE_FACTOR, THROTTLE_S_MAX))
 
 
 class BackupService:
@@ -92,7 +92,7 @@ class BackupService:
 
     def methods(self) -> dict[str, Method]:
         return {
-            "backup": Method(self._backup, (str,), _needs),
+            "backup": Method(self._backup, (str,), _backup_permissions),
             "backup_piece": Method(self._piece, (), OPERATOR),
             "backup_done": Method(self._done, (), OPERATOR),
         }
@@ -136,5 +136,5 @@ class BackupService:
         del self._reading[connection]
 
 
-def _needs(group: str) -> tuple[Permission, ...]:
+def _backup_permissions(group: str) -> tuple[Permission, ...]:
     return audited(f"backup of group {group}", Verb.ADMINISTER if group == ACCESS_GROUP else Verb.OPERATE)

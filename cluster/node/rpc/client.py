@@ -9,7 +9,7 @@ import xxhash
 from quorate.cluster.config.address_checks import destination_problems
 from quorate.cluster.config.settings import checked_name
 from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
-from quorate.cluster.node.rpc.log_needs import LogNeeds
+from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
@@ -45,10 +45,10 @@ class ClientService:
 
     def __init__(self, node: ServingNode) -> None:
         self._node = node
-        self._log_needs = LogNeeds(node, node.service_of)
+        self._log_permissions = LogPermissions(node, node.service_of)
 
     def methods(self) -> dict[str, Method]:
-        log = self._log_needs
+        log = self._log_permissions
         return {
             "ping": Method(lambda connection, id: connection.reply(id, "pong"), (), ANYBODY),
             "identity": Method(lambda connection, id: connection.reply(id, self._node.identity()), (), ANY_USER),
@@ -67,14 +67,14 @@ class ClientService:
     def _propose(self, connection: ServerConnection, id: int, group: str, command: bytes) -> None:
         if len(command) > ENVELOPED_BYTES_MAX:
             raise TooLarge(f"a command must be at most {ENVELOPED_BYTES_MAX} bytes, got {len(command)}")
-        responder = connection if connection.caller is None else self._log_needs.redacting(group, connection, connection.caller)
+        responder = connection if connection.caller is None else self._log_permissions.redacting(group, connection, connection.caller)
         self._node.replica(group).propose_for(responder, id, command)
 
     def _query(self, connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:
         if not 0 <= consistency < len(CONSISTENCIES):
             known = ", ".join(f"{level.value} {level.name.lower()}" for level in CONSISTENCIES)
             raise BadRequest(f"unknown consistency {consistency}; known: {known}")
-        asked = query if connection.caller is None else self._log_needs.restricted(group, query, connection.caller)
+        asked = query if connection.caller is None else self._log_permissions.restricted(group, query, connection.caller)
         self._node.replica(group).read_for(connection, id, asked, CONSISTENCIES[consistency])
 
     def _reconfigure(self, connection: ServerConnection, id: int, group: str, change: list[object]) -> None:
@@ -97,7 +97,7 @@ class ClientService:
         self._node.answer(connection, id, take())
 
 
-async def answering(connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
+async def respond_with(connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
     """Responds to a request with the result of `work`, or with the error that it raises."""
     try:
         connection.reply(id, await work)

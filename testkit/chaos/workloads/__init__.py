@@ -13,7 +13,7 @@ KEYS = "keys"
 
 def named(name: str) -> "type[Workload]":
     """Returns the workload of this name, or raises BadRequest with the known names. The first call imports the workloads."""
-    from quorate.cluster.node.services import installed
+    from quorate.cluster.node.services import installed_services
     from quorate.testkit.chaos.workloads import load, primitives, workload
     from quorate.testkit.chaos.workloads.transactions import bank, lists
 
@@ -25,7 +25,7 @@ def named(name: str) -> "type[Workload]":
         "transactions": bank.BankWorkload,
         "transactions-lists": lists.ListsWorkload,
     }
-    for service in installed().values():
+    for service in installed_services().values():
         found |= service.workloads()
     if name not in found:
         raise BadRequest(f"unknown workload {name!r}; the available workloads are {', '.join(sorted(found))}")

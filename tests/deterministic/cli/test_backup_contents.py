@@ -7,7 +7,7 @@ import pytest
 from msgpack import packb
 
 from quorate.cluster.node.services import groups_of_services, make_machine
-from quorate.cluster.replica.group_machine import GroupMachine, found, version_mark
+from quorate.cluster.replica.group_machine import GroupMachine, create_group_envelope, version_mark
 from quorate.cluster.replicated_log import ACCESS_GROUP, COMMANDS_VERSION
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWriter, GroupHeader
@@ -34,8 +34,8 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(f"{name}.toml").write_text(CONFIG.format(data=tmp_path / name))
 
 
-def write_backup(*, founded: tuple[str, ...], held: tuple[str, ...]) -> None:
-    logs = {"default": [version_mark(COMMANDS_VERSION, 0), *(found(group, Configuration()) for group in founded)]}
+def write_backup(*, created_groups: tuple[str, ...], held: tuple[str, ...]) -> None:
+    logs = {"default": [version_mark(COMMANDS_VERSION, 0), *(create_group_envelope(group, Configuration()) for group in created_groups)]}
     logs |= {group: [plain(packb([Change.ADD_USER, "shop", []]))] if group == ACCESS_GROUP else [] for group in held}
     with open("file", "wb") as file:
         writer = BackupWriter(file.write, BackupHeader("shop", "raft", "n1", "1.0", 0, is_of_disk=False))
@@ -52,7 +52,7 @@ def write_backup(*, founded: tuple[str, ...], held: tuple[str, ...]) -> None:
 
 @READERS
 def test_omitted_users_and_groups_are_reported(quorate: Command, command: tuple[str, ...]) -> None:
-    write_backup(founded=(ACCESS_GROUP, "_topics", "_transactions"), held=("_topics",))
+    write_backup(created_groups=(ACCESS_GROUP, "_topics", "_transactions"), held=("_topics",))
 
     ran = quorate(*command, "--json")
 
@@ -62,7 +62,7 @@ def test_omitted_users_and_groups_are_reported(quorate: Command, command: tuple[
 
 @READERS
 def test_included_users_are_counted(quorate: Command, command: tuple[str, ...]) -> None:
-    write_backup(founded=(ACCESS_GROUP,), held=(ACCESS_GROUP,))
+    write_backup(created_groups=(ACCESS_GROUP,), held=(ACCESS_GROUP,))
 
     ran = quorate(*command)
 
@@ -72,7 +72,7 @@ def test_included_users_are_counted(quorate: Command, command: tuple[str, ...]) 
 
 @READERS
 def test_a_cluster_without_access_control_causes_no_warning(quorate: Command, command: tuple[str, ...]) -> None:
-    write_backup(founded=("_topics",), held=("_topics",))
+    write_backup(created_groups=("_topics",), held=("_topics",))
 
     ran = quorate(*command, "--json")
 
@@ -80,7 +80,7 @@ def test_a_cluster_without_access_control_causes_no_warning(quorate: Command, co
 
 
 def test_a_restore_can_leave_users_out_and_then_differs_from_one_that_does_not(quorate: Command) -> None:
-    write_backup(founded=(ACCESS_GROUP,), held=(ACCESS_GROUP,))
+    write_backup(created_groups=(ACCESS_GROUP,), held=(ACCESS_GROUP,))
 
     assert not json.loads(quorate(*RESTORE, "--without-users", "--json").out)["users_restored"]
     assert json.loads(quorate("restore", "file", "--config", "other.toml", "--json").out)["users_restored"]

@@ -10,7 +10,7 @@ import pytest
 from quorate import Lock, connect
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 from quorate.cluster.dashboard.page import render
-from quorate.cluster.node.services import Fact
+from quorate.cluster.node.services import StatusLine
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.secrets import password_digest
@@ -26,8 +26,8 @@ MEMBERS = tuple(MemberStatus(name=f"n{number}", number=number, storage=f"disk-n{
 
 
 FACTS = (
-    Fact("Transactions", "3 unfinished, the oldest since 2 h", is_alarming=True, path="/transactions"),
-    Fact("Locks", "<script>alert(1)</script>"),
+    StatusLine("Transactions", "3 unfinished, the oldest since 2 h", is_alarming=True, path="/transactions"),
+    StatusLine("Locks", "<script>alert(1)</script>"),
 )
 
 

@@ -11,4 +11,4 @@ __all__ = ["quorate", "served", "typed"]
 @pytest.fixture(autouse=True)
 def patient_status(monkeypatch: pytest.MonkeyPatch) -> None:
     """`quorate status` does not take a slow node for a silent one."""
-    monkeypatch.setattr("quorate.cluster.overview.asking.ASK_S", PATIENCE_S)
+    monkeypatch.setattr("quorate.cluster.overview.polling.STATUS_TIMEOUT_S", PATIENCE_S)

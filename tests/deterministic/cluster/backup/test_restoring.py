@@ -16,9 +16,9 @@ from quorate.cluster.kv.snapshot import digest, renumbered
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 from quorate.cluster.node.restored import STEP, install_restored, renumbered_state, start_index
-from quorate.cluster.replica.group_machine import GroupMachine, found
+from quorate.cluster.replica.group_machine import GroupMachine, create_group_envelope
 from quorate.cluster.storage.backups import FORMAT, MAGIC, START, BackupHeader, BackupReader, BackupWriter, GroupHeader
-from quorate.cluster.storage.directory import OF_BACKUP, DataDirectory
+from quorate.cluster.storage.directory import BACKUP_SEPARATOR, DataDirectory
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat, WrongDirectory
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.snapshots import SnapshotStore
@@ -29,7 +29,9 @@ from quorate.protocols.shared.sessions import open_session, plain
 def backup(machine: str = "keyvalue") -> bytes:
     state = GroupMachine(KeyValueMachine())
     version = b"\6" + (1).to_bytes(4, "little") * 2
-    for index, envelope in enumerate([version, open_session(b"n" * 16, 60_000), found("_x", Configuration()), plain(PUT)], 1):
+    for index, envelope in enumerate(
+        [version, open_session(b"n" * 16, 60_000), create_group_envelope("_x", Configuration()), plain(PUT)], 1
+    ):
         state.apply(Entry(index, 1, 0, Kind.COMMAND, envelope))
     written: list[bytes] = []
     writer = BackupWriter(written.append, BackupHeader("old", "raft", "n1", "1.0", NOW_MS - 1, is_of_disk=False))
@@ -76,7 +78,7 @@ async def first_start(settings: NodeConfig, unix_ms: int) -> dict[str, tuple[int
             assert snapshot is not None
             machine = GroupMachine(keys)
             list(machine.restore(SnapshotStore(directory.snapshots_path(group)).read(snapshot)))
-            assert (0, members, 0, {}) == (snapshot.term, snapshot.configuration, len(machine), machine.founded)
+            assert (0, members, 0, {}) == (snapshot.term, snapshot.configuration, len(machine), machine.created_groups)
             assert snapshot.index == keys.revision == keys.history.compacted
             begins[group] = snapshot.index, len(keys.store.records)
         directory.close_journal(journal)
@@ -111,7 +113,7 @@ def test_nodes_that_add_different_groups_do_not_count_as_holding_the_same_backup
     for name, groups in (("a", {}), ("b", {"orders": GroupConfig()}), ("c", {"orders": GroupConfig()})):
         restore(BytesIO(backup()).read, "b", config(tmp_path / name).model_copy(update={"groups": groups}))
         with DataDirectory.open(tmp_path / name, cluster="new", node="n1", engine="raft") as directory:
-            origins.append(directory.storage.partition(OF_BACKUP)[2])
+            origins.append(directory.storage.partition(BACKUP_SEPARATOR)[2])
 
     assert origins[0] != origins[1] == origins[2]
 

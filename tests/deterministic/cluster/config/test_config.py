@@ -233,16 +233,16 @@ def test_groups_are_names_or_tables_and_take_what_they_leave_out_from_the_node(p
 
     assert ("orders", "users") == tuple(config.groups)
     assert (9, 9, "words") == (
-        config.of_group("orders").priority,
-        config.of_group("orders").target_priority,
-        config.of_group("orders").machine,
+        config.for_group("orders").priority,
+        config.for_group("orders").target_priority,
+        config.for_group("orders").machine,
     )
     assert (1, 9, "keyvalue") == (
-        config.of_group("users").priority,
-        config.of_group("users").target_priority,
-        config.of_group("users").machine,
+        config.for_group("users").priority,
+        config.for_group("users").target_priority,
+        config.for_group("users").machine,
     )
-    assert config == config.of_group("default")
+    assert config == config.for_group("default")
     assert ("orders", "users") == tuple(load(path, {"groups": ["orders", "users"]}).groups)
     monkeypatch.setenv("QUORATE_GROUPS", '["a", "b"]')
     assert ("a", "b") == tuple(load(path).groups)

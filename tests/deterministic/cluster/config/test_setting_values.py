@@ -97,7 +97,7 @@ def test_no_numeric_setting_accepts_what_is_no_number_of_its_range() -> None:
                 said = ""
             except ValueError as error:
                 said = converter.explain(error, model)
-            assert f"{'.'.join(names)}: " in said + " ".join(converter.doubts), (names, value)
+            assert f"{'.'.join(names)}: " in said + " ".join(converter.soft_errors), (names, value)
 
     assert len(numeric) > 15
 

@@ -8,7 +8,7 @@ import yaml
 
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeStatus
 from quorate.cluster.dashboard import page, runbooks
-from quorate.cluster.dashboard.alarms import Runbook, of_nodes
+from quorate.cluster.dashboard.alarms import Runbook, node_alarms
 from quorate.cluster.dashboard.charts import Histories
 from quorate.cluster.node.monitoring.activity import SLOT_MS, Activity, Point, Totals
 from quorate.cluster.overview.view import NodeView, View
@@ -110,7 +110,7 @@ def test_the_reasons_of_a_real_node_lead_to_their_runbooks():
 
         assert simulated.run_until(is_ready, LIMIT)
 
-    found = {alarm.runbook for reason in reasons for alarm in of_nodes([NodeStatus(ready_detail=reason)], {})}
+    found = {alarm.runbook for reason in reasons for alarm in node_alarms([NodeStatus(ready_detail=reason)], {})}
     assert {Runbook.NO_LEADER, Runbook.BEHIND} <= found
 
 

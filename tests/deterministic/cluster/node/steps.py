@@ -9,7 +9,7 @@ import pytest
 
 from quorate.cluster.client import Client
 from quorate.cluster.config.settings import Listener
-from quorate.cluster.node.services import installed
+from quorate.cluster.node.services import installed_services
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.errors import ChangeRefused
 from quorate.protocols.core import NodeId
@@ -39,11 +39,11 @@ def install_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[C
     def do() -> None:
         install(tmp_path, "words", WORDS, {"quorate.services": {"words": "words:WordsService"}})
         monkeypatch.syspath_prepend(tmp_path)
-        installed.cache_clear()
+        installed_services.cache_clear()
 
     yield do
     monkeypatch.undo()
-    installed.cache_clear()
+    installed_services.cache_clear()
 
 
 def do(cluster: SimulatedCluster, work) -> object:

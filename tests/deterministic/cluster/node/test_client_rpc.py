@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.node.rpc.client import ClientService, ServingNode, answering, decode_change
+from quorate.cluster.node.rpc.client import ClientService, ServingNode, decode_change, respond_with
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.wire.rpc import ServerConnection
@@ -72,7 +72,7 @@ class Serving(ServingNode):
         return self.tasks[-1]
 
     def answer(self, connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
-        self.start(answering(connection, id, work))
+        self.start(respond_with(connection, id, work))
 
     def ask(self, id: int, method: str, *params: object) -> None:
         self.methods[method].handler(self.connection, id, *params)

@@ -45,7 +45,7 @@ def test_power_that_fails_while_a_group_is_founded_leaves_one_group(install_word
         cluster.start()
         client, _ = cluster.client("c1")
         machines = lambda: [replica.applier.machine for replica in cluster.replicas()]  # noqa: E731
-        assert cluster.run_until(lambda: any(machine.founded for machine in machines()), LIMIT)
+        assert cluster.run_until(lambda: any(machine.created_groups for machine in machines()), LIMIT)
         for host in cluster.hosts.values():
             host.disk.crash_within(steps)
         cluster.run_for(SECOND)

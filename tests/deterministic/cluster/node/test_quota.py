@@ -326,7 +326,7 @@ def test_a_refusal_after_an_attempt_without_an_answer_is_not_definite() -> None:
         replica = next(cluster.replicas("_topics"))
 
         def lose_the_answer() -> None:
-            replica.applier.give_up_until(2**64, "the answer is lost")
+            replica.applier.fail_proposals_until(2**64, "the answer is lost")
 
         propose = replica.core.propose
         with pytest.MonkeyPatch.context() as patch, pytest.raises(Uncertain, match="storage quota"):

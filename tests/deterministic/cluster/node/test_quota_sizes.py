@@ -9,7 +9,7 @@ from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit, memory_limits
-from quorate.cluster.node.capacity.quota import MIB, Limit, fair_share, own_limit, with_bounded_log
+from quorate.cluster.node.capacity.quota import MIB, QuotaLimit, fair_share, own_limit, with_bounded_log
 from quorate.protocols.core import Entry
 from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.machine import CoordinatorMachine
@@ -51,13 +51,13 @@ def test_the_tightest_cgroup_limit_is_found(tmp_path: Path, cgroup: str, mounts:
 def test_the_default_is_a_quarter_of_the_tightest_limit_less_the_process() -> None:
     apart = config("10.0.0.1", "10.0.0.2", "10.0.0.3")
 
-    assert Limit(6_144 * MIB, "RAM of 24704 MiB") == own_limit(apart, [RAM])
-    assert Limit(480 * MIB, "cgroup limit of 2048 MiB") == own_limit(apart, [RAM, MemoryLimit(2_048 * MIB, "cgroup limit")])
+    assert QuotaLimit(6_144 * MIB, "RAM of 24704 MiB") == own_limit(apart, [RAM])
+    assert QuotaLimit(480 * MIB, "cgroup limit of 2048 MiB") == own_limit(apart, [RAM, MemoryLimit(2_048 * MIB, "cgroup limit")])
     assert 16 * MIB == own_limit(apart, [MemoryLimit(100 * MIB, "cgroup limit")]).size_bytes
 
 
 def test_nodes_on_one_machine_share_its_ram() -> None:
-    assert Limit(3_056 * MIB, "RAM of 24704 MiB for 2 nodes") == own_limit(config("127.0.0.1", "127.0.0.2"), [RAM])
+    assert QuotaLimit(3_056 * MIB, "RAM of 24704 MiB for 2 nodes") == own_limit(config("127.0.0.1", "127.0.0.2"), [RAM])
 
 
 @pytest.mark.parametrize("mib", [0, 100_000])
@@ -67,7 +67,7 @@ def test_a_configured_quota_replaces_the_default(mib: int) -> None:
 
 def test_only_a_small_quota_lowers_the_settings_of_the_log() -> None:
     settings = config("10.0.0.1", groups=["a", "b", "c"])
-    logs = [with_bounded_log(settings, Limit(mib * MIB, "")).log for mib in (0, 512, 64)]
+    logs = [with_bounded_log(settings, QuotaLimit(mib * MIB, "")).log for mib in (0, 512, 64)]
 
     assert [(64, 8), (64, 8), (8, 4)] == [(log.segment_mib, log.keep_mib) for log in logs]
 

@@ -231,7 +231,7 @@ def test_a_built_in_group_that_has_stopped_makes_the_node_unready() -> None:
 @pytest.mark.parametrize("engine", ["raft", *UNSAFE])
 def test_many_groups_take_turns_with_their_barriers(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def is_ready_again() -> bool:
-        counts.append(sum(lag.is_under_way for group, lag in follower.node.readiness._lags.items() if group != "default"))
+        counts.append(sum(lag.is_in_flight for group, lag in follower.node.readiness._lags.items() if group != "default"))
         return is_ready(follower)
 
     monkeypatch.setattr("quorate.cluster.node.monitoring.readiness.BARRIERS_MAX", 3)

@@ -5,7 +5,7 @@ import pytest
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api.codes import PREPARE
 from quorate.cluster.kv_api.commands import encode, put
-from quorate.cluster.replica.group_machine import RETRY_MS, GroupMachine, UnknownCommands, found, version_mark
+from quorate.cluster.replica.group_machine import RETRY_MS, GroupMachine, UnknownCommands, create_group_envelope, version_mark
 from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION
 from quorate.errors import BadRequest, Unavailable
 from quorate.protocols.core import Configuration, Member
@@ -42,7 +42,7 @@ def test_an_old_log_gives_the_results_and_the_state_that_it_gave_before_versions
         plain(UNKNOWN),
         plain(encode((PREPARE, *range(5)))),
         open_session(bytes(16), 5_000),
-        found("_own", MEMBERS),
+        create_group_envelope("_own", MEMBERS),
         b"",
         plain(b"\x93"),
     ]
@@ -96,7 +96,7 @@ def test_an_unknown_command_is_refused_before_it_is_proposed(enveloped) -> None:
 
 
 def test_a_client_cannot_mark_the_log_nor_found_a_group() -> None:
-    for envelope in (MARK, found("_own", MEMBERS), bytes((99,))):
+    for envelope in (MARK, create_group_envelope("_own", MEMBERS), bytes((99,))):
         with pytest.raises(BadRequest, match="no request of a client"):
             GroupMachine(Words()).check(envelope)
 
@@ -150,25 +150,25 @@ def test_the_leader_marks_the_log_then_founds_what_is_missing_with_the_members_o
     assert [] == list(machine.due(RETRY_MS - 1, 1)), "it is being replicated"
     assert [mark] == list(machine.due(RETRY_MS, 1))
     machine.apply(entry(1, mark))
-    machine.apply(entry(2, found("_a", OTHERS)))
+    machine.apply(entry(2, create_group_envelope("_a", OTHERS)))
     [second] = machine.due(RETRY_MS, 1)
     machine.apply(entry(3, second))
-    machine.apply(entry(4, found("_b", OTHERS)))
+    machine.apply(entry(4, create_group_envelope("_b", OTHERS)))
 
-    assert {"_a": OTHERS, "_b": MEMBERS} == machine.founded
+    assert {"_a": OTHERS, "_b": MEMBERS} == machine.created_groups
     assert ["founded", "founded"] == told
     assert [] == list(machine.due(RETRY_MS, 2))
 
 
 def test_a_snapshot_carries_the_version_and_the_founded_groups_and_an_old_one_opens() -> None:
     machine = GroupMachine(KeyValueMachine())
-    run(machine, [MARK, found("_own", MEMBERS), plain(encode(put("x", "1")))])
+    run(machine, [MARK, create_group_envelope("_own", MEMBERS), plain(encode(put("x", "1")))])
     old = released()
     run(old, [plain(encode(put("y", "2")))])
     whole = image(machine)
     new = restore(GroupMachine(KeyValueMachine()), [whole[:3], whole[3:21], whole[21:]])
 
-    assert (COMMANDS_VERSION, {"_own": MEMBERS}, KEYS_VERSION) == (new.version, new.founded, new.inner.version)
+    assert (COMMANDS_VERSION, {"_own": MEMBERS}, KEYS_VERSION) == (new.version, new.created_groups, new.inner.version)
     assert whole == image(new)
     assert image(old) == image(restore(new, [image(old)]))[16:]
-    assert (0, {}, 0) == (new.version, new.founded, new.inner.version)
+    assert (0, {}, 0) == (new.version, new.created_groups, new.inner.version)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.replica.origins import DEPOSED_MS, PROPOSAL_MS_MAX
-from quorate.cluster.replica.request_handling import BACKLOG_MAX, CHANGE_S, WAITING_MAX
+from quorate.cluster.replica.request_handling import BACKLOG_MAX, CHANGE_RETRY_S, WAITING_MAX
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import (
     ChangeRefused,
@@ -120,7 +120,7 @@ async def test_a_change_that_can_be_made_in_a_moment_is_refused_with_the_time_to
         world.replica.reconfigure_for(answers, id, RemoveMember("n3"))
         await refuse(world, reason, world.core.token())
 
-    assert [CHANGE_S, None] == [error.retry_after for error in answers.errors.values() if isinstance(error, ChangeRefused)]
+    assert [CHANGE_RETRY_S, None] == [error.retry_after for error in answers.errors.values() if isinstance(error, ChangeRefused)]
 
 
 async def test_who_asks_a_follower_is_told_where_the_leader_is(world: World, answers: Answers) -> None:

@@ -6,7 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.replica.snapshot_transfers import CHUNK_BYTES, GIVE_UP_MS, PULL_AGAIN_MS, TAKE_OVER_MS, Chunk, Offer, Pull, Taken
+from quorate.cluster.replica.snapshot_transfers import (
+    CHUNK_BYTES,
+    PULL_RETRY_MS,
+    SENDER_TIMEOUT_MS,
+    STALL_TIMEOUT_MS,
+    Chunk,
+    Offer,
+    Pull,
+    Taken,
+)
 from quorate.cluster.storage.files import RealFiles
 from quorate.protocols.core import Message, Snapshot
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
@@ -40,7 +49,7 @@ async def test_whatever_message_is_lost_the_transfer_goes_on(pair: Pair, at: int
     lost = pair.pass_one(lose=True)
     while not pair.transferred():
         await pair.pass_all()
-        pair.pass_time(PULL_AGAIN_MS + 200)
+        pair.pass_time(PULL_RETRY_MS + 200)
 
     # Where the last answer was lost the core is told again; it knows a snapshot that it has.
     assert {("n1", pair.snapshot)} == set(pair.received()), lost
@@ -66,7 +75,7 @@ async def test_a_receiver_that_starts_a_new_life_goes_on_where_it_was(pair: Pair
     for _ in range(3):
         pair.pass_one()
     pair.receiver = await World(tmp_path / "receiver").begin()
-    pair.pass_time(PULL_AGAIN_MS + 200)
+    pair.pass_time(PULL_RETRY_MS + 200)
     offer, pull = pair.pass_one(), pair.pass_one()
     await pair.pass_all()
 
@@ -98,7 +107,7 @@ async def test_a_sender_that_died_gives_way_to_the_next_leader(pair: Pair, tmp_p
 
     assert [] == pair.receiver.sent, "the first still has time"
 
-    for _ in range(TAKE_OVER_MS // 100 + 1):
+    for _ in range(SENDER_TIMEOUT_MS // 100 + 1):
         pair.receiver.pass_time()
     pair.receiver.sent.clear()
     pair.receiver.replica.receive("n3", Offer(theirs))
@@ -183,7 +192,7 @@ async def test_a_transfer_that_does_not_move_is_given_up_on_both_sides(pair: Pai
     pair.offer()
     for _ in range(3):
         pair.pass_one()
-    for _ in range(GIVE_UP_MS // 100 + 1):
+    for _ in range(STALL_TIMEOUT_MS // 100 + 1):
         pair.pass_time(100)
         pair.sender.sent.clear()
         pair.receiver.sent.clear()

@@ -3,7 +3,7 @@
 from quorate.cluster.kv import keyvalue_rpc, needs
 from quorate.cluster.kv_api import codes
 from quorate.cluster.node.access_service import AccessService
-from quorate.cluster.node.rpc import log_needs
+from quorate.cluster.node.rpc import log_permissions
 from quorate.cluster.node.security import NodeSecurity
 from quorate.cluster.node.services import Service
 from quorate.cluster.replicated_log import ACCESS_GROUP
@@ -99,7 +99,7 @@ ABLATIONS = {
     "RenewsAnyLease": Ablation([keyvalue_rpc], "of_using_lease", lambda *_: (), 4, SERVED + "keep_alive"),
     "TiesToAnyLease": Ablation([needs], "of_using_lease", lambda *_: (), 0, SERVED + "tie"),
     "RevokesAnyLease": Ablation([needs], "_of_keys_on", whatever_its_keys, 4, SERVED + "revoke"),
-    "UsesAnySession": Ablation([log_needs], "_being", lambda owner: Permission(None), 2, SERVED + "touch"),
+    "UsesAnySession": Ablation([log_permissions], "_owner_permission", lambda owner: Permission(None), 2, SERVED + "touch"),
     "ConnectionStaysOpen": Ablation([ConnectedCaller], "end", lambda *_: None, 0, SERVED),
     "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 0, SERVED + "event"),
     "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 1, SERVED),

@@ -5,7 +5,7 @@ from functools import partial
 
 from quorate.cluster.client.connection import NotSent
 from quorate.cluster.kv_api.decoding import decode_lease_revoke
-from quorate.cluster.peers.dialling import say_hello
+from quorate.cluster.peers.dialing import say_hello
 from quorate.errors import BadRequest, Forbidden, Unavailable
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.streams import resolve

@@ -60,7 +60,7 @@ def verify_without_comparing(backup, group, contents):
 
 
 def choose_by(field):
-    return lambda copies: merging.Choice(max(copies, key=lambda copy: getattr(copy.header, field)), ())
+    return lambda copies: merging.MergeChoice(max(copies, key=lambda copy: getattr(copy.header, field)), ())
 
 
 def readable_file(**name):
@@ -90,7 +90,7 @@ ABLATIONS = {
     },
     only_whole_files_get_their_name: {
         "WritesInPlace": Ablation([files], "new_file", lambda path: path.open("xb"), 0, "part of a backup has its name"),
-        "ReplacesFiles": Ablation([files], "_name", os.replace, 0, "file replaced"),
+        "ReplacesFiles": Ablation([files], "_publish", os.replace, 0, "file replaced"),
         "NoSync": Ablation([files], "os", SimpleNamespace(**vars(os) | {"fsync": lambda _: None}), 0, "backup not synced"),
         "ReadableBackup": Ablation([files], "tempfile", SimpleNamespace(mkstemp=readable_file), 0, "backup readable by others"),
     },
@@ -107,6 +107,6 @@ ABLATIONS = {
     merging_takes_the_furthest: {
         "MergesByIndexAlone": Ablation([merging], "_choose", choose_by("index"), 1, "merged backup lacks a write"),
         "MergesByTermAlone": Ablation([merging], "_choose", choose_by("term"), 1, "merged backup lacks a write"),
-        "RepairsSurvivor": Ablation([disk], "UnchangedFiles", RealFiles, 1, "disk changed by its backup"),
+        "RepairsSurvivor": Ablation([disk], "ReadOnlyFiles", RealFiles, 1, "disk changed by its backup"),
     },
 }

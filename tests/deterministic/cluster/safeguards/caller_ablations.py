@@ -7,7 +7,7 @@ from quorate.cluster.http import guard
 from quorate.cluster.http.guard import HttpGuard
 from quorate.cluster.http.server import AdminServer
 from quorate.cluster.kv import keyvalue_rpc, needs
-from quorate.cluster.node.rpc import log_needs
+from quorate.cluster.node.rpc import log_permissions
 from quorate.cluster.node.security import NodeSecurity
 from quorate.cluster.security.access import secrets
 from quorate.cluster.security.access.audit import Audit
@@ -98,7 +98,9 @@ ABLATIONS = {
         "RateUnlimited": Ablation([Principal], "count_request", lambda *_: None, 0, "too many requests"),
         "RenewalsCounted": Ablation([Principal], "count_request", one_rate_for_all, 0, "renewal crowded out"),
         "TakesAllConnections": Ablation([NodeSecurity], "__init__", with_all_connections, 0, "too many connections: mail"),
-        "TakesAllSessions": Ablation([log_needs], "SESSIONS_OF_USER_MAX", log_needs.SESSIONS_MAX, 0, "all places taken: sessions"),
+        "TakesAllSessions": Ablation(
+            [log_permissions], "SESSIONS_OF_USER_MAX", log_permissions.SESSIONS_MAX, 0, "all places taken: sessions"
+        ),
         "TakesAllLeases": Ablation([needs], "LEASES_OF_USER_MAX", needs.LEASES_MAX, 0, "all places taken: leases"),
         "TakesAllWatches": Ablation([keyvalue_rpc], "WATCHES_OF_USER_MAX", keyvalue_rpc.WATCHERS_MAX, 0, "all places taken: watches"),
         "StrangerStays": Ablation([ConnectedCaller], "_end_without_user", lambda _: None, 0, "stranger stays"),
@@ -112,7 +114,7 @@ ABLATIONS = {
         "HttpForAnybody": Ablation([HttpGuard], "_check_user", anybody, 0, "served without the right"),
         "HttpWithoutTls": Ablation([HttpGuard], "check", as_if_encrypted, 0, "served without TLS"),
         "AnyHost": Ablation([HttpGuard], "_check_host", lambda *_: None, 0, "served under another name"),
-        "AnyOrigin": Ablation([guard], "_is_own_page", lambda *_: True, 0, "served to another site"),
+        "AnyOrigin": Ablation([guard], "_is_allowed_origin", lambda *_: True, 0, "served to another site"),
         "FormsChange": Ablation([HttpGuard], "_check_change", as_if_json, 0, "served to a form"),
         "ProbesTellWhy": Ablation([AdminServer], "_is_ready", ready_with_its_reason, 0, "probe tells why"),
     },

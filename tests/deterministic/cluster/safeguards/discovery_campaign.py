@@ -20,7 +20,7 @@ def all_members_form(seed: int) -> None:
 
         def answer(path):
             share = 0.5 if cluster.loop.now_ns < INCOMPLETE_NS else 1
-            return member_discovery.Found({name: member for name, member in members.items() if rng.random() < share})
+            return member_discovery.DiscoveryResult({name: member for name, member in members.items() if rng.random() < share})
 
         def have_formed():
             for replica in cluster.replicas():

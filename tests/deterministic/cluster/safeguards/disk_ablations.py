@@ -26,6 +26,6 @@ ABLATIONS = {
         "OneLowNodeRefuses": Ablation([DiskReserve], "on_peer_low", count_one_as_all, 0, "stopped by one low node"),
         "LowMajorityWrites": Ablation([disk_reserve], "_refuse_new_data", lambda *_: None, 0, "written with a low majority"),
         "RefusesDeletes": Ablation([KeyValueMachine], "adds_data", lambda *_: True, 0, "delete refused"),
-        "PeerStaysLow": Ablation([disk_reserve], "NOTICE_MS", DAY_MS, 0, "refused with room"),
+        "PeerStaysLow": Ablation([disk_reserve], "NOTIFICATION_TTL_MS", DAY_MS, 0, "refused with room"),
     },
 }

@@ -10,7 +10,7 @@ from quorate.cluster.kv import keyvalue_rpc, needs
 from quorate.cluster.kv_api import commands
 from quorate.cluster.node import security
 from quorate.cluster.node.ports import CONNECTIONS_MAX
-from quorate.cluster.node.rpc import log_needs
+from quorate.cluster.node.rpc import log_permissions
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.access import control
 from quorate.cluster.security.access.changes import Change
@@ -26,7 +26,7 @@ CONNECTIONS, RATE = 3, 20
 """The limits of LIMITED."""
 LOGIN_S_MAX = 0.5
 SHARES = {
-    (log_needs, "SESSIONS_OF_USER_MAX"): log_needs.SESSIONS_MAX,
+    (log_permissions, "SESSIONS_OF_USER_MAX"): log_permissions.SESSIONS_MAX,
     (needs, "LEASES_OF_USER_MAX"): needs.LEASES_MAX,
     (keyvalue_rpc, "WATCHES_OF_USER_MAX"): keyvalue_rpc.WATCHERS_MAX,
 }

@@ -7,7 +7,7 @@ from quorate.cluster.kv.leases import Deadlines
 from quorate.cluster.kv.store import pack
 from quorate.cluster.node import restored
 from quorate.cluster.node.upgrade import Upgrade
-from quorate.cluster.peers import forming
+from quorate.cluster.peers import bootstrap
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.peers.peers import PeerNetwork
@@ -15,7 +15,7 @@ from quorate.cluster.replica import group_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_OWN_GROUPS
 from quorate.cluster.storage import directory
-from quorate.cluster.storage.directory import OF_BACKUP
+from quorate.cluster.storage.directory import BACKUP_SEPARATOR
 from tests.deterministic.cluster.safeguards import backup_ablations, disk_ablations, gossip_ablations
 from tests.deterministic.cluster.safeguards.address_campaign import only_members_come_back
 from tests.deterministic.cluster.safeguards.discovery_campaign import all_members_form
@@ -80,9 +80,9 @@ ABLATIONS = {
         "TrustsOwnClock": Ablation([restored], "formed_unix_ms", own_first_start, 0, "nodes begin at different indexes"),
     },
     only_one_backup_forms: {
-        "FormsWithEmptyNodes": Ablation([forming], "_backup_of", lambda storage: "", 0, "formed with no backup"),
+        "FormsWithEmptyNodes": Ablation([bootstrap], "_backup_of", lambda storage: "", 0, "formed with no backup"),
         "FormsWithAnyBackup": Ablation(
-            [forming], "_backup_of", lambda storage: "any" if OF_BACKUP in storage else "", 1, "formed with another backup"
+            [bootstrap], "_backup_of", lambda storage: "any" if BACKUP_SEPARATOR in storage else "", 1, "formed with another backup"
         ),
     },
     old_clients_are_told: {
@@ -93,7 +93,7 @@ ABLATIONS = {
         "LeasesEndAtOnce": Ablation([Deadlines], "_observe", no_time_in_a_new_term, 0, "lease ended early"),
     },
     used_directories_stay: {
-        "RestoresOverData": Ablation([directory], "UNUSED", Everything(), 0, "directory in use changed"),
+        "RestoresOverData": Ablation([directory], "IGNORED_ENTRIES", Everything(), 0, "directory in use changed"),
     },
     only_members_come_back: {
         "AnyDiskComesBack": Ablation([PeerIdentity], "check_storage", lambda *_: None, 2, "other disk heard"),

@@ -25,7 +25,7 @@ def at_once(work: Callable[[], None]) -> None:
 
 
 def store(directory: Path, files: Files | None = None, marked: Callable[[], Snapshot | None] | None = None) -> SnapshotStore:
-    return SnapshotStore(directory / "snapshots" / "g", files=files, marked=marked, beside=at_once)
+    return SnapshotStore(directory / "snapshots" / "g", files=files, marked=marked, in_background=at_once)
 
 
 def faulty(directory: Path) -> FaultyFiles:

@@ -61,7 +61,7 @@ def test_sync_makes_earlier_writes_durable(kernel, file):
     ("is_obeyed", "has_dsync"), [(True, True), (True, False), (False, True)], ids=["RWF_DSYNC", "old kernel", "other file system"]
 )
 def test_a_synced_write_is_durable_when_it_returns(kernel, file, monkeypatch, is_obeyed, has_dsync, bytes_per_write_max):
-    monkeypatch.setattr(files, "_obeys_dsync", lambda file_system: is_obeyed)
+    monkeypatch.setattr(files, "_supports_dsync", lambda file_system: is_obeyed)
     kernel.has_dsync, kernel.bytes_per_write_max = has_dsync, bytes_per_write_max
 
     file.write_synced([b"header", b"entry"], 0)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgpack
 
-from quorate.cluster.node.process.termination import end_with_stdin
+from quorate.cluster.node.process.termination import exit_when_stdin_closes
 
 SLICE_S = 0.02
 
@@ -27,7 +27,7 @@ def main() -> int:
         print("the disk is on fire", flush=True)
         return int(script["exit"])
     if len(sys.argv) > 2:
-        end_with_stdin()
+        exit_when_stdin_closes()
     if script.get("deaf"):
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     else:

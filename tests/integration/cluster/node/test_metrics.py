@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from quorate import connect
 from quorate.cluster.http.samples import Distribution
 from quorate.cluster.kv.keyvalue_rpc import GAUGES
-from quorate.cluster.node.monitoring.metrics import METRICS, OLD_NAMES, PREFIX, of_group, of_log, samples
+from quorate.cluster.node.monitoring.metrics import METRICS, OLD_NAMES, PREFIX, group_readings, log_readings, samples
 from quorate.cluster.storage.commit import Counters
 from quorate.protocols.core import Progress
 from quorate.transactions.coordinator import unfinished as transactions
@@ -50,7 +50,7 @@ def test_the_page_lists_every_metric() -> None:
 def test_everything_that_the_log_counts_is_exported_as_what_it_is() -> None:
     """What can fall is a gauge: a counter that falls is a restart to Prometheus, and its rates are nonsense."""
     counters = Counters(sync_ns_last=5, sync_ns_sum=7, queued_bytes=10, taken_bytes=4)
-    values = {name.removeprefix(f"{PREFIX}log_"): (kind, value) for name, kind, _, _, value in samples(of_log(counters))}
+    values = {name.removeprefix(f"{PREFIX}log_"): (kind, value) for name, kind, _, _, value in samples(log_readings(counters))}
 
     # The old names are those of the fields.
     assert {field.name for field in dataclasses.fields(Counters)} - {"sync_counts"} <= values.keys()
@@ -61,7 +61,7 @@ async def test_every_sample_has_a_text_and_one_kind_and_one_set_of_labels_for_ea
     world = await World(tmp_path).begin()
     world.core.progress = {"n1": Progress(3, "replicate"), "n2": Progress(2, "probe")}
     seen: dict[str, tuple[str, tuple[str, ...]]] = {}
-    for name, kind, text, labels, value in samples([*of_group(world.replica), *of_log(Counters())]):
+    for name, kind, text, labels, value in samples([*group_readings(world.replica), *log_readings(Counters())]):
         assert text and kind in ("counter", "gauge", "histogram"), name
         assert isinstance(value, int | float | Distribution), name
         assert seen.setdefault(name, (kind, tuple(labels))) == (kind, tuple(labels)), name

@@ -47,7 +47,7 @@ async def test_a_node_goes_on_with_it_and_raises_its_format_when_the_upgrade_is_
             await client.put("new", "1")
             assert await client.group("_transactions").members(timeout=PATIENCE_S)
             assert stored_format == json.loads((tmp_path / "data" / "identity.json").read_text())["format"]
-            assert (stored_format == 2) == any(fact.what == "upgrade" for fact in n1.node.facts())
+            assert (stored_format == 2) == any(fact.label == "upgrade" for fact in n1.node.facts())
             await client.call("finish_upgrade")
 
         assert ["the snapshot", "the snapshot", "1"] == [value and value.text for value in values]

@@ -11,7 +11,7 @@ from quorate.cluster.config.settings import ConfigError
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
-from quorate.cluster.node.services import groups_of_services, installed, make_machine, settings_of_services
+from quorate.cluster.node.services import groups_of_services, installed_services, make_machine, settings_of_services
 from quorate.errors import BadRequest, Unavailable
 from quorate.testkit.chaos.workloads import named
 from quorate.testkit.chaos.workloads.load import Workers
@@ -98,9 +98,9 @@ Install = Callable[[Mapping[str, Mapping[str, str]]], None]
 @pytest.fixture
 def install_tally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install]:
     monkeypatch.syspath_prepend(tmp_path)
-    installed.cache_clear()
+    installed_services.cache_clear()
     yield lambda points: install(tmp_path, "tally", TALLY, points)
-    installed.cache_clear()
+    installed_services.cache_clear()
 
 
 def test_a_group_gets_the_machine_of_the_service_that_it_names(install_tally: Install) -> None:
@@ -125,7 +125,7 @@ def test_an_entry_point_that_names_no_service_is_told_with_the_cure(install_tall
     install_tally({"quorate.services": {name: value}})
 
     with pytest.raises(BadRequest, match=complaint):
-        installed()
+        installed_services()
 
 
 @pytest.mark.parametrize(

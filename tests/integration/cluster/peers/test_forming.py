@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from quorate.cluster.config.settings import Listener, MemberConfig, NodeConfig
-from quorate.cluster.peers.forming import Forming
+from quorate.cluster.peers.bootstrap import Bootstrapper
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.wire.tcp import Address, resolve
@@ -53,8 +53,8 @@ def config(node: str, made: dict[str, Member]) -> NodeConfig:
     return NodeConfig(cluster="demo", node=node, data=Path("unused"), peer=listener, client=listener, members=rows)
 
 
-def forming(node: str, made: dict[str, Member]) -> Forming:
-    return Forming(config(node, made), made[node].identity)
+def forming(node: str, made: dict[str, Member]) -> Bootstrapper:
+    return Bootstrapper(config(node, made), made[node].identity)
 
 
 async def test_fresh_members_that_all_answer_form_one_cluster_from_the_same_answers() -> None:
@@ -149,7 +149,7 @@ async def test_a_member_whose_name_server_is_silent_does_not_keep_one_that_is_la
         initial = config("n2", made).configuration({name: f"disk-{name}" for name in made})
         made["n1"].address = "silent.test:7001"
         made["n2"].knows(initial)
-        found = await Forming(config("n3", made), made["n3"].identity, look_up).run()
+        found = await Bootstrapper(config("n3", made), made["n3"].identity, look_up).run()
 
     assert initial == found
 

@@ -103,7 +103,7 @@ async def test_of_a_frame_only_the_rows_of_groups_that_know_the_disk_are_heard(p
     await until(lambda: len(there.heard) == 2)
 
     assert ["orders", "stock"] == [group for group, _ in there.heard]
-    assert 1 == there.network.strange_count
+    assert 1 == there.network.unrecognized_count
 
 
 def rows(*rows: object) -> bytes:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import msgpack
 import pytest
 
-from quorate.cluster.peers.dialling import PeerOutbound, say_hello
+from quorate.cluster.peers.dialing import PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.peers.peers import GroupTransport
@@ -128,7 +128,7 @@ async def test_who_connects_and_says_nothing_is_sent_away(nodes: dict[NodeId, No
     reader, _ = await dialled(node)
     await until(lambda: node.network.inbound)
     for connection in list(node.network.inbound):
-        connection._end_without_hello()
+        connection._on_hello_timeout()
 
     assert b"" == await reader.read()
 
@@ -290,13 +290,13 @@ async def test_a_strange_disk_is_not_heard_in_its_group_until_the_group_knows_it
     await until(lambda: TimeoutNow(2) in node.got)
 
     assert [TimeoutNow(2)] == node.got
-    assert 1 == node.network.strange_count
+    assert 1 == node.network.unrecognized_count
 
     known = Configuration()
-    node.network.groups_known()
+    node.network.on_groups_loaded()
     await until(lambda: not node.network.inbound or not any(connection.unrecognized_in for connection in node.network.inbound))
     known = Configuration((Member("n2", 2, "a lost disk"),), index=5)
-    node.network.groups_known()
+    node.network.on_groups_loaded()
     orders.send("n1", TimeoutNow(4))
     nodes["n2"].transport.send("n1", TimeoutNow(5))
     await until(lambda: TimeoutNow(5) in node.got)

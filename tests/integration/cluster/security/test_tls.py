@@ -18,7 +18,7 @@ from quorate import BadRequest, Credentials, Unavailable, Uncertain
 from quorate.cluster.client import probe
 from quorate.cluster.config.settings import ConfigError
 from quorate.cluster.node.security import check_start, exposure
-from quorate.cluster.peers.dialling import say_hello
+from quorate.cluster.peers.dialing import say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.security.tls import authority
 from quorate.cluster.security.tls.connecting import Connector

@@ -199,7 +199,7 @@ class World:
         self.directory = Directory()
         self.sent: list[tuple[NodeId, Message]] = []
         self.tasks: list[asyncio.Task[None]] = []
-        self.store = SnapshotStore(path, files=files, beside=lambda work: work())
+        self.store = SnapshotStore(path, files=files, in_background=lambda work: work())
         self.work = ReplicaSnapshots(self.store, self, self._start, SNAPSHOT_BYTES)
         self.scheduler = TurnScheduler(self.clock, lambda: None)
         self.replica = Replica(

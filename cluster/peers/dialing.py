@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from quorate.cluster.peers.handshake import PeerIdentity
-from quorate.cluster.peers.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Welcome, demands_older, from_row, to_row
+from quorate.cluster.peers.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Welcome, from_row, requires_older_protocol, to_row
 from quorate.cluster.wire.rpc import PEER_FRAME_MAX, REQUEST, Outbox, Stream, pack
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, Resolve, connect, end_if_silent, resolve, split_address
 from quorate.errors import BadRequest, ProtocolError, from_wire
@@ -13,7 +13,7 @@ from quorate.protocols.core import NodeId
 
 HELLO_S_MAX = 2.0
 """The timeout for connecting and receiving the response to the hello."""
-PEER_SILENT_S = 5
+PEER_TIMEOUT_S = 5
 """How long a peer may leave data unacknowledged before the connection is replaced. Heartbeats are acknowledged several times per second."""
 
 
@@ -31,7 +31,7 @@ class PeerOutbound(Stream):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        end_if_silent(transport, PEER_SILENT_S)
+        end_if_silent(transport, PEER_TIMEOUT_S)
         hello = self._identity.hello_to(self._destination, self._protocol)
         self.send(pack((REQUEST, 0, "hello", to_row(hello))))
 
@@ -71,7 +71,7 @@ async def say_hello(
     try:
         return await _say_hello(identity, destination, addresses, PROTOCOL_VERSION, outbox)
     except BadRequest as refusal:
-        if not demands_older(refusal):
+        if not requires_older_protocol(refusal):
             raise
     older = identity.common_protocol(destination or address, range(OLDER_PROTOCOL_VERSION, OLDER_PROTOCOL_VERSION + 1))
     return await _say_hello(identity, destination, addresses, older, outbox)

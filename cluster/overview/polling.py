@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from quorate.cluster.local.directory import ClusterRecord
     from quorate.cluster.security.tls.credentials import Credentials
 
-ASK_S = 1.0
+STATUS_TIMEOUT_S = 1.0
 """The timeout for each node. All nodes are queried concurrently."""
 SETTLED_WITHIN_S, SETTLING_POLL_S = 2.0, 0.02
 ENDPOINTS_MAX = 64
@@ -21,38 +21,39 @@ ENDPOINTS_MAX = 64
 
 def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
     """Queries the nodes at these addresses, and the members that they report."""
-    asked: dict[str, NodeView] = {}
+    queried: dict[str, NodeView] = {}
     names: dict[str, str] = {}
     waiting = list(dict.fromkeys(endpoints))
-    while waiting and len(asked) < ENDPOINTS_MAX:
-        with ThreadPoolExecutor(max_workers=len(waiting)) as asking:
-            for view in asking.map(partial(_ask, credentials), waiting):
-                asked[view.client] = view
-        known = {view.reported.client_address for view in asked.values() if view.reported}
-        members = [member for view in asked.values() if view.group for member in view.group.members]
+    while waiting and len(queried) < ENDPOINTS_MAX:
+        with ThreadPoolExecutor(max_workers=len(waiting)) as pool:
+            for view in pool.map(partial(_query_node, credentials), waiting):
+                queried[view.client] = view
+        known = {view.reported.client_address for view in queried.values() if view.reported}
+        members = [member for view in queried.values() if view.group for member in view.group.members]
         names.update({member.client_address: member.name for member in members})
-        waiting = [address for address in names if address and address not in asked and address not in known]
-    for view in asked.values():
+        waiting = [address for address in names if address and address not in queried and address not in known]
+    for view in queried.values():
         view.name = view.reported.node if view.reported else names.get(view.client, "?")
     # A node may appear under two addresses: the one at which it was queried, and the one that it advertises.
     by_name = {
-        view.name if view.name != "?" else view.client: view for view in sorted(asked.values(), key=lambda view: view.reported is not None)
+        view.name if view.name != "?" else view.client: view
+        for view in sorted(queried.values(), key=lambda view: view.reported is not None)
     }
     return View(sorted(by_name.values(), key=lambda view: view.name), is_local=False)
 
 
-def _ask(credentials: "Credentials | None", address: str) -> NodeView:
+def _query_node(credentials: "Credentials | None", address: str) -> NodeView:
     from quorate.cluster.client.probe import status
 
     try:
-        return NodeView("?", address, status(address, timeout_s=ASK_S, credentials=credentials))
+        return NodeView("?", address, status(address, timeout_s=STATUS_TIMEOUT_S, credentials=credentials))
     except (Forbidden, BadRequest) as error:
         return NodeView("?", address, None, "refuses this user", refusal=error)
     except QuorateError as error:
-        return NodeView("?", address, None, _short(error.message, address))
+        return NodeView("?", address, None, _summarize_error(error.message, address))
 
 
-def _short(message: str, address: str) -> str:
+def _summarize_error(message: str, address: str) -> str:
     for words, short in (("refuses", "down"), ("no answer", "no answer"), ("closed the connection without", "closes the connection")):
         if words in message:
             return short
@@ -62,8 +63,8 @@ def _short(message: str, address: str) -> str:
 def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None) -> View:
     """Queries the nodes of a local cluster and inspects their processes. A removed node is shown for as long as it is running."""
     nodes = {name: node for name, node in record.nodes.items() if node.running or not node.removed}
-    with ThreadPoolExecutor(max_workers=max(1, len(nodes))) as asking:
-        views = list(asking.map(partial(_ask, credentials or record.credentials), [node.client for node in nodes.values()]))
+    with ThreadPoolExecutor(max_workers=max(1, len(nodes))) as pool:
+        views = list(pool.map(partial(_query_node, credentials or record.credentials), [node.client for node in nodes.values()]))
     for view, (name, node) in zip(views, nodes.items()):
         view.name = name
         if view.reported is None:

@@ -14,11 +14,11 @@ was restored from a backup can only bootstrap a new cluster. It keeps waiting in
 import asyncio
 
 from quorate.cluster.config.settings import NodeConfig
-from quorate.cluster.peers.dialling import HELLO_S_MAX, say_hello
+from quorate.cluster.peers.dialing import HELLO_S_MAX, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import PROTOCOL_VERSION, Welcome
 from quorate.cluster.peers.member_discovery import MemberDiscovery
-from quorate.cluster.storage.directory import OF_BACKUP
+from quorate.cluster.storage.directory import BACKUP_SEPARATOR
 from quorate.cluster.wire.tcp import Resolve, resolve
 from quorate.errors import QuorateError
 from quorate.logs import logger
@@ -28,13 +28,13 @@ ROUND_S = 0.1
 """The interval between rounds of queries."""
 DISCOVERY_ROUND_S = 0.5
 """The interval between rounds if each round also queries a name server."""
-ANSWER_S_MAX = 2 * HELLO_S_MAX
+RESPONSE_S_MAX = 2 * HELLO_S_MAX
 """The timeout for a member's response, including name resolution. A slower member is queried again in the next round."""
 LOG_ROUNDS = 50
 """The number of rounds between log lines that list the missing members."""
 
 
-class Forming:
+class Bootstrapper:
     """Queries the initial members until it is clear how to start. `detail` describes what it is waiting for, for /ready and status."""
 
     def __init__(self, config: NodeConfig, identity: PeerIdentity, resolve: Resolve = resolve) -> None:
@@ -52,7 +52,7 @@ class Forming:
         """Returns the initial configuration, which is empty if this node must wait to be added."""
         rounds = 0
         while True:
-            found, missing = await self._ask_all()
+            found, missing = await self._query_all()
             if found is not None:
                 return found
             self.detail = (
@@ -64,7 +64,7 @@ class Forming:
             rounds += 1
             await asyncio.sleep(ROUND_S if self._discovery is None else DISCOVERY_ROUND_S)
 
-    async def _ask_all(self) -> tuple[Configuration | None, list[str]]:
+    async def _query_all(self) -> tuple[Configuration | None, list[str]]:
         """Queries all members concurrently. Returns the initial configuration and an empty list, or None and the members to wait for."""
         problem = ""
         if self._discovery is not None:
@@ -72,47 +72,47 @@ class Forming:
             members, problem = await self._discovery.find()
             self._config = self._config.model_copy(update={"members": members})
         others = [name for name in self._config.members if name != self._config.node]
-        asked = [asyncio.create_task(self._ask(name)) for name in others]
-        answers: dict[str, Welcome | str] = {}
+        queries = [asyncio.create_task(self._query(name)) for name in others]
+        responses: dict[str, Welcome | str] = {}
         try:
-            for next_answer in asyncio.as_completed(asked):
-                name, answer = await next_answer
-                if isinstance(answer, Configuration):
-                    return answer, []
-                answers[name] = answer
+            for next_response in asyncio.as_completed(queries):
+                name, response = await next_response
+                if isinstance(response, Configuration):
+                    return response, []
+                responses[name] = response
         finally:
-            for task in asked:
+            for task in queries:
                 task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
-        welcomes = {name: answer for name in others if isinstance(answer := answers[name], Welcome)}
+            await asyncio.gather(*queries, return_exceptions=True)
+        welcomes = {name: response for name in others if isinstance(response := responses[name], Welcome)}
         for name, welcome in welcomes.items():
             if welcome.member:
                 # This peer replaced an initial member and does not have the initial configuration, but another peer may have it.
-                if isinstance(outcome := self._newcomer(name), Configuration):
+                if isinstance(outcome := self._wait_to_be_added(name), Configuration):
                     return outcome, []
-                answers[name] = outcome
+                responses[name] = outcome
         if problem:
             return None, [problem]
-        if missing := [f"{name} ({answer})" for name in others if isinstance(answer := answers[name], str)]:
+        if missing := [f"{name} ({response})" for name in others if isinstance(response := responses[name], str)]:
             return None, missing
         storages = {name: welcome.storage for name, welcome in welcomes.items()} | {self._config.node: self._identity.storage}
         mine = _backup_of(self._identity.storage)
         if differing := [name for name in others if _backup_of(storages[name]) != mine]:
             # Otherwise a majority of empty nodes would outvote the nodes that have the data.
-            why = "was not restored from the same backup as this node" if mine else "was restored from a backup, but this node was not"
+            reason = "was not restored from the same backup as this node" if mine else "was restored from a backup, but this node was not"
             return None, [
-                f"{name} ({why}: run `quorate restore` with the same file, groups and release on every node)" for name in differing
+                f"{name} ({reason}: run `quorate restore` with the same file, groups and release on every node)" for name in differing
             ]
         self.is_upgraded = all(welcome.protocol == PROTOCOL_VERSION for welcome in welcomes.values())
         return self._config.configuration(storages), []
 
-    async def _ask(self, name: str) -> tuple[str, Configuration | Welcome | str]:
+    async def _query(self, name: str) -> tuple[str, Configuration | Welcome | str]:
         """Queries a member. Returns its name with the initial configuration if that is settled, or else its welcome or the reason for the
         failure.
         """
         address = self._config.members[name].peer
         try:
-            async with asyncio.timeout(ANSWER_S_MAX):
+            async with asyncio.timeout(RESPONSE_S_MAX):
                 stream, welcome = await say_hello(self._identity, name, self._config.routes.get(name, address), resolve=self._resolve)
         except (OSError, TimeoutError, ValueError):  # ValueError means that the host name is invalid.
             return name, address
@@ -120,19 +120,19 @@ class Forming:
             if refusal.message != self._refusal:
                 self._refusal = refusal.message
                 self._log.warning("a member refused this node", peer=name, reason=refusal.message)
-            return name, self._newcomer(name) if "replaced" in refusal.details else refusal.message
+            return name, self._wait_to_be_added(name) if "replaced" in refusal.details else refusal.message
         stream.close("query complete")
-        return name, self._late(name, welcome) if welcome.bootstrap else welcome
+        return name, self._join_late(name, welcome) if welcome.bootstrap else welcome
 
-    def _late(self, peer: str, welcome: Welcome) -> Configuration | str:
+    def _join_late(self, peer: str, welcome: Welcome) -> Configuration | str:
         initial = Configuration.decode(welcome.bootstrap, 0)
         mine = initial.get(self._config.node)
         if mine is not None and mine.storage == self._identity.storage:
             self.is_upgraded = welcome.oldest_protocol == PROTOCOL_VERSION
             return initial
-        return self._newcomer(peer)
+        return self._wait_to_be_added(peer)
 
-    def _newcomer(self, peer: str) -> Configuration | str:
+    def _wait_to_be_added(self, peer: str) -> Configuration | str:
         node = self._config.node
         if _backup_of(self._identity.storage):
             return (
@@ -150,4 +150,4 @@ class Forming:
 
 def _backup_of(storage: str) -> str:
     """Returns the identifier of the backup that a disk was restored from, or an empty string if there is none."""
-    return storage.partition(OF_BACKUP)[2]
+    return storage.partition(BACKUP_SEPARATOR)[2]

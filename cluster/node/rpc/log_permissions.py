@@ -19,12 +19,12 @@ SESSIONS_OF_USER_MAX = SESSIONS_MAX // 2
 NO_SESSION = 0
 """A session id that never exists, because no entry has this index."""
 
-_NAMING = Struct("<BQ")
+_SESSION_PREFIX = Struct("<BQ")
 """The prefix of every envelope that refers to a session."""
 _DONE = bytes((Status.DONE,))
 
 
-class LogNeeds:
+class LogPermissions:
     """Computes the permissions for log requests. `service_of` returns the service that provides a group's state machine."""
 
     def __init__(self, node: HostingNode, service_of: Callable[[str], Service]) -> None:
@@ -41,20 +41,20 @@ class LogNeeds:
         return service.restricted(replica, query, caller)
 
     def redacting(self, group: str, connection: ServerConnection, caller: Caller) -> Responder:
-        return _Redacting(connection, caller, group, self._hosted(group)[2])
+        return _RedactingResponder(connection, caller, group, self._hosted(group)[2])
 
     def to_propose(self, group: str, envelope: bytes) -> Iterable[Permission]:
         replica, sessions, service = self._hosted(group)
         kind = envelope[0] if envelope else PLAIN
         if kind == PLAIN:
             return service.needs_to_propose(replica, envelope[1:])
-        if kind == OPEN or len(envelope) < _NAMING.size:
+        if kind == OPEN or len(envelope) < _SESSION_PREFIX.size:
             return (Permission(Verb.ADMINISTER if group == ACCESS_GROUP else None),)
         needs = service.needs_to_propose(replica, envelope[COMMAND_OFFSET:]) if kind == IN_SESSION else ()
-        session = sessions.get(_NAMING.unpack_from(envelope)[1])
+        session = sessions.get(_SESSION_PREFIX.unpack_from(envelope)[1])
         if session is None or not session.nonce.startswith(MARK):
             return needs
-        return (*needs, _being(session.nonce[:TAG_BYTES]))
+        return (*needs, _owner_permission(session.nonce[:TAG_BYTES]))
 
     def claim(self, owner: bytes, group: str, envelope: bytes) -> list[object]:
         replica, sessions, service = self._hosted(group)
@@ -63,11 +63,11 @@ class LogNeeds:
             if len(sessions) >= SESSIONS_OF_USER_MAX and sum(each.nonce.startswith(owner) for each in sessions) >= SESSIONS_OF_USER_MAX:
                 raise Overloaded(f"this user has reached the limit of {SESSIONS_OF_USER_MAX} sessions; close unused clients")
             return [group, envelope[:1] + owned_nonce(owner, envelope[1 : 1 + NONCE_BYTES]) + envelope[1 + NONCE_BYTES :]]
-        if kind != PLAIN and len(envelope) >= _NAMING.size and sessions.get(_NAMING.unpack_from(envelope)[1]) is None:
+        if kind != PLAIN and len(envelope) >= _SESSION_PREFIX.size and sessions.get(_SESSION_PREFIX.unpack_from(envelope)[1]) is None:
             # The session has ended, or another user is opening it right now. A serving leader knows every session that a client knows.
             if not replica.serving:
                 raise replica.not_leader()
-            return [group, _NAMING.pack(kind, NO_SESSION) + envelope[_NAMING.size :]]
+            return [group, _SESSION_PREFIX.pack(kind, NO_SESSION) + envelope[_SESSION_PREFIX.size :]]
         if kind > IN_SESSION:
             return [group, envelope]
         begins = COMMAND_OFFSET if kind == IN_SESSION else 1
@@ -79,7 +79,7 @@ class LogNeeds:
         if len(envelope) <= COMMAND_OFFSET:
             return None
         _, sessions, service = self._hosted(group)
-        kind, id = _NAMING.unpack_from(envelope)
+        kind, id = _SESSION_PREFIX.unpack_from(envelope)
         session = sessions.get(id)
         if kind != IN_SESSION or session is None or session.nonce[:TAG_BYTES] != owner:
             return None
@@ -92,7 +92,7 @@ class LogNeeds:
         return replica, replica.applier.machine, self._service_of(group)
 
 
-class _Redacting:
+class _RedactingResponder:
     """Passes the result of a command through its service's `redacted`, including stored results that a session replays."""
 
     __slots__ = ("_caller", "_connection", "_group", "_service")
@@ -117,5 +117,5 @@ class _Redacting:
 
 
 @lru_cache(SESSIONS_MAX)
-def _being(owner: bytes) -> Permission:
+def _owner_permission(owner: bytes) -> Permission:
     return Permission(Verb.ADMINISTER, owner=owner)

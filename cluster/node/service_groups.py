@@ -17,7 +17,7 @@ from quorate.logs import logger
 from quorate.protocols.core import Configuration, StateMachine
 
 
-class OwnGroups:
+class ServiceGroups:
     """Hosts each group of the installed services as soon as it is created."""
 
     def __init__(
@@ -38,9 +38,9 @@ class OwnGroups:
         self._make = make
         self._begin = begin
         self._tried: set[str] = set()
-        self._left_out: set[str] = set()
+        self._unhosted: set[str] = set()
         """Third-party groups that could not be hosted. The node serves without them."""
-        self._alone = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._machine: GroupMachine | None = None
         self._is_serving = False
         self._log = logger()
@@ -49,12 +49,12 @@ class OwnGroups:
 
     def default_machine(self, inner: StateMachine, members: Callable[[], Configuration]) -> GroupMachine:
         """Returns the state machine of the default group, which creates the other groups. `members` returns its current members."""
-        self._machine = GroupMachine(inner, self._wanted, members, self._on_founded)
+        self._machine = GroupMachine(inner, self._wanted, members, self._on_group_created)
         return self._machine
 
     async def recorded(self) -> list[Replica]:
         """Returns the replicas of the groups that were hosted before the restart."""
-        return [replica for group in self.names if group in self._directory.founded for replica in await self._made(group)]
+        return [replica for group in self.names if group in self._directory.created_groups for replica in await self._try_make(group)]
 
     @property
     def expected(self) -> list[str]:
@@ -62,43 +62,43 @@ class OwnGroups:
 
         Whether other groups are created depends on the leader's settings and services, so waiting for them could block a rolling restart.
         """
-        founded = self._machine.founded if self._machine is not None else {}
-        return [group for group in self.names if (group in founded or group in OLDER_OWN_GROUPS) and group not in self._left_out]
+        created_groups = self._machine.created_groups if self._machine is not None else {}
+        return [group for group in self.names if (group in created_groups or group in OLDER_OWN_GROUPS) and group not in self._unhosted]
 
     def serve(self) -> None:
         """Starts hosting new groups as they appear in the default group's log and snapshots. The default group must be hosted already."""
         self._is_serving = True
-        self._on_founded()
+        self._on_group_created()
 
     def stop(self) -> None:
         """Stops hosting new groups."""
         self._is_serving = False
 
-    def _on_founded(self) -> None:
-        if self._is_serving and self._machine is not None and self._machine.founded.keys() - self._tried:
+    def _on_group_created(self) -> None:
+        if self._is_serving and self._machine is not None and self._machine.created_groups.keys() - self._tried:
             # Entries may be applied in a callback from the log thread, which does not have the node's context.
-            self._context.run(self._start, self._host(self._machine.founded))
+            self._context.run(self._start, self._host(self._machine.created_groups))
 
-    async def _host(self, founded: Mapping[str, Configuration]) -> None:
-        async with self._alone:
-            for group, members in founded.items():
+    async def _host(self, created_groups: Mapping[str, Configuration]) -> None:
+        async with self._lock:
+            for group, members in created_groups.items():
                 if group in self._tried:
                     continue
                 self._tried.add(group)
-                if group not in self._directory.founded:
+                if group not in self._directory.created_groups:
                     try:
-                        await asyncio.to_thread(self._directory.record_founded, group, members)
+                        await asyncio.to_thread(self._directory.record_created_group, group, members)
                     except OSError as error:
                         self._failed(group, error)
                         continue
-                replicas = await self._made(group) if group in self.names else []
+                replicas = await self._try_make(group) if group in self.names else []
                 if replicas and self._is_serving:
                     self._begin(replicas)
 
-    async def _made(self, group: str) -> list[Replica]:
+    async def _try_make(self, group: str) -> list[Replica]:
         """Returns a list with the group's replica, or an empty list if the replica cannot be created."""
         self._tried.add(group)
-        members = self._directory.founded[group]
+        members = self._directory.created_groups[group]
         mine = members.get(self._node)
         # A node that joined later, or whose disk was replaced, starts without members and waits to be added.
         is_first = mine is not None and mine.storage == self._directory.storage
@@ -110,7 +110,7 @@ class OwnGroups:
 
     def _failed(self, group: str, error: Exception) -> None:
         if group not in BUILT_IN_GROUPS:
-            self._left_out.add(group)
+            self._unhosted.add(group)
         self._log.error(
             "cannot host a service group",
             group=group,
