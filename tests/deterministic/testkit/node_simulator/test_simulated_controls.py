@@ -170,7 +170,7 @@ def test_a_flipped_bit_in_the_log_is_never_served_unless_checksums_are_not_verif
 def test_two_wiped_nodes_form_no_second_cluster_unless_they_do_not_wait_for_the_third(
     waits_for_all_members: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask_all = Bootstrapper._ask_all
+    ask_all = Bootstrapper._query_all
 
     async def ask_the_wiped_only(forming: Bootstrapper) -> object:
         members = {name: member for name, member in forming._config.members.items() if name != "n1"}
@@ -183,7 +183,7 @@ def test_two_wiped_nodes_form_no_second_cluster_unless_they_do_not_wait_for_the_
         for host in cluster.hosts.values():
             host.crash(power_loss=False)
         if not waits_for_all_members:
-            monkeypatch.setattr(Bootstrapper, "_ask_all", ask_the_wiped_only)
+            monkeypatch.setattr(Bootstrapper, "_query_all", ask_the_wiped_only)
         for name in "n2", "n3":
             cluster.hosts[name].disk._below = MemoryFiles()
             cluster.hosts[name].start()

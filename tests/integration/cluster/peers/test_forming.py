@@ -69,7 +69,7 @@ async def test_nobody_forms_a_cluster_while_a_member_that_might_know_one_is_sile
     async with members("n1", "n2", "n3") as made:
         await made["n3"].network.close()
         one = forming("n1", made)
-        found, missing = await one._ask_all()
+        found, missing = await one._query_all()
 
     assert found is None
     assert [f"n3 ({made['n3'].address})"] == missing
@@ -135,7 +135,7 @@ async def test_a_member_of_another_cluster_is_waited_for_and_named() -> None:
     async with members("n1", "n2") as made:
         made["n2"].identity.cluster = "another"
         one = forming("n1", made)
-        found, missing = await one._ask_all()
+        found, missing = await one._query_all()
 
     assert found is None
     assert "'another'" in missing[0] and "'demo'" in missing[0], missing
@@ -158,10 +158,10 @@ async def test_members_that_do_not_hold_the_same_backup_form_no_cluster() -> Non
     async with members("n1", "n2", "n3") as made:
         for name, backup in (("n1", "@aa"), ("n2", "@aa"), ("n3", "")):
             made[name].identity.storage += backup
-        found, missing = await forming("n1", made)._ask_all()
-        of_empty, missing_of_empty = await forming("n3", made)._ask_all()
+        found, missing = await forming("n1", made)._query_all()
+        of_empty, missing_of_empty = await forming("n3", made)._query_all()
         made["n3"].identity.storage += "@aa"
-        whole, _ = await forming("n1", made)._ask_all()
+        whole, _ = await forming("n1", made)._query_all()
 
     assert (None, None) == (found, of_empty)
     assert ["n3 (does not hold the backup"] == [line.partition(" that")[0] for line in missing]
@@ -173,7 +173,7 @@ async def test_a_restored_node_that_meets_the_old_cluster_waits_for_its_own() ->
     async with members("n1", "n2") as made:
         made["n2"].knows(config("n2", made).configuration({name: f"disk-{name}" for name in made}))
         made["n1"].identity.storage = "another@aa"
-        found, missing = await forming("n1", made)._ask_all()
+        found, missing = await forming("n1", made)._query_all()
 
     assert found is None
     assert "restore it on n2 too" in missing[0]
