@@ -57,7 +57,7 @@ def test_omitted_users_and_groups_are_reported(quorate: Command, command: tuple[
     ran = quorate(*command, "--json")
 
     assert ("omitted", [ACCESS_GROUP, "_transactions"]) == (json.loads(ran.out)["users"], json.loads(ran.out)["missing_groups"])
-    assert "lacks the cluster's users and roles" in ran.err and "lacks the group _transactions" in ran.err
+    assert "lacks the cluster's users and roles" in ran.err and "lacks the cluster's group _transactions" in ran.err
 
 
 @READERS

@@ -125,6 +125,6 @@ def test_the_backup_of_a_survivor_reports_every_group_and_advises_a_merge(quorat
 
     ran = quorate("backup", "out", "--data", "data")
 
-    assert "n1 was last in term 2, at index 1 of the group default." in ran.err
-    assert "n1 was last in term 2, at index 3 of the group orders." in ran.err
+    assert "n1 had reached term 2, index 1 in group default." in ran.err
+    assert "n1 had reached term 2, index 3 in group orders." in ran.err
     assert "`quorate backup merge OUT FILE...`" in ran.err

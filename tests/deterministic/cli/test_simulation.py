@@ -71,7 +71,7 @@ def test_a_fresh_run_takes_its_first_seed_from_the_clock_and_reports_it(quorate:
     ran = quorate("sim", "--fresh", "--seeds", "1", "--steps", "50", "--json")
 
     assert 1_700_000_000_123 == json.loads(ran.out)["first_seed"]
-    assert "seeds from 1700000000123" in ran.err
+    assert "first seed: 1700000000123" in ran.err
 
 
 def test_a_run_may_be_bounded_by_time(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,7 +172,7 @@ def test_a_failure_is_replayed_by_the_command_that_it_prints(quorate: Command) -
 
     assert 1 == ran.code
     assert (
-        f"raft without AcksBeforeSync: seed {found[0]['seed']} broke after {found[0]['events']:,} events: {found[0]['invariant']}"
+        f"raft without AcksBeforeSync: seed {found[0]['seed']} failed after {found[0]['events']:,} events: {found[0]['invariant']}"
         in ran.out
     )
     assert f"  {found[0]['detail']}" in ran.out
@@ -191,7 +191,7 @@ def test_failures_are_told_with_their_replay_and_their_number(quorate: Command) 
     ran = quorate(*LACKING, "--seeds", "60", "--workers", "2")
 
     assert 1 == ran.code
-    assert seed_summary.FAILURES_SHOWN == len(re.findall(r"^seed \d+ broke after [\d,]+ events: ", ran.out, re.MULTILINE))
+    assert seed_summary.FAILURES_SHOWN == len(re.findall(r"^seed \d+ failed after [\d,]+ events: ", ran.out, re.MULTILINE))
     assert re.search(r"^\.\.\. and \d+ seeds? more; --json lists all$", ran.out, re.MULTILINE)
     assert re.search(r"^raft without AcksBeforeSync: 60 seeds from 0: \d+ broke; ", ran.out, re.MULTILINE)
 
@@ -216,7 +216,7 @@ def test_many_seeds_with_shrink_make_the_first_failure_small(quorate: Command) -
     assert 1 == ran.code
     assert first
     assert re.search(rf"^seed {first[1]}: [\d,]+ events, \d+ strikes?, ", ran.out, re.MULTILINE)
-    assert re.search(r"^shrunk in \d+ runs: .*; nothing can be left out$", ran.out, re.MULTILINE)
+    assert re.search(r"^shrunk in \d+ runs: .*; nothing more can be removed$", ran.out, re.MULTILINE)
 
 
 def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None:
@@ -239,19 +239,19 @@ def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None
     ("words", "said"),
     [
         (("--engine", "zeus"), "there is no engine 'zeus'; there are "),
-        (("--seed", "1", "--seeds", "2"), "--seeds runs many seeds; --seed runs one"),
+        (("--seed", "1", "--seeds", "2"), "--seeds applies to many seeds and cannot be combined with --seed"),
         (("--seed", "1", "--first-seed", "2"), "--first-seed runs many seeds"),
         (("--seed", "1", "--fresh"), "--fresh runs many seeds"),
         (("--seed", "1", "--for", "2"), "--for runs many seeds"),
         (("--seed", "1", "--workers", "2"), "--workers runs many seeds"),
-        (("--trace",), "--trace is about one seed: name it with --seed"),
-        (("--trace-file", "x"), "--trace-file is about one seed"),
-        (("--only", "3"), "--only is about one seed"),
+        (("--trace",), "--trace applies to a single seed and requires --seed"),
+        (("--trace-file", "x"), "--trace-file applies to a single seed"),
+        (("--only", "3"), "--only applies to a single seed"),
         (("--seed", "1", "--only", "0-999999999"), "no run has a strike of number 999999999; the largest that is taken is 1000000"),
         (("--seed", "1", "--only", "3-x"), "--only: numbers and ranges are written as 3,5-9, or none; not '3-x'"),
-        (("--ablation", "Luck"), "there is no safeguard 'Luck' of raft to take out; there are "),
-        (("--ablations", "--trace"), "--trace has no meaning for the table of --ablations"),
-        (("--ablations", "--seed", "3"), "--seed has no meaning for the table of --ablations"),
+        (("--ablation", "Luck"), "raft has no ablation 'Luck'; available ablations: "),
+        (("--ablations", "--trace"), "--trace cannot be combined with --ablations"),
+        (("--ablations", "--seed", "3"), "--seed cannot be combined with --ablations"),
         (("--fresh", "--first-seed", "3"), "--fresh chooses the first seed"),
         (("--seeds", "0"), "--seeds"),
         (("--seed", "1", "--trace-file", "/no/such/folder/t", "--steps", "10"), "cannot be written to /no/such/folder/t: No such file"),
@@ -270,4 +270,4 @@ def test_the_default_number_of_steps_is_the_simulators() -> None:
 
 
 def test_help_says_what_the_exit_codes_mean(quorate: Command) -> None:
-    assert "0 all held, 1 an invariant was broken, 2 usage" in " ".join(quorate("sim", "--help").out.split())
+    assert "0 all invariants held, 1 an invariant was violated, 2 usage error" in " ".join(quorate("sim", "--help").out.split())

@@ -37,7 +37,7 @@ KINDS = {
         ("finished finished 5", "install", "n3", "refuses n3"),
         ("finished finished 4", "install", "n3", "refuses n3"),
         ("finished compatible compatible", "roll", "n2 n3", "No `quorate upgrade finish` is needed"),
-        ("7 finished finished", "use_newer_command", "n1", "of that release"),
+        ("7 finished finished", "use_newer_command", "n1", "from that release"),
     ],
 )
 def test_the_advice_in_text_and_json(

@@ -150,7 +150,7 @@ def test_an_unknown_model_in_a_header_is_the_file_s_fault(quorate: Command, tmp_
 def test_a_file_that_says_no_model_needs_one(quorate: Command) -> None:
     ran = quorate("verify", str(Path(__file__).parents[1] / "testkit" / "checkers" / "fixtures" / "cas-register.edn"))
 
-    assert (65, True) == (ran.code, "name it with --model: " in ran.err)
+    assert (65, True) == (ran.code, "specify one with --model: " in ran.err)
 
 
 @pytest.mark.parametrize(
@@ -263,7 +263,7 @@ def test_the_command_of_the_page_has_the_options_that_the_verdict_depends_on(quo
 def test_no_page_is_written_where_nothing_was_checked(quorate: Command, damaged: str, tmp_path: Path) -> None:
     ran = quorate("verify", damaged, "--html", str(tmp_path / "page.html"))
 
-    assert (65, True, False) == (ran.code, "is not written" in ran.err, (tmp_path / "page.html").exists())
+    assert (65, True, False) == (ran.code, "was not written" in ran.err, (tmp_path / "page.html").exists())
 
 
 def shown(capsys: pytest.CaptureFixture[str], history: History, verdict: Verdict) -> str:
@@ -283,7 +283,7 @@ def test_what_a_terminal_does_not_show_is_counted(capsys: pytest.CaptureFixture[
     assert 4 == found.count("... 44 more operations not shown")
     assert "... 5 more findings not shown" in found
     _, cycle = write_skew(20)
-    assert "... 4 more dependencies of the cycle not shown" in shown(capsys, history(cycle.findings[0].operations), cycle)
+    assert "... 4 more dependencies in the cycle not shown" in shown(capsys, history(cycle.findings[0].operations), cycle)
 
 
 def test_nothing_in_a_history_reaches_the_terminal_as_a_control_character(capsys: pytest.CaptureFixture[str]) -> None:
@@ -303,7 +303,7 @@ def test_a_file_that_was_cut_off_says_so(quorate: Command, tmp_path: Path) -> No
 
     ran = quorate("verify", str(path))
 
-    assert (0, True) == (ran.code, "The file is cut off: line 12" in ran.out)
+    assert (0, True) == (ran.code, "The file is truncated: line 12" in ran.out)
 
 
 @pytest.mark.parametrize("path", sorted(HISTORIES.iterdir()), ids=lambda path: path.stem)

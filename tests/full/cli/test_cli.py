@@ -128,7 +128,7 @@ def test_members_the_leader_and_a_hand_over(started: Terminal) -> None:
 
     moved = started("leader", "transfer", other)
 
-    assert (0, True) == (moved.code, moved.out.startswith(f"{other} leads now"))
+    assert (0, True) == (moved.code, moved.out.startswith(f"{other} is now the leader"))
     after = started.json("leader")
     assert isinstance(after, dict)
     assert other == after["leader"] and after["term"] > before["term"]
@@ -176,7 +176,7 @@ def test_without_a_majority_the_error_says_what_to_start(started: Terminal) -> N
         assert 0 == started("start").code
 
     assert 3 == ran.code
-    assert "start the others with `quorate start n1 n2`" in ran.err
+    assert "start the other nodes with `quorate start n1 n2`" in ran.err
     assert 3 == status.code
     assert "No leader: 1 of 3 nodes answers." in status.out
     assert 0 == started("put", "k", "v", "--timeout", "20").code
@@ -309,7 +309,7 @@ def test_up_in_the_foreground_stops_its_nodes_at_a_signal(own: Terminal, number:
     out, err = up.communicate(timeout=RUN_S)
 
     assert (0, "") == (up.returncode, err)
-    assert "Stopped. The data stays" in out
+    assert "Stopped. The data is kept" in out
     assert identity_of(pid) is None
 
 

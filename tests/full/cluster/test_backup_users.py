@@ -57,7 +57,7 @@ def test_only_an_administrator_gets_users_and_everybody_else_is_warned(cluster: 
     assert "only an administrator may back them up" in tour.run(f"{AS_BACKUP} backup - >piped", codes=[0])
     assert "--without-users was given" in tour.run("quorate backup unwanted --without-users", codes=[0])
     tour.run(f"{AS_BACKUP} backup refused --with-users", codes=[5])
-    assert "Keep it as a secret" in tour.run("umask 022; quorate backup - >whole", codes=[0])
+    assert "Keep the backup secret" in tour.run("umask 022; quorate backup - >whole", codes=[0])
     cluster.kill()
     tour.run(f"umask 022; quorate backup - --data {cluster.data_path('n1')} >disk", codes=[0])
 

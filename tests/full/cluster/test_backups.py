@@ -76,7 +76,7 @@ def test_the_disk_of_a_stopped_node_gives_the_same_state_and_stays_as_it_is(clus
     ran = shell(cluster, f"{QUORATE} backup {tmp_path}/stopped --data {cluster.data_path('n2')} --json")
 
     assert (5, True) == (in_use.returncode, "is in use by process" in in_use.stderr)
-    assert (0, True) == (ran.returncode, "n2 was last in term " in ran.stderr)
+    assert (0, True) == (ran.returncode, "n2 had reached term " in ran.stderr)
     assert before == contents(cluster.data_path("n2"))
     stopped = json.loads(ran.stdout)
     assert stopped["of_disk"]

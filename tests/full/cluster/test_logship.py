@@ -172,7 +172,7 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
         verdict = check(recorder.history(), "kv")
         print(verdict.reason, verdict.facts)
 
-        assert f"{heir} is the primary now" in said
+        assert f"{heir} is now the primary" in said
         assert not set(values(cluster, heir, b"k").values()) & set(acknowledged[shipped:])
         assert Answer.INVALID is verdict.answer, verdict
 

@@ -88,7 +88,7 @@ def test_an_empty_or_misplaced_credential_is_a_mistake_and_does_not_mean_the_adm
     empty, misplaced = terminal("--token-file", "", "get", "x"), terminal("get", "x", "--token-file=shop.token")
 
     assert (2, True) == (empty.code, "--token-file is empty" in empty.err)
-    assert (2, True) == (misplaced.code, "before the sub-command" in misplaced.err)
+    assert (2, True) == (misplaced.code, "before the subcommand" in misplaced.err)
 
 
 @pytest.mark.failover

@@ -59,16 +59,16 @@ class Operator(Tour):
 
 async def while_all_nodes_run(operator: Operator) -> None:
     assert "n2 leads" in operator.follow("Leaders change often")
-    assert "leads now" in operator.follow("A slow disk")
+    assert "is now the leader" in operator.follow("A slow disk")
     assert "MATCH" in operator.follow("A node is behind")
     operator.follow("Corrupt frames")
     operator.follow("Transactions do not finish")
-    assert "is whole" in operator.follow("No recent backup")
+    assert "is intact" in operator.follow("No recent backup")
     assert 2 == len(list(operator.folder.glob("cluster-*.backup")))
     for block in blocks(page("docs/operations/cluster.md").partition("## Backups")[2].partition("###")[0]):
         for _ in range(2):
-            assert "is whole" in operator.run(block.body, codes=[0])
-        assert "is whole" not in operator.run(f"export QUORATE_CERTIFICATE=missing.pem\n{block.body}", codes=range(1, 7))
+            assert "is intact" in operator.run(block.body, codes=[0])
+        assert "is intact" not in operator.run(f"export QUORATE_CERTIFICATE=missing.pem\n{block.body}", codes=range(1, 7))
     assert [0o600] * 6 == [file.stat().st_mode & 0o777 for file in operator.folder.glob("cluster-*") if file.stat().st_size > 100]
 
 
@@ -207,6 +207,6 @@ async def test_every_runbook_works_as_it_stands(tmp_path: Path) -> None:
             await trouble(operator)
         cluster.kill("n2")
         cluster.wait_leader()
-        assert "no member any more" in operator.follow("A machine is lost", again=5)
+        assert "no longer a member" in operator.follow("A machine is lost", again=5)
 
     assert set() == operator.untried

@@ -137,7 +137,7 @@ def test_the_status_is_a_table_of_nodes_and_one_of_links(capsys: pytest.CaptureF
     assert "n2    paused" == out[2]
     assert ["FROM \\ TO  n1   n2", "n1 >            open", "n2 >       cut"] == out[4:7]
     assert "cut-1: rules n2>n1, for another 2 s; `quorate chaos heal cut-1` ends it." == out[7]
-    assert out[8].startswith("old-1: rules no link now")
+    assert out[8].startswith("old-1: currently applies to no link")
 
 
 def test_the_status_is_json_too() -> None:

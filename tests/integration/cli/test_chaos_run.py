@@ -16,7 +16,7 @@ BAD = "name: mine\ndoc: x.\nschedule:\n  - {at: 0s, fault: kill n9}\n"
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [
-        ([], "name a SCENARIO: one of `quorate chaos scenarios`, or a file *.yaml"),
+        ([], "SCENARIO is required: specify a name from `quorate chaos scenarios`, or a .yaml file"),
         (["nothing"], "no scenario 'nothing' and no such file; scenarios: all-crash-restart"),
         (["leader-kill-loop", "--engine", "rafft"], "--engine is one of raft, zab"),
         (["control-log-shipping", "--engine", "raft"], "control-log-shipping is about logship"),
@@ -25,7 +25,7 @@ BAD = "name: mine\ndoc: x.\nschedule:\n  - {at: 0s, fault: kill n9}\n"
         (["full-disk", "--duration", "10s"], "--duration: full-disk takes 16s for each of its faults to have its time; 10s would leave"),
         (["leader-kill-loop", "--sed", "3"], "No such option"),
         (["bad.yaml"], "bad.yaml:4: schedule[0].fault: kill: no node 'n9'; there are n1, n2, n3"),
-        (["leader-kill-loop", "--out", "used"], "holds the history of another run; give --out a new directory"),
+        (["leader-kill-loop", "--out", "used"], "contains the history of another run; specify a new directory with --out"),
     ],
 )
 def test_a_mistake_ends_with_64_and_nothing_is_started(

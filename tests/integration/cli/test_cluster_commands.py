@@ -18,7 +18,7 @@ def test_a_lease_is_granted_listed_renewed_and_revoked(typed: Command) -> None:
 
     assert [lease, "30", "s", "k"] == typed("lease", "list", "--keys").out.splitlines()[1].split()
     assert [{"id": int(lease), "ttl_ms": 30_000, "key_count": 1}] == json.loads(typed("lease", "list", "--json").out)
-    assert (0, f"lease {lease} lives for another 30 s\n", "") == typed("lease", "keep-alive", lease, "--once")
+    assert (0, f"lease {lease} is valid for another 30 s\n", "") == typed("lease", "keep-alive", lease, "--once")
     assert (0, f"lease {lease} ended, 1 key deleted\n", "") == typed("lease", "revoke", lease)
     assert "no leases\n" == typed("lease", "list").out
 
@@ -27,7 +27,7 @@ def test_a_lease_that_has_ended_is_a_no(typed: Command) -> None:
     ran = typed("lease", "keep-alive", "77")
 
     assert 1 == ran.code
-    assert "next: `quorate lease list` shows those that are alive" in ran.err
+    assert "next: `quorate lease list` shows the active leases" in ran.err
     assert 1 == typed("lease", "revoke", "77").code
 
 
@@ -45,7 +45,7 @@ def test_a_new_node_is_asked_who_it_is_and_added(typed: Command, served: Served)
 
     ran = typed("member", "add", "n3", "--client", served.cluster["n3"].address)
 
-    assert (0, "n3 is a member; it votes as soon as it has caught up (`quorate member list`).\n") == (ran.code, ran.out)
+    assert (0, "n3 is a member and will vote as soon as it has caught up (see `quorate member list`).\n") == (ran.code, ran.out)
     [(_, change)] = served.cluster["n1"].asked("reconfigure")
     assert isinstance(change, list)
     assert ["add", "n3", served.cluster.free_number, "disk-n3", True] == change[:5]
@@ -71,7 +71,7 @@ def test_a_change_that_is_refused_says_where_to_look(typed: Command, served: Ser
 
     ran = typed("member", "promote", "n2")
 
-    assert (5, "error: n2 has not caught up\n  next: `quorate member list` shows the members and how far they are\n") == (ran.code, ran.err)
+    assert (5, "error: n2 has not caught up\n  next: `quorate member list` shows the members and their progress\n") == (ran.code, ran.err)
 
 
 def test_a_wiped_node_is_taken_out_and_added_with_its_new_disk(typed: Command, served: Served) -> None:
@@ -119,9 +119,10 @@ def test_a_replacement_that_failed_between_its_two_changes_says_what_to_run(
 
     add = f"`quorate member add n2 --client {before['client_address']}`"
     expected = (
-        f"uncertain: n2 was taken out, but not added again: another change is under way\n  next: {add}\n"
+        f"uncertain: n2 was removed, but not added again: another change is under way\n  next: {add}\n"
         if knows
-        else f"uncertain: n2 may be taken out: another change is under way\n  next: if `quorate member list` is without n2: {add}\n"
+        else f"uncertain: n2 may have been removed: another change is under way\n"
+        f"  next: if `quorate member list` does not show n2, run {add}\n"
     )
     assert (4, "", expected) == ran
 
@@ -138,12 +139,12 @@ def test_a_replacement_that_did_not_begin_is_an_ordinary_error(typed: Command, s
 def test_a_node_whose_address_nobody_knows_is_not_added(typed: Command) -> None:
     ran = typed("member", "add", "n9")
 
-    assert (2, "error: where does n9 run? give its client address: `quorate member add n9 --client HOST:PORT`\n") == (ran.code, ran.err)
+    assert (2, "error: the client address of n9 is required: run `quorate member add n9 --client HOST:PORT`\n") == (ran.code, ran.err)
 
 
 def test_the_leader_is_named_and_hands_over(typed: Command, served: Served) -> None:
     assert (0, f"n1 at {served.cluster['n1'].address}, term 1\n", "") == typed("leader")
-    assert (0, "n2 leads now, term 2\n", "") == typed("leader", "transfer", "n2")
+    assert (0, "n2 is now the leader, term 2\n", "") == typed("leader", "transfer", "n2")
     assert {"leader": "n2", "address": served.cluster["n2"].address, "term": 2} == json.loads(typed("leader", "--json").out)
 
 
@@ -181,7 +182,11 @@ def test_a_promotion_by_hand_is_asked_of_that_node(typed: Command, served: Serve
     served.do(lambda: served.cluster["n2"].handlers.update(reconfigure=promoted))
     ran = typed("member", "promote-by-hand", "n2", "--lose-writes")
 
-    assert (0, "n2 is the primary now. What it had not is lost; a former primary that comes back drops it and follows.\n") == ran[:2]
+    assert (
+        0,
+        "n2 is now the primary. Writes that it had not received are lost. "
+        "If the former primary returns, it discards them and becomes a replica.\n",
+    ) == ran[:2]
     assert [["promote_by_hand", "n2"]] == [change for _, change in served.cluster["n2"].asked("reconfigure")]
     assert [] == served.cluster["n1"].asked("reconfigure")
 

@@ -65,7 +65,7 @@ def test_only_what_may_have_happened_is_called_uncertain() -> None:
 
 
 def test_an_error_says_what_to_do_next_once() -> None:
-    assert "error: busy\n  next: repeat it after a pause" == explain(Overloaded("busy."))
+    assert "error: busy\n  next: retry after a short delay" == explain(Overloaded("busy."))
     assert "error: gone\n  next: start n2" == explain(Unavailable("gone"), "start n2")
     assert "error: gone; start n2" == explain(Unavailable("gone; start n2"), "start n2")
     assert explain(Uncertain("lost")).startswith("uncertain: lost\n  next: read the key")
@@ -168,7 +168,7 @@ def test_settings_are_nested_and_typed_as_in_a_file() -> None:
 
 @pytest.mark.parametrize("setting", ["lease_ms", "=3", "timing.=3", ".x=3"])
 def test_a_setting_that_is_none_is_refused(setting: str) -> None:
-    with pytest.raises(UsageError, match="--set takes NAME=VALUE"):
+    with pytest.raises(UsageError, match="--set must have the form NAME=VALUE"):
         parse_settings([setting])
     with pytest.raises(UsageError, match="timing has a value already"):
         parse_settings(["timing=1", "timing.lease_ms=2"])
@@ -210,7 +210,7 @@ def test_a_mistyped_variable_is_told_before_another_cluster_is_asked(quorate: Co
 def test_a_home_that_is_unknown_is_said_in_a_sentence(quorate: Command) -> None:
     ran = quorate("up", "--detach", environment={"HOME": "~nobody-of-this-name"})
 
-    assert (Exit.USAGE, "error: this user has no home directory to keep a local cluster in; give a directory with --data\n") == (
+    assert (Exit.USAGE, "error: this user has no home directory in which to store a local cluster; specify a directory with --data\n") == (
         ran.code,
         ran.err,
     )
@@ -221,7 +221,7 @@ def test_a_folder_that_is_gone_is_said_in_a_sentence(tmp_path: Path) -> None:
     command = f"cd {tmp_path}/gone && rmdir {tmp_path}/gone && exec {sys.executable} -m quorate.cli.main get x --data relative"
     ran = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
 
-    expected = "error: the folder that this command was started in no longer exists; change to another one\n"
+    expected = "error: the working directory no longer exists; change to another directory\n"
     assert (Exit.SYSTEM, expected) == (ran.returncode, ran.stderr)
 
 

@@ -74,7 +74,7 @@ def test_up_in_the_foreground_and_a_question_before_wiping_are_for_people(quorat
     up = quorate("up", "--json", "--data", str(tmp_path / "none"))
     down = quorate("down", "--wipe", "--json", "--data", str(tmp_path / "none"))
 
-    assert (2, True) == (up.code, "--json goes with --detach" in up.err)
+    assert (2, True) == (up.code, "--json requires --detach" in up.err)
     assert (2, True) == (down.code, "confirm with --yes" in down.err)
     assert not (tmp_path / "none").exists()
 

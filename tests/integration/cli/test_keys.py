@@ -82,7 +82,7 @@ def test_del_refuses_to_take_everything_by_an_empty_prefix(typed: Command) -> No
     ran = typed("del", "--prefix", "")
 
     assert 2 == ran.code
-    assert "an empty prefix means every key" in ran.err
+    assert "an empty prefix would delete every key" in ran.err
 
 
 def test_range_by_prefix_by_bounds_and_counted(typed: Command) -> None:
@@ -127,7 +127,8 @@ def test_a_refusal_says_what_to_do_next(typed: Command, served: Served) -> None:
 
     assert 5 == ran.code
     assert ran.err == (
-        "error: the value has 9 bytes too many\n  next: the limits: a key 4 KiB, a value 1 MiB, a transaction 2 MiB and 512 operations\n"
+        "error: the value has 9 bytes too many\n  next: "
+        "the limits are 4 KiB per key, 1 MiB per value, and 2 MiB and 512 operations per transaction\n"
     )
 
 
@@ -155,7 +156,7 @@ def test_compact_forgets_the_past_and_reading_it_says_so(typed: Command) -> None
     assert "history begins at revision 2\n" == typed("compact", "2").out
     ran = typed("get", "k", "--revision", "1")
     assert 5 == ran.code
-    assert "read the present state" in ran.err
+    assert "read the current state" in ran.err
 
 
 def test_without_a_leader_the_error_says_so_and_the_exit_code_is_3(typed: Command, served: Served) -> None:
@@ -183,7 +184,7 @@ def test_a_write_without_an_answer_is_uncertain(typed: Command, served: Served) 
 
     assert 4 == ran.code
     assert ran.err.startswith("uncertain: ")
-    assert "next: read the key to see whether it was done before you repeat it" in ran.err
+    assert "next: before retrying, read the key to check whether the operation took effect" in ran.err
 
 
 def test_a_local_read_asks_the_named_node_and_no_other(served: Served, quorate: Command) -> None:

@@ -98,5 +98,5 @@ def test_a_deletion_that_stops_half_way_says_how_far_it_came(typed: Command, ser
     ran = typed("del", "--prefix", "u/")
 
     assert (4, "") == (ran.code, ran.out)
-    assert "10,000 keys or more deleted, but not all: no more today" in ran.err
-    assert "the same command deletes the rest" in ran.err
+    assert "deleted at least 10,000 keys, but not all: no more today" in ran.err
+    assert "run the same command again to delete the rest" in ran.err

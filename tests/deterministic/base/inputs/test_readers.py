@@ -134,7 +134,7 @@ def test_a_tilde_is_the_home_directory_unless_the_literal_path_exists(tmp_path: 
     assert Path("/home/ada/new") == files.expand_path("~/new")
     assert Path("~/old") == files.expand_path("~/old")
     assert Path("/home/ada/old") == files.expand_path("~/old", marker="identity.json")
-    with pytest.raises(ValueError, match="names no home directory"):
+    with pytest.raises(ValueError, match="cannot find the home directory"):
         files.expand_path("~nobody-of-this-name/x")
 
 
@@ -154,10 +154,10 @@ def test_endpoints_are_read_in_their_usual_forms(given: str | list[str]) -> None
         ("::1:7001", "in brackets"),
         ("10.0.0.256:1", "neither a host name nor an IP address"),
         ("a..b:1", "neither a host name nor an IP address"),
-        ("${HOST}:1", "was not filled in"),
-        ("http://a:1/v3", "leave out the path"),
-        ("redis://a:1", "leave out the scheme"),
-        ("https://ada:secret@a:1", "^an endpoint cannot contain a user or a password; give them as credentials$"),
+        ("${HOST}:1", "unexpanded variable or placeholder"),
+        ("http://a:1/v3", "omit the path"),
+        ("redis://a:1", "omit the scheme"),
+        ("https://ada:secret@a:1", "^an endpoint must not contain a user name or a password; pass them as credentials$"),
     ],
 )
 def test_a_wrong_endpoint_is_refused_with_its_cause(text: str, cause: str) -> None:

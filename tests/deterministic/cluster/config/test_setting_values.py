@@ -306,4 +306,4 @@ def test_a_unit_is_not_printed_for_data_in_the_home_directory(file: Path, capsys
     file.write_text(NODE.replace('data = "n1"', 'data = "~/n1"'))
 
     assert 2 == run(["node", "--config", str(file), "--print-unit"])
-    assert "give the absolute path" in capsys.readouterr().err
+    assert "specify the absolute path" in capsys.readouterr().err

@@ -15,7 +15,7 @@ def test_a_refusal_says_when_to_ask_again():
 
 
 def test_two_errors_of_one_name_cannot_be_defined():
-    with pytest.raises(TypeError, match=r"there is an error of this name already, quorate\.errors\.Uncertain"):
+    with pytest.raises(TypeError, match=r"an error class with this name already exists: quorate\.errors\.Uncertain"):
         type("Uncertain", (QuorateError,), {"__module__": "elsewhere"})
 
     assert Uncertain is type(from_wire(["Uncertain", "perhaps", {}]))

@@ -17,7 +17,7 @@ def test_is_distinct_from_is_no_clause() -> None:
 @pytest.mark.parametrize(
     ("dialect", "text", "why"),
     [
-        ("mysql", "UPDATE item SET n = 1 /*! , name = 'x' */", "exclamation mark"),
+        ("mysql", "UPDATE item SET n = 1 /*! , name = 'x' */", "executable comment"),
         ("mysql", "SET autocommit = 1", "can commit or write"),
         ("mysql", "SET STATEMENT max_statement_time = 1 FOR DELETE FROM item", "can commit or write"),
         ("mysql", "LOCK TABLES item WRITE", "LOCK TABLES is not supported"),

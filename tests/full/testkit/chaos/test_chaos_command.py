@@ -25,7 +25,7 @@ class ChaosTerminal(Terminal):
         """A fault in the foreground; returns when the command has said what it holds."""
         running = self.begin("chaos", *words)
         assert running.stdout is not None
-        assert "Ctrl-C ends it" in running.stdout.readline()
+        assert "press Ctrl-C to end it" in running.stdout.readline()
         return running
 
     @property

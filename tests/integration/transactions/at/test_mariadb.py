@@ -78,8 +78,8 @@ async def test_every_type_comes_back_as_it_was(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("statement", "why"),
     [
-        ("SELECT spend()", "1 writing statement, which no statement shows"),
-        ("UPDATE logged SET n = 1", "1 writing statement, which no statement shows"),
+        ("SELECT spend()", "1 write statement, which AT mode did not record"),
+        ("UPDATE logged SET n = 1", "1 write statement, which AT mode did not record"),
         ("UPDATE old SET n = 1", "MyISAM"),
     ],
 )
@@ -121,7 +121,7 @@ async def test_a_trigger_or_foreign_key_that_the_user_cannot_see_is_not_missed(s
     user = await new_user(server, *(f"SELECT, INSERT, UPDATE, DELETE ON {table}" for table in tables), database=name)
     shop = Shop(server.kind, server.url(name, "asyncmy", user), tmp_path / "log")
     async with shop.tx:
-        await shop.assert_refused("no statement shows", "UPDATE item SET n = 1")
+        await shop.assert_refused("AT mode did not record", "UPDATE item SET n = 1")
         await shop.assert_refused("GRANT REFERENCES", "INSERT INTO item (id) VALUES (4)")
         with pytest.raises(BadRequest, match="hides") as refusal:
             await shop.rolled_back("DELETE FROM item")

@@ -56,7 +56,7 @@ async def shop(request: pytest.FixtureRequest, postgresql: Server, tmp_path: Pat
 async def test_what_no_statement_shows_is_noticed_before_the_commit(shop: Shop, definition: str, statements: list[str]) -> None:
     await shop.execute(*TABLES, *filter(str.strip, definition.replace("$$;", "$$\n;;").replace("SELECT 1';", "SELECT 1'\n;;").split(";;")))
     async with shop.tx:
-        with pytest.raises(BadRequest, match="which no statement shows"):
+        with pytest.raises(BadRequest, match="which AT mode did not record"):
             async with shop.tx.begin(), shop.database.session() as session:
                 await run(session, *statements)
 
@@ -175,7 +175,7 @@ async def test_writes_are_noticed_however_their_function_is_reached(shop: Shop) 
             "INSERT INTO invoice (id) VALUES (1)",
             "INSERT INTO event VALUES (1)",
         ):
-            await shop.assert_refused("which no statement shows", statement)
+            await shop.assert_refused("which AT mode did not record", statement)
 
     assert [(10,)] == await shop.rows("SELECT n FROM hidden")
 
@@ -304,7 +304,7 @@ async def test_what_the_server_would_round_repeat_or_reject_is_handled(shop: Sho
 async def test_a_write_on_the_drivers_own_connection_is_refused(shop: Shop) -> None:
     await shop.execute(*TABLES)
     async with shop.tx:
-        with pytest.raises(BadRequest, match="the driver's own connection"):
+        with pytest.raises(BadRequest, match="the raw driver connection"):
             async with shop.tx.begin(), shop.database.session() as session:
                 raw = await (await session.connection()).get_raw_connection()
                 await raw.driver_connection.execute("DELETE FROM hidden")

@@ -76,7 +76,7 @@ async def test_a_trigger_that_alters_the_restored_value_is_noticed(shop: Shop) -
         deal = await shop.rolled_back("UPDATE item SET n = 1 WHERE id = 1", meanwhile=setting_trigger(shop, "n", "NEW.n + 1"))
 
     assert (Outcome.MIXED, [(1,)]) == (deal.outcome, await shop.rows("SELECT n FROM item WHERE id = 1"))
-    assert "the undo wrote 10 to n, and the database stored 11" in str(deal.differences)
+    assert "the undo wrote 10 to n, but the database stored 11" in str(deal.differences)
 
 
 async def test_a_trigger_that_only_the_undo_would_fire_is_refused_or_reported(shop: Shop) -> None:
@@ -92,7 +92,7 @@ async def test_a_trigger_that_only_the_undo_would_fire_is_refused_or_reported(sh
 async def test_a_refusal_after_the_statement_has_run_lasts_until_a_savepoint_rolls_it_back(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS, HISTORY, *logging_trigger(shop, "UPDATE"))
     async with shop.tx:
-        with pytest.raises(BadRequest, match="no statement shows"):
+        with pytest.raises(BadRequest, match="AT mode did not record"):
             async with shop.tx.begin(), shop.database.session() as session:
                 with pytest.raises(BadRequest):
                     await run(session, "UPDATE item SET n = 1")
@@ -116,7 +116,7 @@ async def test_a_trigger_may_not_keep_a_date_or_change_an_amount_during_the_undo
             *setting_trigger(shop, column, value),
         )
         async with shop.tx:
-            await shop.assert_refused(f"to {column}, and the database stored", "UPDATE item SET paid = '2002-01-01 00:00:00'")
+            await shop.assert_refused(f"to {column}, but the database stored", "UPDATE item SET paid = '2002-01-01 00:00:00'")
 
 
 async def test_a_row_stays_if_a_later_session_could_not_undo_its_change(shop: Shop) -> None:
