@@ -28,32 +28,32 @@ class WorkerDied(QuorateError):
 
 
 Task = TypeVar("Task")
-Answer = TypeVar("Answer")
-Taken = TypeVar("Taken", contravariant=True)
-Given = TypeVar("Given", covariant=True)
+TaskResult = TypeVar("TaskResult")
+TaskIn = TypeVar("TaskIn", contravariant=True)
+ResultOut = TypeVar("ResultOut", covariant=True)
 
 
-class Work(Protocol[Taken, Given]):
+class Work(Protocol[TaskIn, ResultOut]):
     """The work that a worker performs. This object, the tasks and the results are all sent between processes."""
 
-    def begin(self) -> Callable[[Taken], Given]:
+    def begin(self) -> Callable[[TaskIn], ResultOut]:
         """Called once in each worker. Returns the function that runs a task."""
 
-    def called(self, task: Taken) -> str:
+    def called(self, task: TaskIn) -> str:
         """Returns a description of the task for error messages, such as "seed 7"."""
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class TaskFailure:
     """The traceback of a task that raised an exception."""
 
     text: str
 
 
-class WorkerPool(Generic[Task, Answer]):
+class WorkerPool(Generic[Task, TaskResult]):
     """A context manager that runs `count` worker processes."""
 
-    def __init__(self, work: Work[Task, Answer], count: int) -> None:
+    def __init__(self, work: Work[Task, TaskResult], count: int) -> None:
         self._work = work
         self._count = count
         self._workers: dict[Connection, BaseProcess] = {}
@@ -97,7 +97,7 @@ class WorkerPool(Generic[Task, Answer]):
                 process.kill()
                 process.join()
 
-    def run(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, Answer]]:
+    def run(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, TaskResult]]:
         """Yields each task with its result, in order of completion, until all tasks that were taken from `tasks` are done."""
         left = iter(tasks)
         given: dict[Connection, Task] = {}
@@ -107,11 +107,11 @@ class WorkerPool(Generic[Task, Answer]):
             ready = wait(list(given))
             for channel in [one for one in given if one in ready]:
                 try:
-                    answer: Answer | Failed = channel.recv()
+                    answer: TaskResult | TaskFailure = channel.recv()
                 except (EOFError, ConnectionError):
                     self._died(channel, given)
                 task = given[channel]
-                if isinstance(answer, Failed):
+                if isinstance(answer, TaskFailure):
                     raise RuntimeError(f"the simulator crashed on {self._work.called(task)}:\n{answer.text}")
                 self._give(channel, left, given)
                 yield task, answer
@@ -132,16 +132,16 @@ class WorkerPool(Generic[Task, Answer]):
         raise WorkerDied(f"the worker process that ran {self._work.called(given[channel])} died (exit code {process.exitcode})")
 
 
-def serve(channel: Connection, work: Work[Task, Answer]) -> None:
+def serve(channel: Connection, work: Work[Task, TaskResult]) -> None:
     """The main loop of a worker. It runs tasks until the parent closes the pipe."""
     do = work.begin()
     try:
         while True:
             task = channel.recv()
             try:
-                answer: Answer | Failed = do(task)
+                answer: TaskResult | TaskFailure = do(task)
             except Exception:
-                answer = Failed(traceback.format_exc())
+                answer = TaskFailure(traceback.format_exc())
             channel.send(answer)
     except (EOFError, ConnectionError):
         return

@@ -185,13 +185,13 @@ def _check(file: Path | None) -> None:
 
 def _elections(engines: tuple[str, ...], seeds: int, workers: int | None) -> "Results":
     """Compares the standalone election algorithms, which use no log, with the engines that elect a leader."""
-    from quorate.testkit.comparison.engines import elects, timing
+    from quorate.testkit.comparison.engines import fails_over_automatically, timing
     from quorate.testkit.comparison.results import ELECTIONS, Results
     from quorate.testkit.comparison.simulated import Effort, election_steps
     from quorate.testkit.engine_simulator.measuring.agreement import ALGORITHMS
     from quorate.testkit.machine import facts
 
-    results = Results((*ALGORITHMS, *filter(elects, engines)), facts=facts() | {"timing": timing()}, about=ELECTIONS)
+    results = Results((*ALGORITHMS, *filter(fails_over_automatically, engines)), facts=facts() | {"timing": timing()}, about=ELECTIONS)
     results.facts["simulated"] = f"seeds 0 to {seeds - 1}, fewer for more expensive measurements"
     _simulate(election_steps(results.engines, Effort(seeds, ())), workers, results)
     return results

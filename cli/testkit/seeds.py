@@ -7,7 +7,7 @@ from functools import partial
 from quorate.clock import monotonic
 from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.campaign import Result
-from quorate.testkit.engine_simulator.case import Case, Subject
+from quorate.testkit.engine_simulator.case import Case, SystemUnderTest
 from quorate.testkit.engine_simulator.engines import load
 
 
@@ -21,11 +21,11 @@ class SeedJob:
     ablation: str | None = None
     """The name of the safeguard that is removed from the engine, the driver or the disk."""
 
-    def subject(self) -> Subject:
+    def subject(self) -> SystemUnderTest:
         if self.ablation is None:
-            return Subject(load(self.engine))
+            return SystemUnderTest(load(self.engine))
         [row] = [row for row in rows_of(self.engine) if row.name == self.ablation]
-        return Subject(row.engine, row.node_class, row.disk_class, row.sessions)
+        return SystemUnderTest(row.engine, row.node_class, row.disk_class, row.sessions)
 
     def begin(self) -> "Callable[[int], SeedOutcome]":
         return partial(run_seed, self, self.subject())
@@ -59,7 +59,7 @@ def outcome(result: Result) -> SeedOutcome:
     return SeedOutcome(result.seed, result.events, violation, result.coverage, {**result.sometimes, **result.counts})
 
 
-def run_seed(job: SeedJob, subject: Subject, seed: int) -> SeedOutcome:
+def run_seed(job: SeedJob, subject: SystemUnderTest, seed: int) -> SeedOutcome:
     return outcome(subject.run(replace(job.case, seed=seed)))
 
 

@@ -192,10 +192,10 @@ def checked_ablation(engine: str, name: str | None) -> str | None:
 
 
 def numbers(text: str) -> frozenset[int]:
-    from quorate.testkit.engine_simulator.case import read_numbers
+    from quorate.testkit.engine_simulator.case import parse_numbers
 
     try:
-        return read_numbers(text)
+        return parse_numbers(text)
     except ValueError as error:
         raise UsageError(f"--only: {error}") from None
 

@@ -16,7 +16,7 @@ from quorate.cli.testkit.seeds import SeedJob, SeedOutcome, run_in_process, unti
 from quorate.clock import monotonic, unix_ms
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.testkit.engine_simulator.case import Case
-from quorate.testkit.engine_simulator.shrink import RUNS_MAX, Shrunk, shrink
+from quorate.testkit.engine_simulator.shrink import RUNS_MAX, ShrinkResult, shrink
 from quorate.testkit.engine_simulator.trace import describe_settings
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.fault_names import recorded
@@ -182,7 +182,7 @@ def size(result: Result) -> str:
     return ", ".join(counted(number, noun) for number, noun in parts)
 
 
-def shrink_summary(before: Result, small: Shrunk) -> str:
+def shrink_summary(before: Result, small: ShrinkResult) -> str:
     summary = "nothing more can be removed" if small.minimal else "it may be possible to remove more"
     lines = [f"seed {before.seed}: {size(before)}", f"shrunk in {counted(small.runs, 'run')}: {size(small.result)}; {summary}"]
     lines += [f"{strike.at_ns / MILLISECOND:>12.3f} ms  {strike.number} {strike.fault} {strike.hit}" for strike in small.result.strikes]

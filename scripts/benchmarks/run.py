@@ -24,7 +24,7 @@ from benchmarks.options import LOCK_CLIENTS, LOCK_OPS, QUORATE_OPS, Options
 from benchmarks.processes import BenchError, Children, LoadGenerator
 from benchmarks.quorate_cluster import BASELINE, CLIENT, Quorate, system_name
 from benchmarks.report import Report
-from quorate.testkit.comparison.engines import REFERENCE, elects
+from quorate.testkit.comparison.engines import REFERENCE, fails_over_automatically
 
 WARM_UP_IN_FLIGHT = 64
 VERIFY_WITHIN_S = 120.0
@@ -80,7 +80,7 @@ class Run:
 
     def _start_quorate(self, name: str = "quorate", engine: str = REFERENCE, root: Path = ROOT) -> System:
         cluster = Quorate(self._children, self._data / name, engine, root=root)
-        return self._attach(self._begin(cluster), name, list(CLIENT), cluster.checkout.environment, elects(engine))
+        return self._attach(self._begin(cluster), name, list(CLIENT), cluster.checkout.environment, fails_over_automatically(engine))
 
     def _attach(self, cluster: Cluster, name: str, command: peers.Command, env: dict[str, str] | None, fails_over: bool) -> System:
         log = self._data / f"client-{name}.log"

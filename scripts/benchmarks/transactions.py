@@ -42,8 +42,8 @@ from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.quantiles import quantile
 from quorate.testkit import closed_loop
-from quorate.testkit.comparison.transactions.observations import Observer
-from quorate.testkit.comparison.transactions.transfers import Transfers, TwoPhases, Undone, Unprotected, deposit
+from quorate.testkit.comparison.transactions.observations import AccountObserver
+from quorate.testkit.comparison.transactions.transfers import AtTransfers, Transfers, TwoPhaseTransfers, UncoordinatedTransfers, deposit
 from quorate.testkit.databases import servers
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack
 from quorate.transactions.log import CoordinatorLog
@@ -103,7 +103,7 @@ class MemoryCoordinator(Coordinator):
         self._make_log = partial(log, client)
 
 
-class LocalSessions(Unprotected):
+class LocalSessions(UncoordinatedTransfers):
     """Two local transactions in ORM sessions, as the branches of XA have them, so that the two differ only in how they commit."""
 
     @asynccontextmanager
@@ -120,7 +120,7 @@ class Load:
         self._tx = Coordinator(client)
         memory, one_put = MemoryCoordinator(client, MemoryLog), MemoryCoordinator(client, OnePutLog)
         self._coordinators = self._tx, memory, one_put
-        self._xa, self._automatic = TwoPhases(self._tx, *urls), Undone(self._tx, *urls)
+        self._xa, self._automatic = TwoPhaseTransfers(self._tx, *urls), AtTransfers(self._tx, *urls)
         engines = self._xa.bank.engine, self._xa.shop.engine
         self._plain = create_async_engine(urls[0], pool_size=CONNECTIONS_MAX, max_overflow=0)
         """Without the listeners that a Coordinator puts on an engine."""
@@ -130,8 +130,8 @@ class Load:
         self._rng = Random(7)
         self.works: dict[str, Callable[[], Awaitable[object]]] = {
             "quorate": partial(self._move, self._xa),
-            "memory": partial(self._move, TwoPhases(memory, *engines)),
-            "one-put": partial(self._move, TwoPhases(one_put, *engines)),
+            "memory": partial(self._move, TwoPhaseTransfers(memory, *engines)),
+            "one-put": partial(self._move, TwoPhaseTransfers(one_put, *engines)),
             "local": partial(self._move, LocalSessions(Coordinator(client), *engines)),
             "keys": self._keys,
             "decisions": self._decisions,
@@ -225,7 +225,7 @@ async def _measure(options: Options, data: Path, children: Children, emit: Calla
     async with AsyncExitStack() as running:
         server = running.enter_context(servers.running(servers.PostgreSQL, inside=data, is_synced=True))
         client = await running.enter_async_context(connect(cluster.endpoints, timeout=30))
-        observer = await running.enter_async_context(aclosing(await Observer.create(server, ACCOUNTS)))
+        observer = await running.enter_async_context(aclosing(await AccountObserver.create(server, ACCOUNTS)))
         load = Load(client, observer.urls)
         await load.open(running)
         for work in load.works.values():

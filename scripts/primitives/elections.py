@@ -9,9 +9,9 @@ ever gets. The one that is cut off gives up; should it still write, the resource
 
 from dataclasses import dataclass
 
-from quorate.testkit.comparison.engines import electorate
+from quorate.testkit.comparison.engines import election_cluster
 from quorate.testkit.engine_simulator.faults.shapes import minority
-from quorate.testkit.engine_simulator.measuring.agreement import settled
+from quorate.testkit.engine_simulator.measuring.agreement import settled_leader
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 NODES = 5
@@ -33,8 +33,8 @@ class Resource:
 
 def show(name: str) -> None:
     """One algorithm: who leads before the cut and three seconds into it, and what becomes of the old leader's write after the new one's."""
-    nodes = electorate(name, SEED, nodes=NODES)
-    old = settled(nodes, SEED)
+    nodes = election_cluster(name, SEED, nodes=NODES)
+    old = settled_leader(nodes, SEED)
     [(_, old_epoch)] = nodes.leading()
     nodes.cut(minority([old, *(other for other in nodes.following() if other != old)]))
     nodes.rest(3 * SECOND)

@@ -26,14 +26,14 @@ from sqlalchemy.exc import IntegrityError
 from quorate import connect
 from quorate.testkit.closed_loop import Driver
 from quorate.testkit.comparison.transactions.transfers import (
-    Reserved,
-    Steps,
-    ThreePhases,
+    AtTransfers,
+    SagaTransfers,
+    TccTransfers,
+    ThreePhaseTransfers,
+    TransactionalMessageTransfers,
     Transfers,
-    TwoPhases,
-    Undone,
-    Unprotected,
-    WithMessages,
+    TwoPhaseTransfers,
+    UncoordinatedTransfers,
 )
 from quorate.testkit.demo import table
 from quorate.transactions import Coordinator, Database, Refused, RolledBack
@@ -200,14 +200,14 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
     async with AsyncExitStack() as running:
         urls = setup.url("bank"), setup.url("shop")
         all_payments = {
-            "no coordination": InDatabases(Unprotected(tx, *urls)),
-            "two phases": InDatabases(TwoPhases(tx, *urls)),
-            "three phases": InDatabases(ThreePhases(tx, *urls)),
+            "no coordination": InDatabases(UncoordinatedTransfers(tx, *urls)),
+            "two phases": InDatabases(TwoPhaseTransfers(tx, *urls)),
+            "three phases": InDatabases(ThreePhaseTransfers(tx, *urls)),
             "keys": InGroups(tx, setup, running),
-            "AT mode": InDatabases(Undone(tx, *urls)),
-            "reservations (TCC)": InDatabases(Reserved(tx, *urls)),
-            "steps (saga)": InDatabases(Steps(tx, *urls)),
-            "messages": ByMessage(WithMessages(tx, *urls)),
+            "AT mode": InDatabases(AtTransfers(tx, *urls)),
+            "reservations (TCC)": InDatabases(TccTransfers(tx, *urls)),
+            "steps (saga)": InDatabases(SagaTransfers(tx, *urls)),
+            "messages": ByMessage(TransactionalMessageTransfers(tx, *urls)),
         }
         await running.enter_async_context(tx)
         rows = [("MODE", "OTHERS WAIT", "WRONG TOTAL", "REFUSED", "CUT OFF")]

@@ -37,7 +37,7 @@ from quorate.testkit.chaos.scenario import (
 from quorate.testkit.chaos.schedule import ends_s
 from quorate.testkit.chaos.yaml_tree import BadScenario, Place, parsed
 from quorate.testkit.proxy.api.payloads import FaultPayload, explain
-from quorate.testkit.proxy.planning import planned, usual_modes
+from quorate.testkit.proxy.planning import default_modes, plan_faults
 from quorate.testkit.proxy.selectors import Selection
 
 NODES_MAX = 7
@@ -215,12 +215,12 @@ def _check_possible(fault: Fault, nodes: Sequence[str]) -> None:
     Link faults are validated with the proxy's own code, which would otherwise reject them during the run.
     """
     check_nodes(fault, nodes)
-    modes = usual_modes(nodes)
+    modes = default_modes(nodes)
     # Any node can stand in for the leader, because a selector matches the same number of nodes whichever node leads.
     selection = Selection(nodes, tuple(modes), 0, nodes[0])
     if isinstance(fault, LinkFault):
         try:
-            planned([FaultPayload.model_validate(fault.payload())], selection, modes)
+            plan_faults([FaultPayload.model_validate(fault.payload())], selection, modes)
         except ValidationError as problem:
             raise NotAFault(f"{fault.verb}: {explain(problem)}") from None
         except BadRequest as error:

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from quorate.protocols.shared.quorum import majority
-from quorate.testkit.comparison.measurements import SAMPLES_MIN, Measurement, counted, exact, in_words, number
+from quorate.testkit.comparison.measurements import SAMPLES_MIN, Measurement, counted, exact, format_measurement, number
 from quorate.testkit.comparison.results import (
-    ALONE,
     CRASHES,
     LAG_NODES,
     LAGS,
+    LEADER_ISOLATED,
     PAXOS,
     TEXTBOOK,
     TEXTBOOK_LAG_MAX,
@@ -26,10 +26,10 @@ from quorate.testkit.comparison.results import (
 )
 from quorate.testkit.engine_simulator.measuring.partitions import NOBODY, SHAPES
 
-STRONG = ("zab", "kraft", "multipaxos")
-RATIO_AIM = 0.8
+COMPARED_WITH_RAFT = ("zab", "kraft", "multipaxos")
+RATIO_TARGET = 0.8
 """The target throughput of each engine, as a fraction of Raft's."""
-BUSY = (64, 256)
+HIGH_LOADS = (64, 256)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def below(lower: Measurement, higher: Measurement) -> Verdict:
 
 ELECTS_FASTER = "Raft's first-come, first-served voting with randomized timeouts elects a leader faster than ZAB"
 FEWER_VOTES = "Raft's first-come, first-served voting takes fewer messages than ZAB's priority voting, which rebroadcasts votes"
-ASKS_ONCE = "Priority voting takes one round, while first-come, first-served voting may take several"
+ONE_ELECTION_ROUND = "Priority voting takes one round, while first-come, first-served voting may take several"
 SERVES_FIRST = "Raft serves its first write sooner than ZAB, which aligns its followers' logs before it serves"
 ALIGNS_FIRST = "ZAB's log alignment brings a lagging follower up to date sooner than Raft's log repair"
 CHEAPER_WRITES = "A write costs less with AppendEntries for everything (textbook Raft) than with separate commit notices"
@@ -69,7 +69,7 @@ CHEAPER_IDLE = "An idle cluster sends less with AppendEntries as heartbeats (tex
 NEVER_WAITS = "Separate heartbeats (Quorate's Raft) do not wait for the disk, while AppendEntries and the reads that depend on it do"
 PROMISE_ONCE = "Multi-Paxos runs phase 1 once for many values, while basic Paxos runs both phases for each value"
 SHORTER_PATH = "Fast Paxos commits in fewer message delays, because any node sends its proposals directly to the acceptors"
-GOES_ON = "The cluster stays available in a partition in which some node can still reach a majority"
+STAYS_AVAILABLE = "The cluster stays available in a partition in which some node can still reach a majority"
 MAJORITY = "In any partition, a write is acknowledged only after it is durable on a majority"
 PULL_COSTS = "Pull replication (KRaft) takes more messages per write than push replication (Raft)"
 
@@ -124,7 +124,7 @@ def _compare(results: Results, comparison: Comparison) -> Claim | None:
     if lower is None or higher is None:
         return None
     evidence = [
-        f"{name} {in_words(figure, comparison.unit, comparison.digits)}"
+        f"{name} {format_measurement(figure, comparison.unit, comparison.digits)}"
         for name, figure in ((comparison.lower, lower), (comparison.higher, higher))
     ]
     seeds = " and ".join(dict.fromkeys(counted(figure.samples, "seed") for figure in (lower, higher) if not figure.exact))
@@ -144,17 +144,19 @@ def _attempts(results: Results) -> Iterator[Claim]:
         several, again = (sum(attempts > 1 for attempts in figure.samples) for figure in (first, priority))
         verdict = Verdict.REFUTED if again and again >= several else Verdict.CONFIRMED if several and not again else Verdict.NOT_DECIDED
         seeds = counted(first.samples, "seed")
-        yield Claim(ASKS_ONCE, words, verdict, f"the election took more than one attempt in {several} (raft) and {again} (zab) of {seeds}")
+        yield Claim(
+            ONE_ELECTION_ROUND, words, verdict, f"the election took more than one attempt in {several} (raft) and {again} (zab) of {seeds}"
+        )
 
 
-def _goes_on(results: Results) -> Iterator[Claim]:
+def _availability(results: Results) -> Iterator[Claim]:
     """Yields the verdicts on availability. In every measured partition some node still reaches a majority, so progress is possible."""
     for engine in results.engines:
         shapes = {shape.name: cell for shape in SHAPES if (cell := results.get(f"cut.{shape_key(shape.name)}.leader", engine)) is not None}
         if shapes:
             stopped = [name for name, leader in shapes.items() if NOBODY in str(leader)]
             evidence = f"writes stopped in: {'; '.join(stopped)}" if stopped else f"available in all {len(shapes)} partition shapes"
-            yield Claim(GOES_ON, engine, Verdict.REFUTED if stopped else Verdict.CONFIRMED, evidence)
+            yield Claim(STAYS_AVAILABLE, engine, Verdict.REFUTED if stopped else Verdict.CONFIRMED, evidence)
 
 
 def _majority(results: Results) -> Iterator[Claim]:
@@ -164,37 +166,40 @@ def _majority(results: Results) -> Iterator[Claim]:
     for engine in results.engines:
         disks = results.measurement("cut.disks", engine)
         if disks is not None:
-            verdict = Verdict.CONFIRMED if disks.least >= majority(ALONE.nodes) else Verdict.REFUTED
-            evidence = f"at least {number(disks.least, 0)} of {ALONE.nodes} disks while {ALONE.about}"
+            verdict = Verdict.CONFIRMED if disks.least >= majority(LEADER_ISOLATED.nodes) else Verdict.REFUTED
+            evidence = f"at least {number(disks.least, 0)} of {LEADER_ISOLATED.nodes} disks while {LEADER_ISOLATED.about}"
             yield Claim(MAJORITY, engine, verdict, evidence)
 
 
 def _rates(results: Results) -> Iterator[Claim]:
     """Yields the verdicts on whether each engine reaches RATIO_TARGET on live nodes."""
-    for name in STRONG:
-        for in_flight in BUSY:
+    for name in COMPARED_WITH_RAFT:
+        for in_flight in HIGH_LOADS:
             ratio = results.measurement(f"live.ratio.{in_flight}", name)
             if ratio is not None:
                 yield Claim(
-                    f"{name} reaches at least {RATIO_AIM:.0%} of Raft's write throughput",
+                    f"{name} reaches at least {RATIO_TARGET:.0%} of Raft's write throughput",
                     f"live, {in_flight} in flight",
                     _reaches(ratio),
-                    f"{in_words(ratio, '', 2)} of Raft's throughput in the same round; {counted(ratio.samples, 'round')}",
+                    f"{format_measurement(ratio, '', 2)} of Raft's throughput in the same round; {counted(ratio.samples, 'round')}",
                 )
 
 
 def _reaches(ratio: Measurement) -> Verdict:
     """Returns the verdict on the claim that `ratio` is greater than or equal to RATIO_TARGET."""
-    short = below(ratio, exact(RATIO_AIM))
+    short = below(ratio, exact(RATIO_TARGET))
     if short is not Verdict.NOT_DECIDED or len(ratio.samples) < SAMPLES_MIN:
         return {Verdict.CONFIRMED: Verdict.REFUTED, Verdict.REFUTED: Verdict.CONFIRMED}.get(short, short)
-    return Verdict.CONFIRMED if ratio.interval[0] >= RATIO_AIM else Verdict.NOT_DECIDED
+    return Verdict.CONFIRMED if ratio.interval[0] >= RATIO_TARGET else Verdict.NOT_DECIDED
 
 
 def _live_election(results: Results) -> Iterator[Claim]:
     raft, zab = results.measurement("live.gap", "raft"), results.measurement("live.gap", "zab")
     if raft is not None and zab is not None:
-        evidence = f"raft {in_words(raft, 'ms', 0)}, zab {in_words(zab, 'ms', 0)} without a write; {counted(raft.samples, 'trial')}"
+        evidence = (
+            f"raft {format_measurement(raft, 'ms', 0)}, zab {format_measurement(zab, 'ms', 0)} without a write; "
+            f"{counted(raft.samples, 'trial')}"
+        )
         yield Claim(ELECTS_FASTER, "live, kill -9 of the leader under load", below(raft, zab), evidence)
 
 
@@ -210,8 +215,8 @@ def evaluate(results: Results) -> tuple[list[Claim], list[tuple[str, str]]]:
         if claim is not None:
             claims.append(claim)
         else:
-            unmeasured.setdefault((comparison.note, _why(results, comparison)), []).append(comparison.case)
-    more: tuple[Callable[[Results], Iterator[Claim]], ...] = (_attempts, _live_election, _goes_on, _majority, _rates, *results.judges)
+            unmeasured.setdefault((comparison.note, _missing_reason(results, comparison)), []).append(comparison.case)
+    more: tuple[Callable[[Results], Iterator[Claim]], ...] = (_attempts, _live_election, _availability, _majority, _rates, *results.judges)
     for rule in more:
         claims += rule(results)
     order = list(dict.fromkeys(claim.note for claim in claims))
@@ -220,7 +225,7 @@ def evaluate(results: Results) -> tuple[list[Claim], list[tuple[str, str]]]:
     return claims, [(f"{note} ({'; '.join(cases)})" if note in claimed else note, why) for (note, why), cases in unmeasured.items()]
 
 
-def _why(results: Results, comparison: Comparison) -> str:
+def _missing_reason(results: Results, comparison: Comparison) -> str:
     absent = [name for name in (comparison.lower, comparison.higher) if name not in results.columns()]
     if absent:
         return f"{' and '.join(absent)} did not run"

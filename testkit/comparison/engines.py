@@ -15,8 +15,8 @@ from quorate.protocols.core import Message
 from quorate.protocols.engines import ENGINES
 from quorate.testkit.engine_simulator import engines
 from quorate.testkit.engine_simulator.engines.engine import Engine
-from quorate.testkit.engine_simulator.measuring.agreement import ALGORITHMS, Electorate, advisory_electorate, engine_electorate
-from quorate.testkit.engine_simulator.measuring.basic import Said
+from quorate.testkit.engine_simulator.measuring.agreement import ALGORITHMS, ElectionCluster, advisory_cluster, engine_cluster
+from quorate.testkit.engine_simulator.measuring.basic import PaxosMessage
 from quorate.testkit.engine_simulator.measuring.textbook import TEXTBOOK_RAFT
 
 REFERENCE = "raft"
@@ -35,7 +35,7 @@ def check(names: list[str]) -> tuple[str, ...]:
     return tuple(name for name in there if name in names)
 
 
-def elects(name: str) -> bool:
+def fails_over_automatically(name: str) -> bool:
     """Returns whether the engine fails over automatically. Otherwise an operator must promote a new leader."""
     return not _engine(name).manual_failover
 
@@ -48,17 +48,17 @@ class SimulatedEngine:
     options: object
 
 
-def subject(name: str) -> SimulatedEngine:
+def simulated_engine(name: str) -> SimulatedEngine:
     """Returns the named engine with a node's default options. Textbook Raft uses the options of Quorate's Raft."""
     return SimulatedEngine(_engine(name), options_of(defaults(REFERENCE if name == TEXTBOOK_RAFT.name else name)))
 
 
-def electorate(name: str, seed: int, *, nodes: int) -> Electorate:
+def election_cluster(name: str, seed: int, *, nodes: int) -> ElectionCluster:
     """Returns a simulated cluster that elects its leader with the named engine, or with one of the ALGORITHMS that have no log."""
     if name in ALGORITHMS:
-        return advisory_electorate(name, seed, nodes=nodes)
-    one = subject(name)
-    return engine_electorate(one.engine, one.options, wire_bytes, seed, nodes=nodes)
+        return advisory_cluster(name, seed, nodes=nodes)
+    one = simulated_engine(name)
+    return engine_cluster(one.engine, one.options, wire_bytes, seed, nodes=nodes)
 
 
 def _engine(name: str) -> Engine:
@@ -85,7 +85,7 @@ def wire_bytes(message: Message) -> int:
     return len(pack((NOTIFICATION, "m", (DEFAULT_GROUP, zlib.crc32(payload), payload))))
 
 
-def paxos_bytes(message: Said) -> int:
+def paxos_bytes(message: PaxosMessage) -> int:
     """Returns the frame size of a single-decree Paxos message. Such messages have no tag, because nodes never send them."""
     row = [getattr(message, name) for name in message.__dataclass_fields__]
     payload = msgpack.packb([0, *row])

@@ -20,7 +20,7 @@ from quorate.errors import QuorateError
 from quorate.quantiles import quantile
 from quorate.testkit.chaos.workloads.workload import Workload
 from quorate.testkit.closed_loop import Driver, longest_gap_ms
-from quorate.testkit.comparison.engines import REFERENCE, elects
+from quorate.testkit.comparison.engines import REFERENCE, fails_over_automatically
 from quorate.testkit.comparison.load import WARM_S, run_workload, write
 from quorate.testkit.comparison.measurements import of, ratios
 from quorate.testkit.comparison.results import Results
@@ -43,7 +43,7 @@ COUNTERS = {
     "log": "quorate_log_byte_count_total",
 }
 
-Show = Callable[[float, str], None]
+ShowProgress = Callable[[float, str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ def figures(load: Driver, before: dict[str, float], after: dict[str, float]) -> 
 class LiveMeasurement:
     """The running clusters and the samples that were measured on each."""
 
-    def __init__(self, engines: tuple[str, ...], plan: Plan, results: Results, show: Show) -> None:
+    def __init__(self, engines: tuple[str, ...], plan: Plan, results: Results, show: ShowProgress) -> None:
         self._plan = plan
         self._results = results
         self._show = show
@@ -112,7 +112,7 @@ class LiveMeasurement:
             for trial in range(self._plan.trials):
                 for engine in list(self._clusters):
                     self._step(f"trial {trial + 1}: killing the leader of {engine}", FAILOVER_S)
-                    if elects(engine):
+                    if fails_over_automatically(engine):
                         with self._leave_out_on_error(engine):
                             self._fail_over(engine)
         self._put()
@@ -181,7 +181,7 @@ class LiveMeasurement:
         for (key, engine), samples in self._samples.items():
             results.put(key, engine, of(samples))
         for engine in self._engines:
-            if not elects(engine):
+            if not fails_over_automatically(engine):
                 results.put(f"{self._rows}.gap", engine, MANUAL_FAILOVER)
             for in_flight in IN_FLIGHT:
                 ours, raft = (results.measurement(f"{self._rows}.rate.{in_flight}", name) for name in (engine, REFERENCE))
@@ -189,6 +189,6 @@ class LiveMeasurement:
                     results.put(f"{self._rows}.ratio.{in_flight}", engine, ratios(ours, raft))
 
 
-def measure(engines: tuple[str, ...], plan: Plan, results: Results, show: Show) -> None:
+def measure(engines: tuple[str, ...], plan: Plan, results: Results, show: ShowProgress) -> None:
     """Starts a cluster for each engine, measures the clusters in turn, and stops them."""
     LiveMeasurement(engines, plan, results, show).run()

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-UNSURE_TAILS = 40
+TAIL_ODDS = 40
 """The inverse of the error probability at each end of the interval. Both ends together give 1 in 20."""
-SAMPLES_SURE = 6
+SAMPLES_FOR_INTERVAL = 6
 """The minimum for a 95% interval. With five samples, even the full range misses the median too often: 2 * 0.5**5 > 0.05."""
 SAMPLES_MIN = 3
 
@@ -51,7 +51,7 @@ class Measurement:
         left_out = -1
         heads, ways, fewer = 0, 1, 1
         # With k samples dropped at each end, the interval misses the median as often as `count` coin tosses give at most k heads or tails.
-        while fewer * UNSURE_TAILS <= 2**count:
+        while fewer * TAIL_ODDS <= 2**count:
             left_out = heads
             heads += 1
             ways = ways * (count - heads + 1) // heads
@@ -81,7 +81,7 @@ def number(value: float, digits: int) -> str:
     return f"{value:,.{digits}f}"
 
 
-def in_words(figure: Measurement, unit: str, digits: int) -> str:
+def format_measurement(figure: Measurement, unit: str, digits: int) -> str:
     """Formats the median and its confidence interval for use in a sentence."""
     value = number(figure.median, digits)
     words = f"{value} {unit}".rstrip()

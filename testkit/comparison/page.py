@@ -10,9 +10,9 @@ from markupsafe import Markup
 
 from quorate.cluster.http import templating
 from quorate.testkit.comparison import plots
-from quorate.testkit.comparison.claims import BUSY, count_verdicts, evaluate
+from quorate.testkit.comparison.claims import HIGH_LOADS, count_verdicts, evaluate
 from quorate.testkit.comparison.measurements import Measurement
-from quorate.testkit.comparison.results import CRASHES, ELECTORATES, LAG_NODES, LAGS, SUCCESSION, TEXTBOOK, Claim, Results, shape_key
+from quorate.testkit.comparison.results import CLUSTER_SIZES, CRASHES, FAILOVER, LAG_NODES, LAGS, TEXTBOOK, Claim, Results, shape_key
 from quorate.testkit.comparison.table import Line, lines_of
 from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT
 from quorate.testkit.engine_simulator.measuring.partitions import SHAPES
@@ -31,7 +31,7 @@ class Plot:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class PageSection:
     """One section of the page, with its table and plots."""
 
     title: str
@@ -42,7 +42,7 @@ class Part:
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class ClaimGroup:
     """The cases of one claim."""
 
     note: str
@@ -52,12 +52,12 @@ class Group:
 def render(results: Results) -> str:
     """Returns the HTML page for the results."""
     claims, unmeasured = evaluate(results)
-    groups = [Group(note, [claim for claim in claims if claim.note == note]) for note in dict.fromkeys(claim.note for claim in claims)]
+    groups = [ClaimGroup(note, [claim for claim in claims if claim.note == note]) for note in dict.fromkeys(claim.note for claim in claims)]
     drawn: dict[str, list[Plot]] = {}
     for section, plot in draw(results):
         drawn.setdefault(section, []).append(plot)
     parts = [
-        Part(section.title, section.about, results.columns(rows), lines_of(results, rows), drawn.get(section.title, []))
+        PageSection(section.title, section.about, results.columns(rows), lines_of(results, rows), drawn.get(section.title, []))
         for section, rows in results.sections()
     ]
     style = templating.source("style.css") + templating.source("comparison.css", PACKAGE)
@@ -82,7 +82,7 @@ def draw(results: Results) -> Iterator[tuple[str, Plot]]:
     yield from _lagging(results)
     yield from _partitions(results)
     yield from _live(results)
-    yield from _successions(results)
+    yield from _failovers(results)
     for section, rows in results.sections():
         for row in rows:
             for plot in _bars(results, f"{row.words}, {row.unit}", [(row.key, "")], row.digits) if row.drawn else ():
@@ -152,22 +152,22 @@ def _live(results: Results) -> Iterator[tuple[str, Plot]]:
         if series:
             drawn = plots.lines(words, results.columns(), series, unit, "writes in flight")
             yield "Live nodes", Plot(words, drawn, _keys(results, list(series)))
-    keys = [(f"live.ratio.{count}", f"{count} in flight") for count in BUSY]
+    keys = [(f"live.ratio.{count}", f"{count} in flight") for count in HIGH_LOADS]
     for plot in _bars(results, "Write throughput relative to Raft", keys, 2):
         yield "Live nodes", plot
     for plot in _bars(results, "kill -9 of the leader: longest time without a write, ms", [("live.gap", "")]):
         yield "Live nodes", plot
 
 
-def _successions(results: Results) -> Iterator[tuple[str, Plot]]:
+def _failovers(results: Results) -> Iterator[tuple[str, Plot]]:
     for what, words, unit in (
         ("ms", "Time until all nodes agree on the next leader", "ms"),
         ("messages", "Messages until all nodes agree", ""),
     ):
         series: dict[str, list[tuple[float, Measurement]]] = {}
-        for nodes in ELECTORATES:
+        for nodes in CLUSTER_SIZES:
             for name, measurement in _measurements(results, f"succession.{what}.{nodes}"):
                 series.setdefault(name, []).append((nodes, measurement))
         if series:
             drawn = plots.lines(words, results.columns(), series, unit, "nodes")
-            yield SUCCESSION.title, Plot(words, drawn, _keys(results, list(series)))
+            yield FAILOVER.title, Plot(words, drawn, _keys(results, list(series)))

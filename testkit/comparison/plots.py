@@ -24,7 +24,7 @@ BOTTOM = 42.0
 MARKS_MAX = 7
 Y_MARKS_MAX = 5
 
-Group = tuple[str, Sequence[tuple[str, Measurement]]]
+BarGroup = tuple[str, Sequence[tuple[str, Measurement]]]
 """The title of a group of bars, and the (engine, measurement) of each bar."""
 
 
@@ -32,7 +32,7 @@ def colour(engines: Sequence[str], engine: str) -> str:
     return f"s{engines.index(engine)}"
 
 
-def bars(title: str, engines: Sequence[str], groups: Sequence[Group], digits: int = 0) -> Markup:
+def bars(title: str, engines: Sequence[str], groups: Sequence[BarGroup], digits: int = 0) -> Markup:
     """Draws horizontal bars of medians. A thin line spans the range of each bar's samples."""
     most = max((figure.greatest for _, each in groups for _, figure in each), default=0.0) or 1.0
     names = max((svg.text_width(engine) for engine in engines), default=0.0) + 14

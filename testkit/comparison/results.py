@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from quorate.testkit.comparison.measurements import Cell, Measurement
-from quorate.testkit.engine_simulator.measuring.agreement import PARTED_NS
-from quorate.testkit.engine_simulator.measuring.catching import LAG
+from quorate.testkit.engine_simulator.measuring.agreement import PARTITION_NS
+from quorate.testkit.engine_simulator.measuring.catchup import LAG
 from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT
 from quorate.testkit.engine_simulator.measuring.loops import WRITERS
 from quorate.testkit.engine_simulator.measuring.partitions import SHAPES
@@ -25,15 +25,15 @@ CRASHES = {
     "silent.5": "5 nodes, silent failure",
 }
 """The leader crash cases. A key consists of the kind of failure ("closed" or "silent") and the number of nodes."""
-ALONE = SHAPES[0]
+LEADER_ISOLATED = SHAPES[0]
 """The partition that isolates the leader. A write that the leader acknowledged during it would be on the leader's disk only."""
 LAGS = (0, 1_000, 100_000)
 LAG_NODES = (3, 5)
 TEXTBOOK_LAG_MAX = 1_000
 """The largest lag for textbook Raft. It backtracks one entry per round trip, so a lag of 100,000 would take minutes."""
-ELECTORATES = (3, 5, 9, 25)
+CLUSTER_SIZES = (3, 5, 9, 25)
 """The cluster sizes for the comparison of election algorithms."""
-PARTED = 5
+SPLIT_BRAIN_NODES = 5
 """The cluster size for the split-brain measurement."""
 
 
@@ -144,7 +144,7 @@ LAGGING = Section(
         )
     ),
 )
-CATCHING = Section(
+CATCH_UP = Section(
     "Catch-up",
     f"A follower was down for {LAG:,} writes. It is measured from its restart until it has applied them all.",
     tuple(
@@ -162,7 +162,7 @@ PARTITIONS = Section(
     "Links stay cut for 20 s, or twenty election timeouts. Every 50 ms, a client that can reach all nodes sends a write to "
     "each node that claims to be the leader.",
     (
-        Row("cut.disks", f"{ALONE.name}: minimum disks holding an acknowledged write"),
+        Row("cut.disks", f"{LEADER_ISOLATED.name}: minimum disks holding an acknowledged write"),
         *(
             row
             for shape in SHAPES
@@ -203,27 +203,27 @@ WORKLOAD = Section(
     "The same setup as for live nodes, with the workload's settings. The clients also record a history, which adds overhead.",
     _live_rows("workload", "operations", "operation"),
 )
-SECTIONS = (WRITE, IDLE, READS, ELECTION, LAGGING, CATCHING, PARTITIONS, LIVE, WORKLOAD)
-SUCCESSION = Section(
+SECTIONS = (WRITE, IDLE, READS, ELECTION, LAGGING, CATCH_UP, PARTITIONS, LIVE, WORKLOAD)
+FAILOVER = Section(
     "Leader failover",
     "The leader's process crashes at a random time, and its peers detect the crash within 5 ms. Failover ends when all other "
     "nodes follow the same new leader. A message and an fsync each take 1 ms. The engines wait for the old leader's lease to "
     "expire, and bully waits for a response to time out.",
     (
-        *(Row(f"succession.ms.{nodes}", f"{nodes} nodes: time until all agree", "ms", 0, worst=True) for nodes in ELECTORATES),
-        *(Row(f"succession.messages.{nodes}", f"{nodes} nodes: messages until all agree", "", 0, worst=True) for nodes in ELECTORATES),
+        *(Row(f"succession.ms.{nodes}", f"{nodes} nodes: time until all agree", "ms", 0, worst=True) for nodes in CLUSTER_SIZES),
+        *(Row(f"succession.messages.{nodes}", f"{nodes} nodes: messages until all agree", "", 0, worst=True) for nodes in CLUSTER_SIZES),
     ),
 )
-RIVALRY = Section(
+SPLIT_BRAIN = Section(
     "Split brain",
-    f"In a cluster of {PARTED} nodes, the leader and one other node are cut off from the rest for {PARTED_NS // SECOND} s.",
+    f"In a cluster of {SPLIT_BRAIN_NODES} nodes, the leader and one other node are cut off from the rest for {PARTITION_NS // SECOND} s.",
     (
         Row("rivalry.ms", "time with more than one leader", "ms", 0, worst=True),
         Row("rivalry.any", "two leaders at once"),
         Row("rivalry.in_one_epoch", "two indistinguishable leaders in the same epoch"),
     ),
 )
-ELECTIONS = (SUCCESSION, RIVALRY)
+ELECTIONS = (FAILOVER, SPLIT_BRAIN)
 """The sections that `quorate compare --elections` measures."""
 
 

@@ -11,29 +11,37 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from quorate.cluster.config.settings import TICK_MS
-from quorate.testkit.comparison.engines import REFERENCE, SimulatedEngine, electorate, elects, paxos_bytes, subject, wire_bytes
+from quorate.testkit.comparison.engines import (
+    REFERENCE,
+    SimulatedEngine,
+    election_cluster,
+    fails_over_automatically,
+    paxos_bytes,
+    simulated_engine,
+    wire_bytes,
+)
 from quorate.testkit.comparison.measurements import SAMPLES_MIN, Cell, exact, of
 from quorate.testkit.comparison.results import (
-    ALONE,
-    ELECTORATES,
+    CLUSTER_SIZES,
     LAG_NODES,
-    PARTED,
+    LEADER_ISOLATED,
     PAXOS,
     REFERENCES,
+    SPLIT_BRAIN_NODES,
     TEXTBOOK,
     TEXTBOOK_LAG_MAX,
     Results,
     shape_key,
 )
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
-from quorate.testkit.engine_simulator.measuring.agreement import rivalry, succession
+from quorate.testkit.engine_simulator.measuring.agreement import measure_failover, measure_split_brain
 from quorate.testkit.engine_simulator.measuring.basic import basic
-from quorate.testkit.engine_simulator.measuring.catching import LAG, catch_up
-from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT, Cost, batched, beside_write, contended, idle, lone
+from quorate.testkit.engine_simulator.measuring.catchup import LAG, catch_up
+from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT, Cost, batched, contended, idle, read_after_write, single_request
 from quorate.testkit.engine_simulator.measuring.elections import Election, crash, crash_with_lag
-from quorate.testkit.engine_simulator.measuring.loops import everywhere
-from quorate.testkit.engine_simulator.measuring.partitions import SHAPES, behaviour
-from quorate.testkit.engine_simulator.measuring.rig import Stuck
+from quorate.testkit.engine_simulator.measuring.harness import MeasurementError
+from quorate.testkit.engine_simulator.measuring.loops import write_at_all_nodes
+from quorate.testkit.engine_simulator.measuring.partitions import SHAPES, measure_partition
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.worker_pool import WorkerPool
 
@@ -43,7 +51,7 @@ COUNT_SEED = 1
 
 GC_THRESHOLDS = (100_000, 50, 1_000)
 """The garbage collector thresholds in workers. A simulated world lives for a whole step, so collecting while it grows frees nothing."""
-Show = Callable[[float, str], None]
+ShowProgress = Callable[[float, str], None]
 """A progress callback that receives the amount of work done and a short description."""
 
 Cells = dict[str, Cell]
@@ -117,8 +125,8 @@ def _textbook(effort: Effort) -> Iterator[Step]:
 def election_steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
     """Returns the steps of `quorate compare --elections`. `names` may include both engines and algorithms without a log."""
     made = [Step(name, "rivalry", effort, 0.1 * min(effort.seeds, effort.shape_seeds_max)) for name in names]
-    for nodes in ELECTORATES:
-        seeds = min(effort.seeds, effort.crowd_seeds_max) if nodes == ELECTORATES[-1] else effort.seeds
+    for nodes in CLUSTER_SIZES:
+        seeds = min(effort.seeds, effort.crowd_seeds_max) if nodes == CLUSTER_SIZES[-1] else effort.seeds
         few = replace(effort, seeds=seeds)
         made += [Step(name, "succession", few, 0.001 * nodes**2 * seeds, str(nodes)) for name in names]
     return sorted(made, key=lambda step: -step.weight)
@@ -128,13 +136,13 @@ def run(step: Step) -> tuple[Cells, list[str]]:
     """Runs one step. Returns the measured cells and the reasons for any missing ones."""
     if step.name == "basic":
         return dict(_costs("write", basic(paxos_bytes))), []
-    if step.name in ("election", "lag") and not elects(step.engine):
+    if step.name in ("election", "lag") and not fails_over_automatically(step.engine):
         return dict.fromkeys(_keys(step), MANUAL_FAILOVER), []
     try:
-        if step.name in _OF_ELECTORATES:
-            return dict(_OF_ELECTORATES[step.name](step)), []
-        return dict(_MEASURES[step.name](subject(step.engine), step)), []
-    except Stuck as stuck:
+        if step.name in _ELECTION_MEASURES:
+            return dict(_ELECTION_MEASURES[step.name](step)), []
+        return dict(_MEASURES[step.name](simulated_engine(step.engine), step)), []
+    except MeasurementError as stuck:
         return {}, [str(stuck)]
     except Violation as violation:
         return {}, [f"an invariant was violated during the measurement: {violation}"]
@@ -150,14 +158,14 @@ def _keys(step: Step) -> list[str]:
 
 def _costs(key: str, cost: Cost) -> Iterator[tuple[str, Cell]]:
     yield f"{key}.messages", exact(cost.messages)
-    yield f"{key}.kinds", kinds_in_words(cost.kinds)
+    yield f"{key}.kinds", format_kinds(cost.kinds)
     yield f"{key}.bytes", exact(cost.bytes)
     yield f"{key}.fsyncs", exact(cost.fsyncs)
     yield f"{key}.delays", exact(cost.delays)
     yield f"{key}.fsyncs_before", exact(cost.fsyncs_before)
 
 
-def kinds_in_words(kinds: dict[str, int]) -> str:
+def format_kinds(kinds: dict[str, int]) -> str:
     return ", ".join(f"{count} {kind}" for kind, count in kinds.items()) or "none"
 
 
@@ -166,7 +174,7 @@ def _commits(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     engine, options = one.engine, one.options
 
     def cost(kind: str, at_leader: bool) -> Cost:
-        return lone(engine, options, wire_bytes, COUNT_SEED, kind=kind, at_leader=at_leader)
+        return single_request(engine, options, wire_bytes, COUNT_SEED, kind=kind, at_leader=at_leader)
 
     yield from _costs("write", cost("write", True))
     other = cost("write", False)
@@ -176,7 +184,7 @@ def _commits(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     yield "both.delays", exact(both.delays)
     yield "both.messages", exact(both.messages)
     yield "both.fsyncs", exact(both.fsyncs)
-    rate, slowest_ms = everywhere(engine, options, wire_bytes, COUNT_SEED)
+    rate, slowest_ms = write_at_all_nodes(engine, options, wire_bytes, COUNT_SEED)
     yield "everywhere.rate", exact(rate)
     yield "everywhere.p99", exact(slowest_ms)
     for in_flight in IN_FLIGHT[1:]:
@@ -198,7 +206,7 @@ def _reads(one: SimulatedEngine, read: Cost, elsewhere: Cost, lease: Cost) -> It
     yield "read.delays.other", exact(elsewhere.delays)
     yield "read.messages.other", exact(elsewhere.messages)
     yield "read.fsyncs", exact(read.fsyncs)
-    yield "read.beside", exact(beside_write(one.engine, one.options, wire_bytes, COUNT_SEED))
+    yield "read.beside", exact(read_after_write(one.engine, one.options, wire_bytes, COUNT_SEED))
     yield "lease.messages", exact(lease.messages)
     ticks = getattr(one.options, "lease_ticks", 0) if one.engine.lease is not None else 0
     yield "lease.bound", exact(ticks * TICK_MS) if ticks else "no lease"
@@ -237,12 +245,12 @@ def _catch_up(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
 def _partition(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     [shape] = [shape for shape in SHAPES if shape.name == step.argument]
     seeds = range(min(step.effort.seeds, step.effort.shape_seeds_max))
-    found = [behaviour(one.engine, one.options, wire_bytes, seed, shape) for seed in seeds]
+    found = [measure_partition(one.engine, one.options, wire_bytes, seed, shape) for seed in seeds]
     key = f"cut.{shape_key(shape.name)}"
     yield f"{key}.available", of(100 * each.available for each in found)
     yield f"{key}.gap", of(each.gap_ms for each in found)
     yield f"{key}.changes", of(each.changes for each in found)
-    if shape is ALONE:
+    if shape is LEADER_ISOLATED:
         yield "cut.disks", exact(min(each.disks for each in found))
     leaders = Counter(each.leader for each in found)
     yield (
@@ -251,21 +259,21 @@ def _partition(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     )
 
 
-def _succession(step: Step) -> Iterator[tuple[str, Cell]]:
-    found = [succession(electorate(step.engine, seed, nodes=int(step.argument)), seed) for seed in range(step.effort.seeds)]
+def _failover(step: Step) -> Iterator[tuple[str, Cell]]:
+    found = [measure_failover(election_cluster(step.engine, seed, nodes=int(step.argument)), seed) for seed in range(step.effort.seeds)]
     yield f"succession.ms.{step.argument}", of(each.took_ns / MILLISECOND for each in found)
     yield f"succession.messages.{step.argument}", of(each.messages for each in found)
 
 
-def _rivalry(step: Step) -> Iterator[tuple[str, Cell]]:
+def _split_brain(step: Step) -> Iterator[tuple[str, Cell]]:
     seeds = range(min(step.effort.seeds, step.effort.shape_seeds_max))
-    found = [rivalry(electorate(step.engine, seed, nodes=PARTED), seed) for seed in seeds]
+    found = [measure_split_brain(election_cluster(step.engine, seed, nodes=SPLIT_BRAIN_NODES), seed) for seed in seeds]
     yield "rivalry.ms", of(each.together_ns / MILLISECOND for each in found)
     yield "rivalry.any", "yes" if any(each.together_ns for each in found) else "no"
     yield "rivalry.in_one_epoch", "yes" if any(each.in_one_epoch for each in found) else "no"
 
 
-_OF_ELECTORATES: dict[str, Callable[[Step], Iterator[tuple[str, Cell]]]] = {"succession": _succession, "rivalry": _rivalry}
+_ELECTION_MEASURES: dict[str, Callable[[Step], Iterator[tuple[str, Cell]]]] = {"succession": _failover, "rivalry": _split_brain}
 _MEASURES: dict[str, Callable[[SimulatedEngine, Step], Iterator[tuple[str, Cell]]]] = {
     "commits": _commits,
     "election": _election,
@@ -287,7 +295,7 @@ class StepWorker:
         return step.words
 
 
-def simulate(steps: Sequence[Step], results: Results, show: Show, workers: int | None = None) -> None:
+def simulate(steps: Sequence[Step], results: Results, show: ShowProgress, workers: int | None = None) -> None:
     """Runs all steps and stores their measurements in `results`."""
     found: dict[Step, tuple[Cells, list[str]]] = {}
     done = 0.0

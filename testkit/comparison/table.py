@@ -37,10 +37,10 @@ def lines_of(results: Results, rows: Iterable[Row]) -> list[Line]:
 def _line(row: Row, cells: list[Cell | None]) -> Line:
     tail = "p50 / p95" if row.spread else "median / worst" if row.worst else ""
     unit = ", ".join(filter(None, (row.unit, tail)))
-    return Line(row.words, unit, [shown(cell, row) for cell in cells], any(isinstance(cell, Measurement) for cell in cells))
+    return Line(row.words, unit, [format_cell(cell, row) for cell in cells], any(isinstance(cell, Measurement) for cell in cells))
 
 
-def shown(cell: Cell | None, row: Row) -> str:
+def format_cell(cell: Cell | None, row: Row) -> str:
     match cell:
         case None:
             return NOTHING
@@ -56,13 +56,13 @@ def text(results: Results, width: int) -> Iterator[str]:
     """Yields the lines of the tables, the claims and the missing measurements. Prose is wrapped to `width`."""
     for section, rows in results.sections():
         columns = results.columns(rows)
-        yield from ("", section.title, *_folded(section.about, width))
+        yield from ("", section.title, *_wrap(section.about, width))
         lines = lines_of(results, rows)
         numeric = [line for line in lines if line.numbers]
         yield from _aligned([["", "", *columns], *([line.words, line.unit, *line.cells] for line in numeric)])
         for line in lines:
             if not line.numbers:
-                yield from _words(line, columns, width)
+                yield from _text_lines(line, columns, width)
     claims, unmeasured = evaluate(results)
     if claims:
         yield from ("", f"Claims: {count_verdicts(claims)}")
@@ -70,23 +70,23 @@ def text(results: Results, width: int) -> Iterator[str]:
         for claim in claims:
             if claim.note != note:
                 note = claim.note
-                yield from ("", *_folded(note, width))
-            yield from _folded(f"  {claim.verdict.value.upper():<11}  {claim.case}: {claim.evidence}", width, " " * 15)
+                yield from ("", *_wrap(note, width))
+            yield from _wrap(f"  {claim.verdict.value.upper():<11}  {claim.case}: {claim.evidence}", width, " " * 15)
     gone = [*results.missing, *unmeasured]
     if gone:
         yield from ("", "Not measured")
         for what, why in gone:
-            yield from _folded(f"  {what}: {why}", width, "    ")
+            yield from _wrap(f"  {what}: {why}", width, "    ")
 
 
-def _words(line: Line, columns: Sequence[str], width: int) -> Iterator[str]:
+def _text_lines(line: Line, columns: Sequence[str], width: int) -> Iterator[str]:
     """Formats a row of text cells. Engines with the same text share a line."""
     names_of: dict[str, list[str]] = {}
     for name, cell in zip(columns, line.cells):
         if cell != NOTHING:
             names_of.setdefault(cell, []).append(name)
     for cell, names in names_of.items():
-        yield from _folded(f"{line.words} ({', '.join(names)}): {cell}", width, "    ")
+        yield from _wrap(f"{line.words} ({', '.join(names)}): {cell}", width, "    ")
 
 
 def _aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
@@ -97,5 +97,5 @@ def _aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
         yield "  ".join([*left, *right]).rstrip()
 
 
-def _folded(words: str, width: int, indent: str = "") -> Iterator[str]:
+def _wrap(words: str, width: int, indent: str = "") -> Iterator[str]:
     yield from textwrap.wrap(words, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False) or [""]

@@ -6,9 +6,9 @@ It provides simulated time, network, disks and clocks, together with fault injec
 from quorate.testkit.engine_simulator.campaign import Campaign, Result
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.engines.traits import View
-from quorate.testkit.engine_simulator.faults.nemesis import Strike
+from quorate.testkit.engine_simulator.faults.nemesis import InjectedFault
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 from quorate.testkit.engine_simulator.swarm import Settings, swarm
 from quorate.testkit.engine_simulator.world.world import World
 
-__all__ = ["Campaign", "Engine", "Result", "Settings", "Strike", "View", "Violation", "World", "swarm"]
+__all__ = ["Campaign", "Engine", "InjectedFault", "Result", "Settings", "View", "Violation", "World", "swarm"]

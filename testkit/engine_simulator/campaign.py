@@ -15,7 +15,7 @@ from random import Random
 from quorate.protocols.core import NodeId, StateMachine
 from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.engine_simulator.engines.engine import Engine
-from quorate.testkit.engine_simulator.faults.nemesis import Nemesis, Strike
+from quorate.testkit.engine_simulator.faults.nemesis import InjectedFault, Nemesis
 from quorate.testkit.engine_simulator.faults.shapes import Pair, halves, one_way, ring
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 from quorate.testkit.engine_simulator.invariants.consensus import InvariantChecker
@@ -66,7 +66,7 @@ class Result:
     A violation in the SAFETY phase can be reproduced with `run(events, liveness=False)`. A violation in a later phase requires the later
     phases, but may be reproducible with fewer steps.
     """
-    strikes: list[Strike] = field(default_factory=list)
+    strikes: list[InjectedFault] = field(default_factory=list)
     coverage: dict[tuple[str, str, str], int] = field(default_factory=dict)
     """The number of injected faults, by (fault, role of the affected node, phase of the cluster)."""
     sometimes: dict[str, int] = field(default_factory=dict)

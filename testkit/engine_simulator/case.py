@@ -12,12 +12,12 @@ from quorate.protocols.core import StateMachine
 from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.engine_simulator.campaign import EVENTS, Campaign, Result
 from quorate.testkit.engine_simulator.engines.engine import Engine
-from quorate.testkit.engine_simulator.faults.nemesis import BY_HAND_FROM
+from quorate.testkit.engine_simulator.faults.nemesis import MANUAL_PROMOTION_FIRST_NUMBER
 from quorate.testkit.engine_simulator.swarm import swarm
 from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node
 
-NUMBERS_MAX = 1_000_000
+FAULT_NUMBER_MAX = 1_000_000
 """The highest accepted fault number. No practical run injects this many faults."""
 NONE = "none"
 """The text form of an empty set of fault numbers."""
@@ -44,12 +44,12 @@ class Case:
         if self.clients is not None:
             words.append(f"--clients {self.clients}")
         if self.only is not None:
-            words.append(f"--only {write_numbers(self.only)}")
+            words.append(f"--only {format_numbers(self.only)}")
         return " ".join(words)
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class SystemUnderTest:
     """The system under test: an engine, its driver and disk, and the session layer above it."""
 
     engine: Engine
@@ -62,7 +62,9 @@ class Subject:
         if case.clients is not None:
             settings.clients = case.clients
         # Each injected fault is an event, so there are never more faults than steps.
-        all_of_them = frozenset(range(case.steps)) | frozenset(range(BY_HAND_FROM, BY_HAND_FROM + case.steps))
+        all_of_them = frozenset(range(case.steps)) | frozenset(
+            range(MANUAL_PROMOTION_FIRST_NUMBER, MANUAL_PROMOTION_FIRST_NUMBER + case.steps)
+        )
         omitted = frozenset() if case.only is None else all_of_them - case.only
         campaign = Campaign(
             self.engine,
@@ -77,7 +79,7 @@ class Subject:
         return campaign.run(case.steps)
 
 
-def write_numbers(numbers: frozenset[int]) -> str:
+def format_numbers(numbers: frozenset[int]) -> str:
     """Formats numbers as a list with ranges, such as "3,5-9". An empty set is formatted as "none"."""
     ranges: list[list[int]] = []
     for number in sorted(numbers):
@@ -88,8 +90,8 @@ def write_numbers(numbers: frozenset[int]) -> str:
     return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges) or NONE
 
 
-def read_numbers(text: str) -> frozenset[int]:
-    """Parses the format of `write_numbers`. Raises ValueError if the text is invalid."""
+def parse_numbers(text: str) -> frozenset[int]:
+    """Parses the format of `format_numbers`. Raises ValueError if the text is invalid."""
     if text == NONE:
         return frozenset()
     found: set[int] = set()
@@ -100,7 +102,7 @@ def read_numbers(text: str) -> frozenset[int]:
         first, last = int(match[1]), int(match[2] or match[1])
         if last < first:
             raise ValueError(f"a range must start with the smaller number, got {part}")
-        if last > NUMBERS_MAX:
-            raise ValueError(f"a fault number must be at most {NUMBERS_MAX}, got {last}")
+        if last > FAULT_NUMBER_MAX:
+            raise ValueError(f"a fault number must be at most {FAULT_NUMBER_MAX}, got {last}")
         found.update(range(first, last + 1))
     return frozenset(found)

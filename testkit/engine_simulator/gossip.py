@@ -32,7 +32,7 @@ class Host:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class ReportedEvent:
     """An event that a node reported to its application at `at_ms`."""
 
     at_ms: int
@@ -58,7 +58,7 @@ class GossipWorld:
     ) -> None:
         self.names = tuple(names)
         self.seed = seed
-        self.told: list[Told] = []
+        self.told: list[ReportedEvent] = []
         self._make = make
         self._join = tuple(join) or self.names[:1]
         self._options = options
@@ -121,7 +121,7 @@ class GossipWorld:
         """Returns the members that a node considers alive, including itself."""
         return {name, *(peer.name for peer in self[name].live())}
 
-    def events(self, kind: type[Event]) -> list[Told]:
+    def events(self, kind: type[Event]) -> list[ReportedEvent]:
         return [told for told in self.told if isinstance(told.event, kind)]
 
     # --- event handling ---
@@ -165,6 +165,6 @@ class GossipWorld:
 
     def _carry_out(self, node: GossipNode) -> None:
         effects = node.take()
-        self.told += [Told(self.now_ms, node.name, event) for event in effects.events]
+        self.told += [ReportedEvent(self.now_ms, node.name, event) for event in effects.events]
         for send in effects.sends:
             (self._streams if send.is_stream else self._datagrams).send(node.name, send.to, send.packet)

@@ -18,7 +18,7 @@ from quorate.testkit.engine_simulator.case import Case
 RUNS_MAX = 600
 
 # If only a later phase fails, the number of necessary steps is unknown. It is found by bisection, down to this granularity.
-STEPS_GRAIN = 16
+STEPS_GRANULARITY = 16
 
 Run = Callable[[Case], Result]
 Progress = Callable[[int, Case], None]
@@ -30,7 +30,7 @@ class NothingToShrink(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Shrunk:
+class ShrinkResult:
     """The smallest failing case that was found."""
 
     case: Case
@@ -40,25 +40,25 @@ class Shrunk:
     """True if no fault can be omitted and no case with fewer steps, clients or nodes was found. False if shrinking stopped early."""
 
 
-class _BudgetSpent(Exception):
+class _BudgetExhausted(Exception):
     """The run budget is exhausted."""
 
 
-def shrink(case: Case, run: Run, *, runs_max: int = RUNS_MAX, progress: Progress = lambda runs, case: None) -> Shrunk:
+def shrink(case: Case, run: Run, *, runs_max: int = RUNS_MAX, progress: Progress = lambda runs, case: None) -> ShrinkResult:
     """Returns the smallest case that fails in the same way as `case`.
 
     Raises `NothingToShrink` if `case` does not fail. Ctrl-C stops the search and returns the smallest case so far.
     """
-    shrinking = _Shrinking(case, run, runs_max, progress)
+    shrinking = _Shrinker(case, run, runs_max, progress)
     try:
         shrinking.go()
         minimal = True
-    except (_BudgetSpent, KeyboardInterrupt):
+    except (_BudgetExhausted, KeyboardInterrupt):
         minimal = False
-    return Shrunk(shrinking.best, shrinking.result, shrinking.runs, minimal)
+    return ShrinkResult(shrinking.best, shrinking.result, shrinking.runs, minimal)
 
 
-class _Shrinking:
+class _Shrinker:
     """The state of a shrink: the smallest case so far and the cases that have been tried."""
 
     def __init__(self, case: Case, run: Run, runs_max: int, progress: Progress) -> None:
@@ -95,7 +95,7 @@ class _Shrinking:
     def _fails(self, case: Case) -> bool:
         if case not in self._tried:
             if self.runs >= self._runs_max:
-                raise _BudgetSpent
+                raise _BudgetExhausted
             self.runs += 1
             result = self._run(case)
             same = result.violation is not None and result.violation.invariant == self._invariant
@@ -109,7 +109,7 @@ class _Shrinking:
 
     def _fewer_steps(self) -> None:
         less = 0 if self.result.phase == SAFETY else self.best.steps // 2
-        while less >= STEPS_GRAIN:
+        while less >= STEPS_GRANULARITY:
             shorter = self.best.steps - less
             if not self._fails(replace(self.best, steps=shorter)):
                 less //= 2

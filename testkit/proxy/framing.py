@@ -32,7 +32,7 @@ _INT_SIZES = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
 """The sizes of msgpack's unsigned integers (uint8 to uint64), by marker byte."""
 
 
-class NotFrames(ValueError):
+class FramingError(ValueError):
     """The data is not valid msgpack-RPC or a frame is too large, so the rest of the connection cannot be parsed."""
 
 
@@ -101,7 +101,7 @@ class RpcFramer:
                 frames.append(self._describe(piece, value))
         except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as problem:
             # The frames before the error are not forwarded either, because the connection is about to be reset.
-            raise NotFrames(f"not msgpack-RPC: {problem!r:.200}") from None
+            raise FramingError(f"not msgpack-RPC: {problem!r:.200}") from None
         if at < len(data):
             self._begun.append(bytes(data[max(at, 0) :]))
         return frames
@@ -123,7 +123,7 @@ class PeerFramer(RpcFramer):
                 return Frame(data, kind, term, len(payload))
             case [2, "b", [int(tag), _, bytes(payload)]]:
                 # A batch holds the heartbeats of several groups, each with its own term, so the frame has no single term.
-                return Frame(data, _known(tag)[0], 0, len(payload))
+                return Frame(data, _lookup_tag(tag)[0], 0, len(payload))
             case [0, _, str(method), list(params)]:
                 return Frame(data, method[:KIND_CHARACTERS_MAX], handshake=(value[1], method, params))
             case [1, _, error, result]:
@@ -162,12 +162,12 @@ def describe(payload: bytes) -> tuple[str, int]:
     head = payload[0] if payload else 0
     try:
         if not 0x90 <= head <= 0x9F:
-            return _slowly(payload)
+            return _describe_by_unpacking(payload)
         tag, at = _unsigned(payload, 1)
-        kind, place = _known(tag)
+        kind, place = _lookup_tag(tag)
         if place < 0:
             return kind, 0
-        return (kind, _unsigned(payload, at)[0]) if place == 0 else _slowly(payload)
+        return (kind, _unsigned(payload, at)[0]) if place == 0 else _describe_by_unpacking(payload)
     except (IndexError, KeyError):
         return "unknown", 0
 
@@ -183,20 +183,20 @@ def _unsigned(data: bytes, at: int) -> tuple[int, int]:
     return int.from_bytes(data[at + 1 : end], "big"), end
 
 
-def _slowly(payload: bytes) -> tuple[str, int]:
+def _describe_by_unpacking(payload: bytes) -> tuple[str, int]:
     try:
         row = msgpack.unpackb(payload, use_list=False)
     except ValueError:
         return "unknown", 0
     if not isinstance(row, tuple) or not row or type(row[0]) is not int:
         return "unknown", 0
-    kind, place = _known(row[0])
+    kind, place = _lookup_tag(row[0])
     term = row[1 + place] if 0 <= place < len(row) - 1 else 0
     return kind, term if type(term) is int else 0
 
 
 @cache
-def _known(tag: int) -> tuple[str, int]:
+def _lookup_tag(tag: int) -> tuple[str, int]:
     """Returns the message type for a tag and the index of its term field, or -1. The range of valid tags bounds the cache."""
     kind = MESSAGES.get(tag)
     if kind is None:

@@ -22,7 +22,7 @@ _AT_RANDOM = 0x1F83D9ABFB41BD6B
 
 
 @dataclass(slots=True)
-class Counts:
+class LinkCounters:
     """The counters of a link. They are plain integers and are read without locks."""
 
     frames: Counter[str] = field(default_factory=Counter)
@@ -80,7 +80,7 @@ class Link:
         self.by = ""
         """The ID of the transaction that set the fault, or an empty string if there is none."""
         self.policy = DirectedLink(link_key(seed, *pair), self.fault.rule)
-        self.counts = Counts()
+        self.counts = LinkCounters()
         self.pipes: list[OpenPipe] = []
         """One pipe for each open connection, oldest first."""
         self.undelivered = UndeliveredFrames()

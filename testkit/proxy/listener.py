@@ -23,7 +23,7 @@ CONNECTIONS_MAX = 1_024
 While a link is cut, each reconnection attempt leaves a connection open until the link is healed.
 """
 BACKLOG = 128
-ANSWER_S_MAX = 0.5
+CONNECT_TIMEOUT_S = 0.5
 """The timeout for checking whether a port is in use. A local listener responds immediately."""
 
 
@@ -77,9 +77,9 @@ class Port(Route):
             host, port = split_address(listen)
             host = (await hosts_to_listen_on(host))[0]
             is_own = self.is_listening and port == split_address(self.address)[1]
-            if port and not is_own and _answers(host, port):
+            if port and not is_own and _is_listening(host, port):
                 raise OSError("the address is already in use")
-            return _bound(host, port)
+            return _bind(host, port)
         except (OSError, ValueError) as error:
             why = getattr(error, "strerror", None) or error
             raise PortTaken(f"cannot listen on {listen} for {self.name}: {why}; choose another address") from None
@@ -118,7 +118,7 @@ class Port(Route):
     async def _listen_or_not(self) -> None:
         wanted = self.enabled and not self._stopped and not self.forward.fault.refuse
         if wanted and self._server is None and self._reservation is not None:
-            listening = _bound(*self._reservation.getsockname()[:2])
+            listening = _bind(*self._reservation.getsockname()[:2])
             if self.tls is not None:
                 self._server = self.tls.destination.listen(Served(self._accept, lambda _: "", needs_certificate=True), [listening])
             else:
@@ -155,14 +155,14 @@ class Port(Route):
             self._reservation.close()
 
 
-def _answers(host: str, port: int) -> bool:
+def _is_listening(host: str, port: int) -> bool:
     """Returns whether a process listens on the address. Binding cannot detect another proxy, because both use SO_REUSEPORT."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as caller:
-        caller.settimeout(ANSWER_S_MAX)
+        caller.settimeout(CONNECT_TIMEOUT_S)
         return caller.connect_ex((host, port)) == 0
 
 
-def _bound(host: str, port: int) -> socket.socket:
+def _bind(host: str, port: int) -> socket.socket:
     made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     try:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -14,13 +14,13 @@ from quorate.testkit.proxy.selectors import Selection, ShapeSchedule
 STEPS_MAX = 20_000
 
 
-def usual_modes(nodes: Sequence[str]) -> dict[Pair, Mode]:
+def default_modes(nodes: Sequence[str]) -> dict[Pair, Mode]:
     """Returns the default mode of every link between the given nodes and their clients."""
     modes = dict.fromkeys(permutations(nodes, 2), Mode.MESSAGE)
     return modes | {pair: Mode.STREAM for name in nodes for pair in ((CLIENT, name), (name, CLIENT))}
 
 
-def planned(
+def plan_faults(
     payloads: Sequence[FaultPayload], selection: Selection, modes: Mapping[Pair, Mode]
 ) -> tuple[dict[Pair, Fault], list[ShapeSchedule]]:
     """Returns the fault of each link and the schedules of the shapes that change over time. Raises BadRequest for an invalid fault."""

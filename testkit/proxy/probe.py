@@ -19,7 +19,7 @@ _FRAME = pack((REQUEST, 0, PROBE, ()))
 
 
 @dataclass(frozen=True, slots=True)
-class Probed:
+class ProbeResult:
     link: str
     open: bool
     round_trip_us: int
@@ -27,7 +27,7 @@ class Probed:
     destination_up: bool
 
 
-async def probe(port: Port) -> Probed:
+async def probe(port: Port) -> ProbeResult:
     began = perf_counter_ns()
     problem = ""
     try:
@@ -44,10 +44,10 @@ async def probe(port: Port) -> Probed:
     except (OSError, EOFError) as error:
         problem = str(error) or type(error).__name__
     took_us = (perf_counter_ns() - began) // 1_000
-    return Probed(port.name, not problem, took_us, problem, await _answers(port.upstream))
+    return ProbeResult(port.name, not problem, took_us, problem, await _accepts_connections(port.upstream))
 
 
-async def _answers(address: str) -> bool:
+async def _accepts_connections(address: str) -> bool:
     try:
         async with asyncio.timeout(PROBE_S_MAX):
             transport, _ = await connect(asyncio.Protocol, await resolve(*split_address(address)))
@@ -57,5 +57,5 @@ async def _answers(address: str) -> bool:
     return True
 
 
-async def probe_all(ports: list[Port]) -> list[Probed]:
+async def probe_all(ports: list[Port]) -> list[ProbeResult]:
     return list(await asyncio.gather(*map(probe, ports)))

@@ -20,7 +20,7 @@ from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.rpc import RESPONSE, WRITE_HIGH_WATER, pack
 from quorate.cluster.wire.tcp import Connect, connect, end_if_silent, resolve, split_address
 from quorate.errors import BadRequest, to_wire
-from quorate.testkit.proxy.framing import ENCRYPTED, Frame, Framer, NotFrames
+from quorate.testkit.proxy.framing import ENCRYPTED, Frame, Framer, FramingError
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.pipe import Pipe
 
@@ -72,7 +72,7 @@ class Route:
         self.forward.events.add("unreachable", link=self.name, because=self.last_problem)
 
 
-class End(asyncio.Protocol):
+class RelayEnd(asyncio.Protocol):
     """One side of a relay. `into` is the pipe that receives its data, and `out_of` is the pipe that writes to it."""
 
     into: Pipe
@@ -97,7 +97,7 @@ class End(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         try:
             frames = self._framer.feed(data)
-        except NotFrames as problem:
+        except FramingError as problem:
             self._relay.reset_both(f"{problem}")
             return
         if frames:
@@ -168,7 +168,7 @@ class End(asyncio.Protocol):
 class _Loopback(asyncio.Transport):
     """A transport that stands in for the destination of a probe and echoes everything that is written to it."""
 
-    def __init__(self, end: End) -> None:
+    def __init__(self, end: RelayEnd) -> None:
         super().__init__()
         self._end = end
         self._open = True
@@ -201,7 +201,7 @@ class Relay:
     def __init__(self, route: Route, timing: PreciseTiming, on_ended: Callable[["Relay"], None]) -> None:
         self._route = route
         self._on_ended = on_ended
-        self.near, self.far = End(self, route.framer()), End(self, route.reply_framer())
+        self.near, self.far = RelayEnd(self, route.framer()), RelayEnd(self, route.reply_framer())
         forward: Link = route.forward
         self.forward = Pipe(forward, timing, self.near, self.far)
         self.backward = Pipe(route.backward, timing, self.far, self.near)
@@ -216,7 +216,7 @@ class Relay:
     def __repr__(self) -> str:
         return f"<Relay {self._route.forward.name} welcomed={self._welcomed}>"
 
-    def received(self, end: End, frames: list[Frame]) -> None:
+    def received(self, end: RelayEnd, frames: list[Frame]) -> None:
         if not self._is_accepted and end is self.near and not self._accept_first_frame(frames[0]):
             return
         if self._route.is_of_peers and not self._welcomed and end is self.far and frames[0].kind == "welcome":
@@ -268,7 +268,7 @@ class Relay:
 
     async def _dial(self) -> None:
         source, destination = self._route.forward.pair
-        dial: Connect[End] = connect
+        dial: Connect[RelayEnd] = connect
         # Use the source's key only if the caller has authenticated as the source. Otherwise anyone could use the key through the proxy.
         if self._route.tls is not None and self.near.certificate is not None and self.near.certificate.names_node(source, ()):
             dial = partial(self._route.tls.source.connect, destination)
@@ -281,7 +281,7 @@ class Relay:
             return
         self.forward.resumed()
 
-    def ended(self, end: End) -> None:
+    def ended(self, end: RelayEnd) -> None:
         """Called when one side has closed."""
         end.out_of.sink_ended()
         # In a half-open connection, the side that keeps sending must not be notified.

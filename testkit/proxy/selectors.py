@@ -23,7 +23,7 @@ from quorate.testkit.proxy.api.payloads import Bridge, FaultPayload, Flapping, I
 from quorate.testkit.proxy.network import CLIENT
 
 ROLES = ("leader", "follower")
-WORDS = (*ROLES, "one-follower", "random", "minority", "majority", "*", CLIENT)
+SELECTORS = (*ROLES, "one-follower", "random", "minority", "majority", "*", CLIENT)
 
 FindLeader = Callable[[], Awaitable[str | None]]
 
@@ -95,7 +95,7 @@ class Selection:
             case "minority" | "majority":
                 few = self._minority(self._shuffled)
                 return [name for name in self._names if (name in few) == (word == "minority")]
-        raise BadRequest(f"unknown node {word!r}; the nodes are {', '.join(self._names)}, and the selectors are {', '.join(WORDS)}")
+        raise BadRequest(f"unknown node {word!r}; the nodes are {', '.join(self._names)}, and the selectors are {', '.join(SELECTORS)}")
 
     def _minority(self, order: Sequence[str]) -> Sequence[str]:
         return order[: (len(order) - 1) // 2]

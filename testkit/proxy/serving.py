@@ -20,7 +20,7 @@ from quorate.testkit.proxy.api.control import Control
 from quorate.testkit.proxy.fault import Mode
 from quorate.testkit.proxy.listener import PortTaken
 from quorate.testkit.proxy.network import CLIENT, ProxyNetwork, Upstream
-from quorate.testkit.proxy.selectors import WORDS
+from quorate.testkit.proxy.selectors import SELECTORS
 
 CONTROL_DEFAULT = "127.0.0.1:8474"
 """The default control address, which is the one that Toxiproxy clients use by default."""
@@ -49,7 +49,7 @@ class ProxyConfig(Section):
     @model_validator(mode="after")
     def _links_exist(self) -> "ProxyConfig":
         for name in self.nodes:
-            if name in WORDS:
+            if name in SELECTORS:
                 raise ValueError(f"nodes.{name}: this name is reserved as a node selector; choose another name")
         for link in self.links:
             source, _, destination = link.partition(">")

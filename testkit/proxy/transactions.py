@@ -19,12 +19,12 @@ from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
 from quorate.testkit.proxy.api.payloads import TransactionPayload
 from quorate.testkit.proxy.fault import Fault, no_fault
 from quorate.testkit.proxy.network import ProxyNetwork
-from quorate.testkit.proxy.planning import planned
+from quorate.testkit.proxy.planning import plan_faults
 from quorate.testkit.proxy.selectors import FindLeader, Selection, ShapeSchedule
 
 TRANSACTIONS_MAX = 256
-END = 0
-"""The key of the expiry timer in `Transaction.timers`."""
+EXPIRY_TIMER = 0
+"""The key of the expiry timer in `FaultTransaction.timers`."""
 ENDED_KEPT = 1_000
 """The number of ended transactions whose outcome is remembered."""
 
@@ -34,7 +34,7 @@ class UnknownTransaction(BadRequest):
 
 
 @dataclass(slots=True, eq=False)
-class Transaction:
+class FaultTransaction:
     id: str
     seed: int
     faults: dict[Pair, Fault]
@@ -49,29 +49,29 @@ class Transaction:
         return f"<Transaction {self.id} seed={self.seed} links={len(self.faults)} resting={len(self.resting)}>"
 
 
-class Transactions:
+class FaultTransactions:
     def __init__(self, network: ProxyNetwork, find_leader: FindLeader) -> None:
         self._network = network
         self._find_leader = find_leader
-        self.active: dict[str, Transaction] = {}
+        self.active: dict[str, FaultTransaction] = {}
         """The active transactions by ID, oldest first."""
         self._ended: OrderedDict[str, str] = OrderedDict()
-        self._in_force: dict[Pair, Transaction] = {}
+        self._in_force: dict[Pair, FaultTransaction] = {}
         self._changed = asyncio.Event()
 
-    async def put(self, payload: TransactionPayload) -> tuple[Transaction, dict[str, list[str]]]:
+    async def put(self, payload: TransactionPayload) -> tuple[FaultTransaction, dict[str, list[str]]]:
         """Starts a transaction. Returns it with the links that it took over, grouped by their previous transaction.
 
         If this raises BadRequest or Unavailable, nothing has changed.
         """
         network = self._network
         selection = await Selection.of(payload.faults, tuple(network.nodes), tuple(network.links), payload.seed, self._find_leader)
-        faults, schedules = planned(payload.faults, selection, {pair: link.mode for pair, link in network.links.items()})
+        faults, schedules = plan_faults(payload.faults, selection, {pair: link.mode for pair, link in network.links.items()})
         # There is no await until all links have changed, so no other task can see a partial update.
         if payload.id not in self.active and len(self.active) >= TRANSACTIONS_MAX:
             raise Overloaded(f"the limit of {TRANSACTIONS_MAX} active fault transactions has been reached; heal some of them first")
         now_ns = network.timing.now_ns()
-        made = Transaction(payload.id, payload.seed, faults, now_ns, now_ns + round(payload.ttl_s * NS_PER_S))
+        made = FaultTransaction(payload.id, payload.seed, faults, now_ns, now_ns + round(payload.ttl_s * NS_PER_S))
         taken: dict[str, list[str]] = {}
         for pair in faults:
             if (in_force := self._in_force.get(pair)) is not None and in_force.id != made.id:
@@ -86,14 +86,14 @@ class Transactions:
         await network.adjust()
         return made, taken
 
-    def _begin(self, made: Transaction, schedules: Sequence[ShapeSchedule]) -> None:
-        made.timers[END] = self._network.timing.call_at(made.until_ns, lambda: self._expire(made))
-        for number, schedule in enumerate(schedules, END + 1):
+    def _begin(self, made: FaultTransaction, schedules: Sequence[ShapeSchedule]) -> None:
+        made.timers[EXPIRY_TIMER] = self._network.timing.call_at(made.until_ns, lambda: self._expire(made))
+        for number, schedule in enumerate(schedules, EXPIRY_TIMER + 1):
             steps = iter(schedule)
             self._step(made, next(steps), apply=False)
             self._schedule_next(made, number, steps)
 
-    def _schedule_next(self, made: Transaction, number: int, steps: Iterator[Step]) -> None:
+    def _schedule_next(self, made: FaultTransaction, number: int, steps: Iterator[Step]) -> None:
         """Schedules the next step of a shape."""
         step = next(steps, None)
         if step is None or made.began_ns + step.after_ns >= made.until_ns:
@@ -105,7 +105,7 @@ class Transactions:
 
         made.timers[number] = self._network.timing.call_at(made.began_ns + step.after_ns, take)
 
-    def _step(self, made: Transaction, step: Step, *, apply: bool = True) -> None:
+    def _step(self, made: FaultTransaction, step: Step, *, apply: bool = True) -> None:
         if step.cut:
             made.resting.difference_update(step.pairs)
         else:
@@ -116,7 +116,7 @@ class Transactions:
             self._apply(step.pairs)
             self._changed.set()
 
-    def _expire(self, made: Transaction) -> None:
+    def _expire(self, made: FaultTransaction) -> None:
         if self.active.get(made.id) is made:
             self._end(made.id, "expired")
             self._changed.set()

@@ -8,11 +8,11 @@ import uvloop
 
 from quorate.quantiles import quantile
 from quorate.testkit.closed_loop import Driver, Requests
-from quorate.testkit.comparison.live import Plan, Show
+from quorate.testkit.comparison.live import Plan, ShowProgress
 from quorate.testkit.comparison.load import WARM_S
 from quorate.testkit.comparison.measurements import of
 from quorate.testkit.comparison.results import Results
-from quorate.testkit.comparison.transactions.observations import ACCOUNTS, Observer
+from quorate.testkit.comparison.transactions.observations import ACCOUNTS, AccountObserver
 from quorate.testkit.comparison.transactions.rows import ABOUT, IN_FLIGHT, claims, never
 from quorate.testkit.comparison.transactions.transfers import KINDS, Transfers
 from quorate.testkit.databases.servers import PostgreSQL, Server, running
@@ -20,11 +20,11 @@ from quorate.testkit.demo import temporary_cluster
 from quorate.testkit.machine import facts
 from quorate.transactions.api.coordinator_client import Coordinator
 
-LOOKS = 10
+OBSERVED_TRANSFERS = 10
 """The number of transfers per mode that are observed from outside."""
 
 
-def measure(plan: Plan, show: Show) -> Results:
+def measure(plan: Plan, show: ShowProgress) -> Results:
     """Runs all measurements, which takes several minutes. `show` receives the fraction that is complete."""
     show(0.0, "starting PostgreSQL and three nodes")
     with running(PostgreSQL, is_synced=True) as server, temporary_cluster() as cluster:
@@ -32,12 +32,12 @@ def measure(plan: Plan, show: Show) -> Results:
 
 
 class Run:
-    def __init__(self, plan: Plan, show: Show, endpoints: str, server: Server) -> None:
+    def __init__(self, plan: Plan, show: ShowProgress, endpoints: str, server: Server) -> None:
         self._plan = plan
         self._show = show
         self._endpoints = endpoints
         self._server = server
-        self._observers: dict[str, Observer] = {}
+        self._observers: dict[str, AccountObserver] = {}
         """The observer of each mode. Each mode has its own two databases."""
         self._rng = Random(0)
         self._steps = len(KINDS) * (plan.rounds * len(IN_FLIGHT) + 1 + plan.trials)
@@ -48,11 +48,12 @@ class Run:
     async def run(self) -> Results:
         results = Results(tuple(KINDS), facts=facts(), about=ABOUT, judges=(claims,))
         results.facts["live"] = (
-            f"{self._plan.rounds} rounds of {self._plan.seconds:g} s per cell, {LOOKS} observed transfers, {self._plan.trials} crashes"
+            f"{self._plan.rounds} rounds of {self._plan.seconds:g} s per cell, "
+            f"{OBSERVED_TRANSFERS} observed transfers, {self._plan.trials} crashes"
         )
         async with AsyncExitStack() as entered:
             for name in KINDS:
-                self._observers[name] = await entered.enter_async_context(aclosing(await Observer.create(self._server)))
+                self._observers[name] = await entered.enter_async_context(aclosing(await AccountObserver.create(self._server)))
             await self._measure_living()
             await self._measure_crashes(results)
         for (row, kind), samples in self._samples.items():
@@ -71,7 +72,7 @@ class Run:
                         await self._load(transfers, in_flight)
             for name, transfers in kinds.items():
                 self._step(f"observing {name} transfers")
-                for _ in range(LOOKS):
+                for _ in range(OBSERVED_TRANSFERS):
                     self._add("transfer.locked", name, await self._observers[name].locked_ms(transfers.move(0, 1)))
                     self._add("transfer.wrong", name, await self._observers[name].seen_ms(transfers.move(0, 1)))
             for task in serving:

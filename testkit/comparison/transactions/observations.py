@@ -23,12 +23,12 @@ HELD = text("SELECT sum(held) FROM account")
 PREPARED = text("SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()")
 LOAD_S = 1.0
 """The time from the first transfer until the process is killed."""
-SETTLES_S = 12.0
+RECOVERY_TIMEOUT_S = 12.0
 """The recovery timeout. An inconsistency that lasts longer than this after a crash counts as permanent."""
 POLL_S = 0.02
 
 
-class Observer:
+class AccountObserver:
     """Observes the accounts in the bank's database and the shop's database."""
 
     def __init__(self, bank: str, shop: str, account_count: int) -> None:
@@ -37,7 +37,7 @@ class Observer:
         self._engines = [create_async_engine(url, isolation_level="AUTOCOMMIT") for url in self.urls]
 
     @classmethod
-    async def create(cls, server: Server, account_count: int = ACCOUNTS) -> "Observer":
+    async def create(cls, server: Server, account_count: int = ACCOUNTS) -> "AccountObserver":
         """Creates the two databases with their accounts."""
         names = [await server.new_database() for _ in range(2)]
         for name in names:
@@ -61,7 +61,7 @@ class Observer:
 
         async with self._engines[0].connect() as connection:
             await connection.execute(LOCK)
-            return await _lasts_ms(transfer, is_locked)
+            return await _duration_ms(transfer, is_locked)
 
     async def seen_ms(self, transfer: Awaitable[object]) -> float:
         """Returns how long readers see an incorrect total during the transfer."""
@@ -72,7 +72,7 @@ class Observer:
             return before == after and before + at_shop != 2 * OPENING_CENTS
 
         async with self._engines[0].connect() as bank, self._engines[1].connect() as shop:
-            return await _lasts_ms(transfer, is_wrong)
+            return await _duration_ms(transfer, is_wrong)
 
     async def total(self) -> int:
         """Returns the difference in cents between the actual total and the expected total."""
@@ -107,7 +107,7 @@ class Observer:
             working.kill()
             killed = perf_counter()
             while (missing := await self.total()) or not await self.is_free():
-                if perf_counter() - killed > SETTLES_S:
+                if perf_counter() - killed > RECOVERY_TIMEOUT_S:
                     return None, missing
                 await asyncio.sleep(POLL_S)
             return (perf_counter() - killed) * 1000, 0
@@ -128,7 +128,7 @@ async def _start(config: list[object]) -> asyncio.subprocess.Process:
     return process
 
 
-async def _lasts_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[bool]]) -> float:
+async def _duration_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[bool]]) -> float:
     """Returns the total time for which `holds` is true. It is polled until all effects of the transfer are visible."""
     work = asyncio.ensure_future(transfer)
     lasted, quiet_from = 0.0, 0.0

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from quorate.testkit.comparison.claims import below
-from quorate.testkit.comparison.measurements import SAMPLES_MIN, counted, in_words, number
+from quorate.testkit.comparison.measurements import SAMPLES_MIN, counted, format_measurement, number
 from quorate.testkit.comparison.results import Claim, Results, Row, Section, Verdict
 
 IN_FLIGHT = (1, 16)
@@ -19,7 +19,7 @@ SPEED = Section(
         *(Row(f"transfer.p99.{count}", f"p99 latency, {count} in flight", "ms", 1) for count in IN_FLIGHT),
     ),
 )
-SEEN = Section(
+VISIBILITY = Section(
     "Visibility to other clients",
     "A single transfer, polled from outside several times per millisecond. Shorter intervals may be missed.",
     (
@@ -36,8 +36,8 @@ CRASH = Section(
         Row("crash.never", "never"),
     ),
 )
-ABOUT = (SPEED, SEEN, CRASH)
-WHOLE = "A transfer is atomic across a crash"
+ABOUT = (SPEED, VISIBILITY, CRASH)
+ATOMIC_AFTER_CRASH = "A transfer is atomic across a crash"
 
 
 def claims(results: Results) -> Iterator[Claim]:
@@ -63,7 +63,7 @@ def _lower(results: Results, note: str, key: str, pairs: list[tuple[str, str]]) 
     for lower, higher in pairs:
         one, other = results.measurement(key, lower), results.measurement(key, higher)
         if one is not None and other is not None:
-            said = [in_words(each, row.unit, row.digits) for each in (one, other)]
+            said = [format_measurement(each, row.unit, row.digits) for each in (one, other)]
             evidence = f"{lower} {said[0]}, {higher} {said[1]}; {counted(one.samples, 'sample')} each"
             yield Claim(note, f"{lower} below {higher}, {row.words}", below(one.rounded(row.digits), other.rounded(row.digits)), evidence)
 
@@ -81,11 +81,11 @@ def _survives(results: Results) -> Iterator[Claim]:
     for kind in results.engines:
         healed, never = results.measurement("crash.ms", kind), results.get("crash.never", kind)
         if never is not None:
-            yield Claim(WHOLE, kind, Verdict.REFUTED, str(never))
+            yield Claim(ATOMIC_AFTER_CRASH, kind, Verdict.REFUTED, str(never))
         elif healed is not None:
             verdict = Verdict.CONFIRMED if len(healed.samples) >= SAMPLES_MIN else Verdict.NOT_DECIDED
             evidence = f"recovered within {number(healed.greatest, 0)} ms in each of {len(healed.samples)} trials"
-            yield Claim(WHOLE, kind, verdict, evidence)
+            yield Claim(ATOMIC_AFTER_CRASH, kind, verdict, evidence)
 
 
 def never(trials: int, cents: list[int]) -> str:

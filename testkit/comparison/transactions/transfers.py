@@ -104,7 +104,7 @@ class Transfers:
         """Runs the mode's background work, if any. Every process runs this alongside its transfers."""
 
 
-class Unprotected(Transfers):
+class UncoordinatedTransfers(Transfers):
     """Transfers as two consecutive local transactions, without coordination."""
 
     name = "none"
@@ -116,12 +116,12 @@ class Unprotected(Transfers):
         return nullcontext()
 
 
-class TwoPhases(Transfers):
+class TwoPhaseTransfers(Transfers):
     name = "xa"
     mode = "xa"
 
 
-class ThreePhases(Transfers):
+class ThreePhaseTransfers(Transfers):
     name = "3pc"
     mode = "xa"
 
@@ -135,7 +135,7 @@ class ThreePhases(Transfers):
         return self.tx.begin(phases=3)
 
 
-class Reserved(Transfers):
+class TccTransfers(Transfers):
     """Transfers in TCC mode. The bank reserves the money until the confirm phase, and the shop reserves nothing."""
 
     name = "tcc"
@@ -151,7 +151,7 @@ class Reserved(Transfers):
         return debit, credit
 
 
-class Steps(Transfers):
+class SagaTransfers(Transfers):
     """Transfers as a saga. Each step takes effect immediately and is compensated if a later step fails."""
 
     name = "saga"
@@ -165,14 +165,14 @@ class Steps(Transfers):
         return debit, credit
 
 
-class Undone(Transfers):
+class AtTransfers(Transfers):
     """Transfers in AT mode, in which each database commits immediately and keeps an undo log."""
 
     name = "at"
     mode = "at"
 
 
-class Announced(Transfers):
+class MessageDrivenTransfers(Transfers):
     """Transfers as a local transaction at the bank and a message that credits the shop.
 
     The message may be delivered more than once. These modes do not use `credit`.
@@ -185,7 +185,7 @@ class Announced(Transfers):
                 await deposit(connection, account, cents)
 
 
-class WithOutbox(Announced):
+class OutboxTransfers(MessageDrivenTransfers):
     """Transfers through an outbox table at the bank, from which a relay delivers the message to the shop."""
 
     name = "outbox"
@@ -203,7 +203,7 @@ class WithOutbox(Announced):
             await self._outbox.send(session, "transfers", [account, cents])
 
 
-class WithMessages(Announced):
+class TransactionalMessageTransfers(MessageDrivenTransfers):
     """Transfers through a transactional message, which the cluster's log stores and the bank's commit makes visible."""
 
     name = "messages"
@@ -220,4 +220,16 @@ class WithMessages(Announced):
             await message.done()
 
 
-KINDS = {kind.name: kind for kind in (Unprotected, TwoPhases, ThreePhases, Reserved, Steps, Undone, WithOutbox, WithMessages)}
+KINDS = {
+    kind.name: kind
+    for kind in (
+        UncoordinatedTransfers,
+        TwoPhaseTransfers,
+        ThreePhaseTransfers,
+        TccTransfers,
+        SagaTransfers,
+        AtTransfers,
+        OutboxTransfers,
+        TransactionalMessageTransfers,
+    )
+}

@@ -53,7 +53,7 @@ class ForgetsToClip(Log):
 # --- outcomes ---
 
 
-class _Guesses(Requests):
+class _MatchesOldestWrite(Requests):
     def asked(self, entry: Entry) -> Operation | None:
         token = next((token for token, operation in self.open.items() if operation.kind == "write"), None)
         return None if token is None else self.open.pop(token)
@@ -62,7 +62,7 @@ class _Guesses(Requests):
 class ResolvesByPosition(Node):
     """Responds to the oldest pending write whenever any entry commits."""
 
-    requests_class = _Guesses
+    requests_class = _MatchesOldestWrite
 
 
 class ForgetsItsIncarnation(Node):
@@ -98,7 +98,7 @@ class CountsOneTickATurn(Node):
             core.tick(1)
 
 
-class _Hurries(Requests):
+class _SkipsApplyWait(Requests):
     def answer(self) -> None:
         self.reads = [(0, operation) for _, operation in self.reads]
         super().answer()
@@ -107,7 +107,7 @@ class _Hurries(Requests):
 class AnswersBeforeApplying(Node):
     """Serves reads from the current state without waiting for the confirmed index to be applied."""
 
-    requests_class = _Hurries
+    requests_class = _SkipsApplyWait
 
 
 class FreezesAhead(Node):

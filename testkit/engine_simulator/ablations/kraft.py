@@ -11,7 +11,7 @@ from quorate.protocols.shared.log import Log
 from quorate.protocols.shared.voting.rules import TermRules
 from quorate.testkit.engine_simulator.ablations import raft as shared
 from quorate.testkit.engine_simulator.ablations.raft import WRONG_LOG
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, STALE, STALE_LEASE, STANDSTILL, Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, SAFETY, STALE, STALE_LEASE, Row, make_row
 from quorate.testkit.engine_simulator.engines.kraft_view import KRAFT
 from quorate.testkit.engine_simulator.invariants.consensus import ONE_CHANGE, ONE_VOTE, OWN_TERM, SNAPSHOT_STATE, TERM_GROWS
 
@@ -78,7 +78,7 @@ ROWS: tuple[Row, ...] = (
         33,
         "KIP-595",
         "the log is truncated to the last offset of the diverging epoch that both logs hold",
-        *STANDSTILL,
+        *LIVENESS_INVARIANTS,
         kind=LIVENESS,
     ),
     # Elections
@@ -136,9 +136,11 @@ ROWS: tuple[Row, ...] = (
         1,
         "KIP-996",
         "a node that has recently heard from a leader does not help to depose it",
-        *STANDSTILL,
+        *LIVENESS_INVARIANTS,
         kind=LIVENESS,
     ),
-    _row(shared.NoCheckQuorum, 32, "KIP-595", "a leader resigns when a majority stops fetching from it", *STANDSTILL, kind=LIVENESS),
-    _row(shared.NoNoop, 149, "KIP-595", "each epoch begins with a leader-change record", *STANDSTILL, kind=LIVENESS),
+    _row(
+        shared.NoCheckQuorum, 32, "KIP-595", "a leader resigns when a majority stops fetching from it", *LIVENESS_INVARIANTS, kind=LIVENESS
+    ),
+    _row(shared.NoNoop, 149, "KIP-595", "each epoch begins with a leader-change record", *LIVENESS_INVARIANTS, kind=LIVENESS),
 )

@@ -16,7 +16,7 @@ from quorate.testkit.engine_simulator.ablations.raft import WRONG_LOG
 from quorate.testkit.engine_simulator.ablations.row import Row, make_row
 from quorate.testkit.engine_simulator.engines.logship_view import LOGSHIP
 from quorate.testkit.engine_simulator.invariants import consensus
-from quorate.testkit.engine_simulator.invariants.logship import ACKNOWLEDGED, GOOD_ORDER, ONE_PRIMARY, PREFIX, PRIMARY_HOLDS
+from quorate.testkit.engine_simulator.invariants.logship import ACKNOWLEDGED, LOSSLESS_SWITCHOVER, ONE_PRIMARY, PREFIX, PRIMARY_HOLDS
 
 
 class GenerationNotPersisted(Rules):
@@ -150,6 +150,8 @@ ROWS: tuple[Row, ...] = (
         consensus.FRESH_READ,
     ),
     _row(TwoChangesAtOnce, 3, "protocols/logship", "only one membership change is in progress at a time", consensus.ONE_CHANGE),
-    _row(HandsOverTooEarly, 6, "protocols/logship", "the target of a switchover holds the entire log", GOOD_ORDER, *WRONG),
-    _row(ForgetsThatItHandedOver, 148, "protocols/logship", "the old primary commits nothing after a switchover", GOOD_ORDER, *WRONG),
+    _row(HandsOverTooEarly, 6, "protocols/logship", "the target of a switchover holds the entire log", LOSSLESS_SWITCHOVER, *WRONG),
+    _row(
+        ForgetsThatItHandedOver, 148, "protocols/logship", "the old primary commits nothing after a switchover", LOSSLESS_SWITCHOVER, *WRONG
+    ),
 )

@@ -10,7 +10,7 @@ from functools import partial
 
 from quorate.protocols.core import Configuration, Entry
 from quorate.protocols.multipaxos import MultiPaxos, Rules
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, STALE, STANDSTILL, Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE, Row, make_row
 from quorate.testkit.engine_simulator.engines.multipaxos_view import MULTIPAXOS
 from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
@@ -231,13 +231,13 @@ ROWS: tuple[Row, ...] = (
         *STALE,
     ),
     # Liveness, checked against time limits in ticks
-    _row(NoAsking, 27, "thesis 9.6", "a node starts a new ballot only if a quorum would promise it", *STANDSTILL, kind=LIVENESS),
+    _row(NoAsking, 27, "thesis 9.6", "a node starts a new ballot only if a quorum would promise it", *LIVENESS_INVARIANTS, kind=LIVENESS),
     _row(
         NoAskingNorStickiness,
         5,
         "thesis 4.2.3",
         "a node that has recently heard from a leader does not help to depose it",
-        *STANDSTILL,
+        *LIVENESS_INVARIANTS,
         kind=LIVENESS,
     ),
 )

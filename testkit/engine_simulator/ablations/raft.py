@@ -15,7 +15,7 @@ from quorate.protocols.raft import Raft, Rules
 from quorate.protocols.shared.log import Log
 from quorate.testkit.engine_simulator.ablations import driver
 from quorate.testkit.engine_simulator.ablations.driver import ForgetsToClip
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, STALE, STALE_LEASE, STANDSTILL, Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE, STALE_LEASE, Row, make_row
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
@@ -344,15 +344,15 @@ ROWS: tuple[Row, ...] = (
     _row(driver.SnapshotsWithoutSessions, 0, "thesis 6.3", "sessions are part of the snapshot", SAME_RESULT, ENDS_BY_ENTRY, EFFECT_ONCE),
     _row(driver.ExpiresByItsOwnClock, 4, "thesis 6.3", "a session expires only through a log entry", SAME_RESULT, ENDS_BY_ENTRY),
     # Liveness, checked against time limits in ticks
-    _row(NoPreVote, 67, "thesis 9.6", "a node starts a new term only if a majority would vote for it", *STANDSTILL, kind=LIVENESS),
+    _row(NoPreVote, 67, "thesis 9.6", "a node starts a new term only if a majority would vote for it", *LIVENESS_INVARIANTS, kind=LIVENESS),
     _row(
         NoPreVoteNorStickiness,
         1,
         "thesis 4.2.3",
         "a node that has recently heard from a leader does not help to depose it",
-        *STANDSTILL,
+        *LIVENESS_INVARIANTS,
         kind=LIVENESS,
     ),
-    _row(NoCheckQuorum, 38, "thesis 6.2", "a leader that cannot reach a quorum steps down", *STANDSTILL, kind=LIVENESS),
-    _row(NoNoop, 263, "thesis 6.4", "a new leader appends a no-op", *STANDSTILL, kind=LIVENESS),
+    _row(NoCheckQuorum, 38, "thesis 6.2", "a leader that cannot reach a quorum steps down", *LIVENESS_INVARIANTS, kind=LIVENESS),
+    _row(NoNoop, 263, "thesis 6.4", "a new leader appends a no-op", *LIVENESS_INVARIANTS, kind=LIVENESS),
 )

@@ -27,7 +27,7 @@ LIVENESS = "liveness"
 # Groups of invariants that the ablations of several engines are expected to violate.
 STALE = (FRESH_READ, FRESH_LEASE_READ)
 STALE_LEASE = (ONE_LEASE, FRESH_LEASE_READ)
-STANDSTILL = (PROGRESS, STABILITY, CONVERGENCE)
+LIVENESS_INVARIANTS = (PROGRESS, STABILITY, CONVERGENCE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Row:
         return campaign.run(steps, liveness=self.kind == LIVENESS)
 
 
-def without(engine: Engine, core: type, rules: object) -> Engine:
+def with_rules(engine: Engine, core: type, rules: object) -> Engine:
     """Returns a copy of `engine` that uses `rules`. `core` is the engine's core class, whose constructor must match `CoreFactory`."""
     return replace(engine, factory=cast(CoreFactory, type("Broken", (core,), {"rules": rules})))
 
@@ -77,4 +77,4 @@ def make_row(
         return replace(row, disk_class=broken)
     if issubclass(broken, Sessions):
         return replace(row, sessions=broken)
-    return replace(row, engine=without(engine, core, broken()))
+    return replace(row, engine=with_rules(engine, core, broken()))

@@ -12,7 +12,7 @@ from quorate.protocols.core import Configuration, Message, NodeId
 from quorate.protocols.shared.fifo import Channel
 from quorate.protocols.shared.log import Log
 from quorate.protocols.zab import Rules, Zab
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, STALE_LEASE, STANDSTILL, Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE_LEASE, Row, make_row
 from quorate.testkit.engine_simulator.engines.zab_view import ZAB
 from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES
@@ -167,7 +167,14 @@ ROWS: tuple[Row, ...] = (
     _row(NeverTruncates, 2, SYNCHRONIZATION, "entries that the leader does not hold are truncated first (TRUNC)", *WRONG_LOG),
     _row(CurrentAtDiscovery, 0, SYNCHRONIZATION, "an epoch becomes current only after its history has been received", *WRONG_LOG),
     _row(ServesBeforeTheQuorum, 0, SYNCHRONIZATION, "a leader serves only after a quorum has acknowledged NEWLEADER", *WRONG_LOG),
-    _row(LeadsWithoutQuorum, 19, "ZooKeeper: syncLimit", "a leader that cannot reach a quorum steps down", *STANDSTILL, kind=LIVENESS),
+    _row(
+        LeadsWithoutQuorum,
+        19,
+        "ZooKeeper: syncLimit",
+        "a leader that cannot reach a quorum steps down",
+        *LIVENESS_INVARIANTS,
+        kind=LIVENESS,
+    ),
     # Channels
     _row(NoFifo, 4, "DSN 2011, III", "channels are FIFO", *WRONG_LOG),
     # Leases

@@ -27,7 +27,7 @@ class TermView(RoleView):
         return (message.term, None) if isinstance(message, VoteReply) and message.granted else None
 
 
-def asks(message: Message) -> tuple[int, int, int] | None:
+def vote_request(message: Message) -> tuple[int, int, int] | None:
     return (message.term, message.last_index, message.last_term) if isinstance(message, Vote) else None
 
 
@@ -36,4 +36,4 @@ def is_quick(settings: Settings, pick: Pick) -> bool:
     return settings.rule.delay_ns + settings.rule.jitter_ns + settings.fsync_ns < settings.tick_ns and bool(pick((0, 1)))
 
 
-term_engine = partial(Engine, view=TermView(), election_ticks=2 * ELECTION_TICKS, votes=True, lease=has_lease, asks=asks)
+term_engine = partial(Engine, view=TermView(), election_ticks=2 * ELECTION_TICKS, votes=True, lease=has_lease, asks=vote_request)

@@ -11,7 +11,7 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.engine_simulator.world.world import World
 
 # The maximum time before the operator responds to a failed disk.
-NOTICED_NS_MAX = 1_500 * MILLISECOND
+OPERATOR_DELAY_NS_MAX = 1_500 * MILLISECOND
 
 
 class DiskFaults:
@@ -62,7 +62,7 @@ class DiskFaults:
         node = self._hit(injection)
         if node is not None:
             node.disk.full = True
-            self._world.schedule.after(injection.rng.randrange(NOTICED_NS_MAX), self._make_room, injection, node)
+            self._world.schedule.after(injection.rng.randrange(OPERATOR_DELAY_NS_MAX), self._make_room, injection, node)
         return node is not None
 
     def _make_room(self, injection: Injection, node: Node) -> None:
@@ -77,7 +77,7 @@ class DiskFaults:
         if node is None or not node.disk.flip_bit():
             return False
         injection.add_hits(node)
-        self._world.schedule.after(injection.rng.randrange(NOTICED_NS_MAX), self._lose, injection, node)
+        self._world.schedule.after(injection.rng.randrange(OPERATOR_DELAY_NS_MAX), self._lose, injection, node)
         return True
 
     def _wipe(self, injection: Injection) -> bool:
@@ -120,5 +120,5 @@ class DiskFaults:
 
     def _attend(self, injection: Injection, node: Node) -> None:
         self._world.schedule.after(
-            injection.rng.randrange(NOTICED_NS_MAX), self._repairs.replace_process, injection, node, node.incarnation
+            injection.rng.randrange(OPERATOR_DELAY_NS_MAX), self._repairs.replace_process, injection, node, node.incarnation
         )

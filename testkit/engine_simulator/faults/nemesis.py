@@ -19,13 +19,13 @@ from quorate.testkit.engine_simulator.faults.repairs import Repairs
 from quorate.testkit.engine_simulator.world.world import World
 from quorate.testkit.fault_names import ENGINE_FAULTS
 
-BY_HAND = "promote-by-hand"
-BY_HAND_FROM = 500_000
+MANUAL_PROMOTION = "promote-by-hand"
+MANUAL_PROMOTION_FIRST_NUMBER = 500_000
 """The first number of the operator's manual promotions. It exceeds the number of other faults in any practical run."""
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
+class InjectedFault:
     """The record of one injected fault."""
 
     number: int
@@ -45,7 +45,7 @@ class Nemesis:
         self._looking = Random(f"{world.seed}/operator")
         self._number = 0
         self._repairs = Repairs(world)
-        self.strikes: list[Strike] = []
+        self.strikes: list[InjectedFault] = []
         self._changes = MembershipFaults(world, self._repairs)
         faults = {
             **ProcessFaults(world, self._repairs).faults,
@@ -94,7 +94,7 @@ class Nemesis:
     def _look_later(self) -> None:
         """Schedules the operator's next check. Checks have their own times and numbers, so they do not affect the runs of other engines."""
         delay = self._looking.randrange(4 * self._world.settings.repair_ns) + 1
-        self._world.schedule.after(delay, self._look, BY_HAND_FROM + self._looks)
+        self._world.schedule.after(delay, self._look, MANUAL_PROMOTION_FIRST_NUMBER + self._looks)
         self._looks += 1
 
     def _look(self, number: int) -> None:
@@ -102,7 +102,7 @@ class Nemesis:
         if not self._repairs.on:
             return
         if number not in self._omitted:
-            self._carry_out(Injection(self._world, number), BY_HAND, self._operator.promote)
+            self._carry_out(Injection(self._world, number), MANUAL_PROMOTION, self._operator.promote)
         self._look_later()
 
     def _inject(self, number: int) -> None:
@@ -117,5 +117,5 @@ class Nemesis:
             return
         for _, was in injection.hit:
             world.coverage.hit(fault, was, during)
-        self.strikes.append(Strike(injection.number, world.schedule.now, fault, str(injection)))
+        self.strikes.append(InjectedFault(injection.number, world.schedule.now, fault, str(injection)))
         world.trace.say("--", f"{injection.number} {fault} {injection}".rstrip())

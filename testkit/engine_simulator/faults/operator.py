@@ -12,9 +12,9 @@ from quorate.testkit.engine_simulator.workload import Operation
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.world import World
 
-WRONGLY = 0.1
+MISTAKEN_PROMOTION_PROBABILITY = 0.1
 """The probability that the operator promotes a replica even though the primary is running and reachable."""
-CAREFULLY = 0.5
+BEST_REPLICA_PROBABILITY = 0.5
 """The probability that the operator chooses the replica with the longest log."""
 
 
@@ -32,9 +32,9 @@ class Operator:
         world = self._world
         primary = world.leader()
         replicas = [node for node in world.nodes.values() if node.core is not None and not node.paused and not node.leads]
-        if injection.rng.random() >= WRONGLY:
+        if injection.rng.random() >= MISTAKEN_PROMOTION_PROBABILITY:
             replicas = [node for node in replicas if primary is None or self._is_out_of_reach(primary, node)]
-        careful = injection.rng.random() < CAREFULLY
+        careful = injection.rng.random() < BEST_REPLICA_PROBABILITY
         if not replicas:
             return False
         chosen = self._best(replicas) if careful else world.nodes[injection.choose([node.name for node in replicas])]

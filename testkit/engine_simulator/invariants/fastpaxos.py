@@ -120,7 +120,7 @@ class FastPaxosInvariants:
         rivals = {vote_of(vote) for _, vote in votes if vote is not None}
         for rival in sorted(rival for rival in rivals if rival.round < round_ and rival.value != value):
             able = [one.name for one, vote in votes if self._may_have_voted(one, slot, vote, rival)]
-            if len(able) >= needed(rival.round, configuration):
+            if len(able) >= quorum_size(rival.round, configuration):
                 raise Violation(
                     VOTES_SAFE, f"{node} votes for {value} in slot {slot} in round {round_}, but {able} may still choose {rival}"
                 )
@@ -190,6 +190,6 @@ def promised(node: ObservedNode) -> Round:
     return (promise.ballot, promise.stage) if isinstance(promise, FastPromised) else (0, 0)
 
 
-def needed(round_: Round, configuration: Configuration) -> int:
+def quorum_size(round_: Round, configuration: Configuration) -> int:
     count = len(configuration.voters)
     return classic_quorum_size(count) if round_[1] == CLASSIC else fast_quorum_size(count)

@@ -39,19 +39,19 @@ ONE_PRIMARY = "a generation has one primary, ever"
 PREFIX = "a replica's log is a prefix of its primary's"
 PRIMARY_HOLDS = "what is committed lies on its primary's disk"
 ACKNOWLEDGED = "semi-synchronous: what is committed was acknowledged by as many replicas as asked for"
-GOOD_ORDER = "a switch-over in good order loses nothing"
+LOSSLESS_SWITCHOVER = "a switch-over in good order loses nothing"
 
-Place = tuple[int, int]
+Position = tuple[int, int]
 """A position in the log: (index, generation)."""
 
 
-def _base(log: LogContents) -> Place:
+def _base(log: LogContents) -> Position:
     """Returns the position at which the log's snapshot ends and its entries begin."""
     return (0, 0) if log.snapshot is None else (log.snapshot.index, log.snapshot.term)
 
 
 @dataclass(slots=True)
-class Written:
+class WrittenEntry:
     """The entry at one log position, with a digest of the history up to it."""
 
     entry: Entry
@@ -104,13 +104,13 @@ class LogshipChecker(InvariantChecker):
     def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         super().__init__(engine, bootstrap, nodes)
         self.committed_log: RewrittenLog = RewrittenLog(bootstrap)
-        self._places: dict[Place, Written] = {}
+        self._places: dict[Position, WrittenEntry] = {}
         self._histories: dict[int, History] = {}
         self._handed_over: dict[int, int] = {}
         """The previous generation of each generation that began with a planned switchover."""
-        self._answered: dict[Place, int] = {}
+        self._answered: dict[Position, int] = {}
         """The tokens of the acknowledged writes, by position."""
-        self.lost: set[Place] = set()
+        self.lost: set[Position] = set()
         """The positions of acknowledged writes that are missing from the newest primary's history."""
 
     # --- hooks ---
@@ -257,7 +257,7 @@ class LogshipChecker(InvariantChecker):
             place = (entry.index, entry.term)
             if place not in self._places:
                 digest = self._places[before, term].digest if before else 0
-                self._places[place] = Written(entry, term, chain(digest, entry))
+                self._places[place] = WrittenEntry(entry, term, chain(digest, entry))
             if history is not None and history.primary == node.storage:
                 history.terms[entry.index] = entry.term
             before, term = place
@@ -288,7 +288,7 @@ class LogshipChecker(InvariantChecker):
         at = history.terms.get(history.committed)
         if at is not None and not node.written.holds(history.committed, at):
             raise Violation(
-                GOOD_ORDER, f"{node} takes over from generation {former} but lacks index {history.committed} of generation {at}"
+                LOSSLESS_SWITCHOVER, f"{node} takes over from generation {former} but lacks index {history.committed} of generation {at}"
             )
 
     def _commits(self, node: ObservedNode, core: Core, committed: list[Entry], leads: bool, before: int) -> None:
@@ -312,7 +312,7 @@ class LogshipChecker(InvariantChecker):
             )
         history = self._histories[generation]
         if history.succeeded and last.index > history.committed:
-            raise Violation(GOOD_ORDER, f"{node} commits index {last.index} in generation {generation} after its switchover")
+            raise Violation(LOSSLESS_SWITCHOVER, f"{node} commits index {last.index} in generation {generation} after its switchover")
         history.committed = max(history.committed, last.index)
         self._is_on_primary(node, generation, last)
         if leads:
@@ -329,7 +329,7 @@ class LogshipChecker(InvariantChecker):
                 known.pop(member.number, None)
         super()._compare_matches(node, core, term)
 
-    def _is_of(self, generation: int, place: Place) -> bool:
+    def _is_of(self, generation: int, place: Position) -> bool:
         """Returns whether the position is in the history of `generation`, as far as that history is known."""
         history = self._histories.get(generation)
         if history is None:
@@ -358,9 +358,9 @@ class LogshipChecker(InvariantChecker):
                 ACKNOWLEDGED, f"{node} commits index {last.index} with acknowledgements from only {holding}, but acks is {acks}"
             )
 
-    def _rewrite(self, place: Place, node: ObservedNode) -> None:
+    def _rewrite(self, place: Position, node: ObservedNode) -> None:
         """Replaces the committed log with the history that leads to this position. Any entries that this removes count as lost."""
-        committed_log, path = self.committed_log, list[Written]()
+        committed_log, path = self.committed_log, list[WrittenEntry]()
         while place[0] and not (place[0] <= committed_log.end and committed_log.terms[place[0]] == place[1]):
             written = self._places[place]
             path.append(written)

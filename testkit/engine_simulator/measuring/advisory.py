@@ -10,7 +10,7 @@ from random import Random
 from quorate.protocols.core import Message, NodeId
 from quorate.protocols.textbook.elections import ElectionNode, Sends
 from quorate.testkit.engine_simulator.faults.shapes import Pair
-from quorate.testkit.engine_simulator.measuring.rig import Counts, Line, Physics, Stuck
+from quorate.testkit.engine_simulator.measuring.harness import Counts, FixedLatencyNetwork, Latencies, MeasurementError
 from quorate.testkit.engine_simulator.swarm import TICK_NS
 from quorate.testkit.engine_simulator.world.network import frame_bytes
 from quorate.testkit.engine_simulator.world.policy import Rule
@@ -39,8 +39,8 @@ class AdvisoryWorld:
         self.rng = Random(f"{seed}/world")
         self.schedule = Schedule(Random(f"{seed}/ties"))
         self.counts = Counts()
-        self.network = Line(seed, self.schedule, self._deliver, Rule())
-        self.network.counts, self.network.physics, self.network.size, self.network.free_ns = self.counts, Physics(), frame_bytes, {}
+        self.network = FixedLatencyNetwork(seed, self.schedule, self._deliver, Rule())
+        self.network.counts, self.network.physics, self.network.size, self.network.free_ns = self.counts, Latencies(), frame_bytes, {}
         self.nodes: dict[int, ElectionNode] = {}
         """The running nodes."""
         self._lost: set[tuple[int, int]] = set()
@@ -112,7 +112,7 @@ class AdvisoryWorld:
         limit = self.now + within_ns
         while not until():
             if self.now > limit:
-                raise Stuck(f"{what} took more than {within_ns / SECOND:g} s; {self}")
+                raise MeasurementError(f"{what} took more than {within_ns / SECOND:g} s; {self}")
             self.schedule.step()
 
     def _tick(self, id: int) -> None:

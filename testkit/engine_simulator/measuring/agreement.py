@@ -13,17 +13,17 @@ from quorate.protocols.textbook.elections import Bully, ChangRoberts, Hirschberg
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.faults.shapes import Pair, minority
 from quorate.testkit.engine_simulator.measuring.advisory import AdvisoryWorld, MakeNode
-from quorate.testkit.engine_simulator.measuring.rig import Counts, Physics, Rig, Size
+from quorate.testkit.engine_simulator.measuring.harness import Counts, Harness, Latencies, MessageSize
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
 ALGORITHMS: dict[str, MakeNode] = {"bully": Bully, "chang-roberts": ChangRoberts, "hirschberg-sinclair": HirschbergSinclair}
 AGREED_NS_MAX = 60 * SECOND
-PARTED_NS = 5 * SECOND
+PARTITION_NS = 5 * SECOND
 """The duration of the partition. Five election timeouts are enough for both sides to detect it and react."""
-LOOK_NS = MILLISECOND
+SAMPLE_INTERVAL_NS = MILLISECOND
 
 
-class Electorate(Protocol):
+class ElectionCluster(Protocol):
     """A simulated cluster that elects a leader."""
 
     counts: Counts
@@ -49,7 +49,7 @@ class Electorate(Protocol):
     def cut(self, pairs: Iterable[Pair]) -> None: ...
 
 
-class EngineElectorate(Rig):
+class EngineElectionCluster(Harness):
     """An `ElectionCluster` that runs a consensus engine. The epoch is the engine's term, ballot or epoch, which has at most one leader."""
 
     def following(self) -> dict[NodeId, NodeId | None]:
@@ -65,13 +65,13 @@ class EngineElectorate(Rig):
         self.network.cut(pairs)
 
 
-def engine_electorate(engine: Engine, options: object, size: Size, seed: int, *, nodes: int) -> Electorate:
-    made = EngineElectorate(engine, options, size, seed, nodes=nodes, physics=Physics())
+def engine_cluster(engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int) -> ElectionCluster:
+    made = EngineElectionCluster(engine, options, size, seed, nodes=nodes, physics=Latencies())
     made.boot()
     return made
 
 
-def advisory_electorate(algorithm: str, seed: int, *, nodes: int) -> Electorate:
+def advisory_cluster(algorithm: str, seed: int, *, nodes: int) -> ElectionCluster:
     """Creates a cluster that runs `algorithm` and starts an election. The seed determines the ring order."""
     ids = list(range(1, nodes + 1))
     Random(f"{seed}/ring").shuffle(ids)
@@ -80,7 +80,7 @@ def advisory_electorate(algorithm: str, seed: int, *, nodes: int) -> Electorate:
     return made
 
 
-def agreed(electorate: Electorate) -> NodeId | None:
+def agreed_leader(electorate: ElectionCluster) -> NodeId | None:
     """Returns the leader that all running nodes follow, or None if they disagree or the leader is down."""
     following = electorate.following()
     leaders = set(following.values())
@@ -88,33 +88,33 @@ def agreed(electorate: Electorate) -> NodeId | None:
     return leader if not leaders and leader in following else None
 
 
-def settled(electorate: Electorate, seed: int) -> NodeId:
+def settled_leader(electorate: ElectionCluster, seed: int) -> NodeId:
     """Waits until all nodes agree on a leader, runs for a further random time, and returns the leader."""
-    electorate.run(lambda: agreed(electorate) is not None, AGREED_NS_MAX, "agreement on the first leader")
+    electorate.run(lambda: agreed_leader(electorate) is not None, AGREED_NS_MAX, "agreement on the first leader")
     electorate.rest(SECOND + Random(f"{seed}/moment").randrange(SECOND))
-    leader = agreed(electorate)
+    leader = agreed_leader(electorate)
     assert leader is not None, electorate
     return leader
 
 
 @dataclass(frozen=True, slots=True)
-class Succession:
+class FailoverResult:
     """The cost of a failover, from the leader's crash until all running nodes follow its successor."""
 
     took_ns: int
     messages: int
 
 
-def succession(electorate: Electorate, seed: int) -> Succession:
-    leader = settled(electorate, seed)
+def measure_failover(electorate: ElectionCluster, seed: int) -> FailoverResult:
+    leader = settled_leader(electorate, seed)
     begun_ns, before = electorate.now, electorate.counts.copy()
     electorate.kill(leader)
-    electorate.run(lambda: agreed(electorate) is not None, AGREED_NS_MAX, "agreement on the next leader")
-    return Succession(electorate.now - begun_ns, electorate.counts.since(before).total)
+    electorate.run(lambda: agreed_leader(electorate) is not None, AGREED_NS_MAX, "agreement on the next leader")
+    return FailoverResult(electorate.now - begun_ns, electorate.counts.since(before).total)
 
 
 @dataclass(frozen=True, slots=True)
-class Rivalry:
+class SplitBrainResult:
     """The result of isolating the leader in a minority partition for PARTITION_NS."""
 
     together_ns: int
@@ -123,14 +123,14 @@ class Rivalry:
     """True if two nodes led in the same epoch, so that they could not be told apart."""
 
 
-def rivalry(electorate: Electorate, seed: int) -> Rivalry:
-    leader = settled(electorate, seed)
+def measure_split_brain(electorate: ElectionCluster, seed: int) -> SplitBrainResult:
+    leader = settled_leader(electorate, seed)
     electorate.cut(minority([leader, *(name for name in electorate.following() if name != leader)]))
     together_ns, in_one_epoch = 0, False
-    for _ in range(PARTED_NS // LOOK_NS):
-        electorate.rest(LOOK_NS)
+    for _ in range(PARTITION_NS // SAMPLE_INTERVAL_NS):
+        electorate.rest(SAMPLE_INTERVAL_NS)
         epochs = [epoch for _, epoch in electorate.leading()]
         if len(epochs) > 1:
-            together_ns += LOOK_NS
+            together_ns += SAMPLE_INTERVAL_NS
             in_one_epoch = in_one_epoch or len(set(epochs)) < len(epochs)
-    return Rivalry(together_ns, in_one_epoch)
+    return SplitBrainResult(together_ns, in_one_epoch)

@@ -10,10 +10,10 @@ from random import Random
 
 from quorate.protocols.textbook.paxos import Accept, Accepted, Acceptor, Prepare, Promise, Proposer, Refused
 from quorate.testkit.engine_simulator.measuring.commits import Cost
-from quorate.testkit.engine_simulator.measuring.rig import COUNTABLE, VALUE
+from quorate.testkit.engine_simulator.measuring.harness import COUNTABLE, VALUE
 from quorate.testkit.engine_simulator.world.schedule import Schedule
 
-Said = Prepare | Promise | Accept | Accepted | Refused
+PaxosMessage = Prepare | Promise | Accept | Accepted | Refused
 
 
 @dataclass(slots=True)
@@ -21,9 +21,9 @@ class Instance:
     """One Paxos instance, from the client's request until the proposer learns that the value is chosen."""
 
     nodes: int
-    size: Callable[[Said], int]
+    size: Callable[[PaxosMessage], int]
     schedule: Schedule
-    sent: list[Said]
+    sent: list[PaxosMessage]
     fsyncs: int = 0
     took_ns: int = -1
 
@@ -57,7 +57,7 @@ class Instance:
         self.fsyncs += 1
         self.schedule.after(COUNTABLE.fsync_ns, then)
 
-    def _send(self, message: Said, then: Callable[[], None], *, local: bool) -> None:
+    def _send(self, message: PaxosMessage, then: Callable[[], None], *, local: bool) -> None:
         if local:
             self.schedule.after(0, then)
             return
@@ -65,7 +65,7 @@ class Instance:
         self.schedule.after(COUNTABLE.message_ns, then)
 
 
-def basic(size: Callable[[Said], int], nodes: int = 3) -> Cost:
+def basic(size: Callable[[PaxosMessage], int], nodes: int = 3) -> Cost:
     """Returns the cost of choosing one value."""
     one = Instance(nodes, size, Schedule(Random("basic")), [])
     one.run()

@@ -5,20 +5,20 @@ from dataclasses import dataclass
 from statistics import median_low
 
 from quorate.testkit.engine_simulator.engines.engine import Engine
-from quorate.testkit.engine_simulator.measuring.rig import COUNTABLE, Counts, Physics, Request, Rig, Size, Stuck
+from quorate.testkit.engine_simulator.measuring.harness import COUNTABLE, Counts, Harness, Latencies, MeasurementError, MessageSize, Request
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
-LONE = 41
+SAMPLE_COUNT = 41
 """The number of samples. It is odd so that the median is an actual sample. Fewer than half of the samples overlap a heartbeat."""
-APART_NS = 25 * MILLISECOND
+INTERVAL_NS = 25 * MILLISECOND
 """The interval between single requests. It exceeds the time that the previous request's commit notice waits for a tick."""
-CONTENDED_APART_NS = 45 * MILLISECOND
+CONTENDED_INTERVAL_NS = 45 * MILLISECOND
 """The interval between pairs of concurrent requests. It is longer because resolving a conflict takes extra time."""
 IN_FLIGHT = (1, 16, 64, 256)
 BATCHES = 40
 IDLE_NS = 10 * SECOND
-ANSWER_NS_MAX = 10 * SECOND
+RESPONSE_NS_MAX = 10 * SECOND
 REDIRECT_DELAYS = 2
 """The message delays that a redirect adds: one for the refusal and one for the second request, to the leader."""
 
@@ -40,43 +40,45 @@ class Cost:
     """The number of messages of each type."""
 
 
-def lone(engine: Engine, options: object, size: Size, seed: int, *, kind: str = "write", at_leader: bool = True, nodes: int = 3) -> Cost:
+def single_request(
+    engine: Engine, options: object, size: MessageSize, seed: int, *, kind: str = "write", at_leader: bool = True, nodes: int = 3
+) -> Cost:
     """Returns the cost of a single request. Taking the median of SAMPLE_COUNT requests excludes the heartbeats."""
-    rig = Rig(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
+    rig = Harness(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
     leader = rig.boot()
     asked = leader if at_leader else next(node for node in rig.nodes.values() if node is not leader)
-    return _typical(rig, [asked], kind, APART_NS)
+    return _median_cost(rig, [asked], kind, INTERVAL_NS)
 
 
-def contended(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> Cost:
+def contended(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> Cost:
     """Returns the cost of two writes that are proposed simultaneously at the leader and at another node.
 
     The delays are those of the later response.
     """
-    rig = Rig(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
+    rig = Harness(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
     leader = rig.boot()
     other = next(node for node in rig.nodes.values() if node is not leader)
-    return _typical(rig, [leader, other], "write", CONTENDED_APART_NS)
+    return _median_cost(rig, [leader, other], "write", CONTENDED_INTERVAL_NS)
 
 
-def beside_write(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> int:
+def read_after_write(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> int:
     """Returns the number of sequential fsyncs that a linearizable read waits for when it reaches the leader directly after a write."""
-    rig = Rig(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
+    rig = Harness(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
     leader = rig.boot()
     rig.rest(SECOND)
     waited = []
-    for _ in range(LONE):
+    for _ in range(SAMPLE_COUNT):
         write, read = rig.ask(leader), rig.ask(leader, "read")
-        _answered(rig, [write, read])
+        _await_responses(rig, [write, read])
         waited.append(read.took_ns % rig.physics.message_ns // rig.physics.fsync_ns)
-        rig.rest(APART_NS)
+        rig.rest(INTERVAL_NS)
     return median_low(waited)
 
 
-def _typical(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
+def _median_cost(rig: Harness, asked: list[Node], kind: str, apart_ns: int) -> Cost:
     """Returns the median cost of SAMPLE_COUNT rounds of requests to the given nodes."""
     rig.settle()
-    costs = [_one(rig, asked, kind, apart_ns) for _ in range(LONE)]
+    costs = [_measure_round(rig, asked, kind, apart_ns) for _ in range(SAMPLE_COUNT)]
     middle = median_low([cost.messages for cost in costs])
     typical = next(cost for cost in costs if cost.messages == middle)
     return Cost(
@@ -90,22 +92,24 @@ def _typical(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
     )
 
 
-def _one(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
+def _measure_round(rig: Harness, asked: list[Node], kind: str, apart_ns: int) -> Cost:
     """Sends one request to each of the given nodes at once, and returns the cost until the next round."""
     before, begun_ns = rig.counts.copy(), rig.now
     requests = [rig.ask(node, kind) for node in asked]
-    _answered(rig, requests)
+    _await_responses(rig, requests)
     took_ns, redirected = [], False
     for request in requests:
         took_ns.append(request.took_ns)
         if not request.done and request.leader is not None:
             redirected = True
             again = rig.ask(rig.nodes[request.leader], kind)
-            _answered(rig, [again])
+            _await_responses(rig, [again])
             took_ns[-1] += REDIRECT_DELAYS * rig.physics.message_ns + again.took_ns
             request = again
         if not request.done:
-            raise Stuck(f"{rig.engine.name}: a {kind} on {request.operation.node} had the outcome {request.outcome} in a healthy cluster")
+            raise MeasurementError(
+                f"{rig.engine.name}: a {kind} on {request.operation.node} had the outcome {request.outcome} in a healthy cluster"
+            )
     rig.rest(max(begun_ns + apart_ns - rig.now, 0))
     spent = rig.counts.since(before)
     delays, rest_ns = divmod(max(took_ns), rig.physics.message_ns)
@@ -114,29 +118,29 @@ def _one(rig: Rig, asked: list[Node], kind: str, apart_ns: int) -> Cost:
     )
 
 
-def _answered(rig: Rig, requests: list[Request]) -> None:
-    rig.run(lambda: all(request.outcome is not None for request in requests), ANSWER_NS_MAX, "a request")
+def _await_responses(rig: Harness, requests: list[Request]) -> None:
+    rig.run(lambda: all(request.outcome is not None for request in requests), RESPONSE_NS_MAX, "a request")
 
 
-def batched(engine: Engine, options: object, size: Size, seed: int, in_flight: int, nodes: int = 3) -> tuple[float, float, float]:
+def batched(engine: Engine, options: object, size: MessageSize, seed: int, in_flight: int, nodes: int = 3) -> tuple[float, float, float]:
     """Returns (messages, bytes, fsyncs) per write when the leader receives consecutive batches of `in_flight` writes, each in one turn."""
-    rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics())
+    rig = Harness(engine, options, size, seed, nodes=nodes, physics=Latencies())
     leader = rig.boot()
     rig.rest(SECOND)
     before, writes = rig.counts.copy(), 0
     for _ in range(BATCHES):
         made = rig.ask_many(leader, in_flight)
-        rig.run(lambda made=made: all(request.outcome is not None for request in made), ANSWER_NS_MAX, "a batch")  # type: ignore[misc]
+        rig.run(lambda made=made: all(request.outcome is not None for request in made), RESPONSE_NS_MAX, "a batch")  # type: ignore[misc]
         if not all(request.done for request in made):
-            raise Stuck(f"{engine.name}: a batch of {in_flight} writes was refused in a healthy cluster")
+            raise MeasurementError(f"{engine.name}: a batch of {in_flight} writes was refused in a healthy cluster")
         writes += in_flight
     spent = rig.counts.since(before)
     return spent.total / writes, spent.bytes / writes, spent.fsyncs / writes
 
 
-def idle(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> tuple[float, float, Counter[str]]:
+def idle(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> tuple[float, float, Counter[str]]:
     """Returns the messages and bytes per second that an idle cluster sends, and the total number of messages of each type."""
-    rig = Rig(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
+    rig = Harness(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
     rig.boot()
     rig.settle()
     before: Counts = rig.counts.copy()

@@ -6,7 +6,7 @@ from random import Random
 from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.faults.shapes import isolate
-from quorate.testkit.engine_simulator.measuring.rig import Physics, Rig, Size
+from quorate.testkit.engine_simulator.measuring.harness import Harness, Latencies, MessageSize
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 
@@ -39,12 +39,12 @@ class Election:
     """The time until the lagging follower has applied all entries, including the first write."""
 
 
-def crash(engine: Engine, options: object, size: Size, seed: int, *, nodes: int, closes: bool) -> Election:
+def crash(engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int, closes: bool) -> Election:
     """Measures an election after the leader crashes.
 
     If `closes` is True, the leader's connections close immediately. Otherwise no peer is notified, as in a machine failure.
     """
-    rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics(closes=closes))
+    rig = Harness(engine, options, size, seed, nodes=nodes, physics=Latencies(closes=closes))
     rig.boot()
     for _ in range(WARM_WRITES):
         rig.write_one()
@@ -54,13 +54,13 @@ def crash(engine: Engine, options: object, size: Size, seed: int, *, nodes: int,
     return _elect(rig, leader, None)
 
 
-def crash_with_lag(engine: Engine, options: object, size: Size, seed: int, *, nodes: int, lag: int) -> Election:
+def crash_with_lag(engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int, lag: int) -> Election:
     """Measures an election in which the leader crashes just as a follower resumes after being paused for `lag` writes."""
-    rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics())
+    rig = Harness(engine, options, size, seed, nodes=nodes, physics=Latencies())
     first = rig.boot()
     rig.rest(SECOND + Random(f"{seed}/crash").randrange(CRASH_NS))
     slow = Random(f"{seed}/slow").choice([node for node in rig.nodes.values() if node is not first])
-    away(rig, slow)
+    pause_and_isolate(rig, slow)
     write_many(rig, lag)
     leader = rig.leader()
     assert leader is not None, rig
@@ -69,13 +69,13 @@ def crash_with_lag(engine: Engine, options: object, size: Size, seed: int, *, no
     return _elect(rig, leader, slow)
 
 
-def away(rig: Rig, node: Node) -> None:
+def pause_and_isolate(rig: Harness, node: Node) -> None:
     """Pauses a node and drops all of its messages."""
     node.paused = True
     rig.network.cut(isolate(list(rig.nodes), node.name))
 
 
-def write_many(rig: Rig, count: int) -> None:
+def write_many(rig: Harness, count: int) -> None:
     """Commits `count` writes in large batches and waits until all running nodes have applied them."""
     left = count
     while left:
@@ -87,7 +87,7 @@ def write_many(rig: Rig, count: int) -> None:
     rig.align([node for node in rig.nodes.values() if node.core is not None and not node.paused], ELECTED_NS_MAX)
 
 
-def _elect(rig: Rig, leader: Node, slow: Node | None) -> Election:
+def _elect(rig: Harness, leader: Node, slow: Node | None) -> Election:
     begun_ns, before = rig.now, rig.counts.copy()
     rig.tenures.attempts.clear()
     led = set(rig.tenures.leaders)
@@ -104,7 +104,7 @@ def _elect(rig: Rig, leader: Node, slow: Node | None) -> Election:
     return Election(elected_ns, served_ns, attempts, messages, served, slow is not None and successor == slow.name, aligned_ns)
 
 
-def _successor(rig: Rig, led: set[tuple[NodeId, int]]) -> NodeId | None:
+def _successor(rig: Harness, led: set[tuple[NodeId, int]]) -> NodeId | None:
     """Returns the leader of a new term, that is, one whose (node, term) is not in `led`."""
     for node in rig.nodes.values():
         if node.core is not None and node.leads and (node.name, node.leads) not in led:

@@ -5,19 +5,19 @@ from dataclasses import dataclass, field
 from quorate.quantiles import quantile
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.measuring.commits import REDIRECT_DELAYS
-from quorate.testkit.engine_simulator.measuring.rig import Physics, Request, Rig, Size
+from quorate.testkit.engine_simulator.measuring.harness import Harness, Latencies, MessageSize, Request
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
 WRITERS = 16
-LASTS_NS = SECOND
+DURATION_NS = SECOND
 
 
 @dataclass(slots=True)
 class Writer:
     """A closed-loop client. It sends each write to its own node first and follows any redirect to the leader."""
 
-    rig: Rig
+    rig: Harness
     home: Node
     request: Request | None = None
     begun_ns: int = 0
@@ -44,19 +44,19 @@ class Writer:
         self.request = self.rig.ask(asked)
 
 
-def everywhere(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> tuple[float, float]:
+def write_at_all_nodes(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> tuple[float, float]:
     """Returns (writes per second, 99th percentile latency in ms) for WRITERS clients spread evenly over the nodes."""
-    rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics())
+    rig = Harness(engine, options, size, seed, nodes=nodes, physics=Latencies())
     rig.boot()
     rig.rest(SECOND)
     homes = list(rig.nodes.values())
     writers = [Writer(rig, homes[number % nodes]) for number in range(WRITERS)]
     for writer in writers:
         writer.begin()
-    ends_ns = rig.now + LASTS_NS
+    ends_ns = rig.now + DURATION_NS
     while rig.now < ends_ns:
         rig.step()
         for writer in writers:
             writer.look()
     took_ns = [took for writer in writers for took in writer.took_ns]
-    return len(took_ns) * SECOND / LASTS_NS, quantile(took_ns, 0.99) / MILLISECOND
+    return len(took_ns) * SECOND / DURATION_NS, quantile(took_ns, 0.99) / MILLISECOND

@@ -7,10 +7,10 @@ from random import Random
 from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.faults.shapes import Pair, bridge, halves, isolate, one_way, ring
-from quorate.testkit.engine_simulator.measuring.rig import Physics, Request, Rig, Size
+from quorate.testkit.engine_simulator.measuring.harness import Harness, Latencies, MessageSize, Request
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
-LASTS_NS = 20 * SECOND
+DURATION_NS = 20 * SECOND
 """The duration of a measurement. A cluster that has not settled after twenty election timeouts never will."""
 SETTLING_NS = 10 * SECOND
 """A cluster that acknowledges no write after this time counts as stopped."""
@@ -59,7 +59,7 @@ SHAPES = (
 
 
 @dataclass(frozen=True, slots=True)
-class Behaviour:
+class PartitionResult:
     """The behaviour of a cluster that is partitioned in one shape for DURATION_NS."""
 
     available: float
@@ -74,9 +74,9 @@ class Behaviour:
     """The node that acknowledged the last write: OLD or ANOTHER, or NOBODY if no write was acknowledged after SETTLING_NS."""
 
 
-def behaviour(engine: Engine, options: object, size: Size, seed: int, shape: Shape) -> Behaviour:
+def measure_partition(engine: Engine, options: object, size: MessageSize, seed: int, shape: Shape) -> PartitionResult:
     """Measures one shape. Every PROBE_NS, a client that can reach all nodes sends a write to each node that claims to be the leader."""
-    rig = Rig(engine, options, size, seed, nodes=shape.nodes, physics=Physics())
+    rig = Harness(engine, options, size, seed, nodes=shape.nodes, physics=Latencies())
     leader = rig.boot()
     rest = [name for name in rig.nodes if name != leader.name]
     Random(f"{seed}/shape").shuffle(rest)
@@ -84,16 +84,16 @@ def behaviour(engine: Engine, options: object, size: Size, seed: int, shape: Sha
     rig.network.cut(shape.pairs([leader.name, *rest]))
     begun_ns, led = rig.now, len(rig.tenures.leaders)
     asked: list[Request] = []
-    while rig.now < begun_ns + LASTS_NS:
+    while rig.now < begun_ns + DURATION_NS:
         asked += [rig.ask(node) for node in rig.nodes.values() if node.leads]
         rig.rest(PROBE_NS)
     done = [request for request in asked if request.done]
     ends = sorted(request.ended_ns - begun_ns for request in done)
     last = max(done, key=lambda request: request.ended_ns, default=None)
     fresh = last is not None and last.ended_ns > begun_ns + SETTLING_NS
-    return Behaviour(
-        len({at // SLOT_NS for at in ends}) / (LASTS_NS // SLOT_NS),
-        max(later - earlier for earlier, later in zip([0, *ends], [*ends, LASTS_NS])) / MILLISECOND,
+    return PartitionResult(
+        len({at // SLOT_NS for at in ends}) / (DURATION_NS // SLOT_NS),
+        max(later - earlier for earlier, later in zip([0, *ends], [*ends, DURATION_NS])) / MILLISECOND,
         len(rig.tenures.leaders) - led,
         min((request.disks for request in done), default=0),
         NOBODY if last is None or not fresh else OLD if last.operation.node == leader.name else ANOTHER,

@@ -7,18 +7,18 @@ docs/testing/scenarios.md explains how to write a scenario and lists the verbs.
 
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
-from quorate.testkit.engine_simulator.scenario import disks, links, looking, processes, requests
-from quorate.testkit.engine_simulator.scenario.language import VERBS, Unmet, Words, verb
-from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
+from quorate.testkit.engine_simulator.scenario import disks, inspection, links, processes, requests
+from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
+from quorate.testkit.engine_simulator.scenario.language import VERBS, Arguments, ExpectationFailed, verb
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.fault_names import resolve
 
-RULE = "----"
+SEPARATOR = "----"
 
-TOLD = ("*", "answers", "stops:")
+QUIET_KINDS = ("*", "answers", "stops:")
 """`quietly` keeps the lines whose second word is one of these."""
 
-MODULES = (processes, links, disks, requests, looking)
+MODULES = (processes, links, disks, requests, inspection)
 """The modules that define verbs. Importing them populates VERBS."""
 
 
@@ -30,7 +30,7 @@ class Scenario:
     """Interprets one scenario file. A test can pass `node_class` to remove a safeguard from the driver."""
 
     def __init__(self, engine: Engine, node_class: type[Node] = Node) -> None:
-        self._scene = Scene(engine, node_class)
+        self._scene = ScenarioContext(engine, node_class)
 
     def run(self, text: str, file: str = "scenario") -> str:
         """Runs the scenario and returns its text with the actual output in place of the expected output. `file` is used in
@@ -40,8 +40,8 @@ class Scenario:
         block: list[tuple[str, str]] = []
         skipping = False
         for number, line in enumerate(text.splitlines(), 1):
-            if line == RULE:
-                out.append(RULE)
+            if line == SEPARATOR:
+                out.append(SEPARATOR)
                 out += self._block(block)
                 block, skipping = [], True
             elif not line:
@@ -53,18 +53,18 @@ class Scenario:
                     block.append((f"{file}:{number}", line))
         if block:
             where, command = block[-1]
-            raise ScenarioError(f"{where}: expected a {RULE} line after: {command}")
+            raise ScenarioError(f"{where}: expected a {SEPARATOR} line after: {command}")
         return "\n".join(out) + "\n"
 
     def _block(self, commands: list[tuple[str, str]]) -> list[str]:
         shown: list[str] = []
         for where, command in commands:
             try:
-                carry_out(self._scene, command.split())
-            except Mistake as mistake:
+                execute(self._scene, command.split())
+            except CommandError as mistake:
                 usage = f"; usage: {mistake.usage}" if mistake.usage else ""
                 raise ScenarioError(f"{where}: {mistake}, in: {command}{usage}") from None
-            except Unmet as unmet:
+            except ExpectationFailed as unmet:
                 raise ScenarioError(f"{where}: {command}: {unmet}") from None
             except Violation as violation:
                 self._scene.say("VIOLATION", f"{violation.invariant}: {violation.detail}")
@@ -73,27 +73,27 @@ class Scenario:
         return shown or ["ok"]
 
 
-def carry_out(scene: Scene, command: list[str]) -> None:
+def execute(scene: ScenarioContext, command: list[str]) -> None:
     """Executes one command and then lets the disks sync."""
     name, *variant = resolve(command[0]).split()
     rest = [*command[1:2], *variant, *command[2:]]  # The variant follows the node: `drift n1 5` means `clock n1 drift 5`.
     found = VERBS.get(name)
     if found is None:
-        raise Mistake(f"unknown command; the commands are {' '.join(sorted(VERBS))}")
-    words = Words(scene.nodes, rest)
+        raise CommandError(f"unknown command; the commands are {' '.join(sorted(VERBS))}")
+    words = Arguments(scene.nodes, rest)
     try:
         found.act(scene, words)
         words.end()
-    except Mistake as mistake:
+    except CommandError as mistake:
         mistake.usage = mistake.usage or found.usage
         raise
     scene.let_happen()
 
 
 @verb("quietly COMMAND")
-def quietly(scene: Scene, words: Words) -> None:
+def quietly(scene: ScenarioContext, words: Arguments) -> None:
     """Runs COMMAND and prints only notes, responses and replicas that stop."""
     lines = scene.stage.trace.lines
     before = len(lines)
-    carry_out(scene, [words.word("the command"), *words.rest()])
-    lines[before:] = [line for line in lines[before:] if line.split()[1] in TOLD]
+    execute(scene, [words.word("the command"), *words.rest()])
+    lines[before:] = [line for line in lines[before:] if line.split()[1] in QUIET_KINDS]

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 
 from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.faults.shapes import Pair
-from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
+from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
 from quorate.testkit.engine_simulator.world.node import Node
 
 
-class Unmet(ValueError):
+class ExpectationFailed(ValueError):
     """An expectation failed. This is an exception rather than output, so that regenerating a scenario file cannot accept the failure."""
 
 
-Act = Callable[[Scene, "Words"], None]
+VerbFunction = Callable[[ScenarioContext, "Arguments"], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,17 +26,17 @@ class Verb:
     name: str
     usage: str
     meaning: str
-    act: Act
+    act: VerbFunction
 
 
 VERBS: dict[str, Verb] = {}
 """All verbs, by name. The verb modules register them on import."""
 
 
-def verb(usage: str) -> Callable[[Act], Act]:
+def verb(usage: str) -> Callable[[VerbFunction], VerbFunction]:
     """Registers a function as a verb. The first word of `usage` is the verb's name, and the function's docstring is its description."""
 
-    def register(act: Act) -> Act:
+    def register(act: VerbFunction) -> VerbFunction:
         name = usage.split()[0]
         assert act.__doc__ and name not in VERBS, name
         VERBS[name] = Verb(name, usage, " ".join(act.__doc__.split()), act)
@@ -45,7 +45,7 @@ def verb(usage: str) -> Callable[[Act], Act]:
     return register
 
 
-class Words:
+class Arguments:
     """The arguments of one command, which are consumed from left to right."""
 
     def __init__(self, nodes: dict[NodeId, Node], words: list[str]) -> None:
@@ -59,7 +59,7 @@ class Words:
     def word(self, what: str) -> str:
         """Consumes and returns the next argument. `what` names it in the error if it is missing."""
         if not self._left:
-            raise Mistake(f"{what} is missing")
+            raise CommandError(f"{what} is missing")
         return self._left.pop(0)
 
     def rest(self) -> list[str]:
@@ -75,13 +75,13 @@ class Words:
     def one_of(self, what: str, known: tuple[str, ...]) -> str:
         word = self.word(what)
         if word not in known:
-            raise Mistake(f"{what} must be {' or '.join(known)}, got {word!r}")
+            raise CommandError(f"{what} must be {' or '.join(known)}, got {word!r}")
         return word
 
     def known(self, name: NodeId) -> NodeId:
         """Returns `name` after checking that it is the name of a node."""
         if name not in self._nodes:
-            raise Mistake(f"unknown node {name!r}; the nodes are {' '.join(self._nodes)}")
+            raise CommandError(f"unknown node {name!r}; the nodes are {' '.join(self._nodes)}")
         return name
 
     def node(self) -> Node:
@@ -91,7 +91,7 @@ class Words:
         """Consumes the next argument as a node, which must be running."""
         node = self.node()
         if node.core is None:
-            raise Mistake(f"{node.name} is down")
+            raise CommandError(f"{node.name} is down")
         return node
 
     def names(self) -> list[NodeId]:
@@ -110,7 +110,7 @@ class Words:
                 if name:
                     self.known(name)
             if not source and not destination:
-                raise Mistake(f"a link must have the form n1>n2, n1>, >n1 or n1, got {word!r}")
+                raise CommandError(f"a link must have the form n1>n2, n1>, >n1 or n1, got {word!r}")
             every = [(one, other) for one in self._nodes for other in self._nodes if one != other]
             if arrow:
                 found += [pair for pair in every if pair[0] == (source or pair[0]) and pair[1] == (destination or pair[1])]
@@ -121,14 +121,14 @@ class Words:
     def end(self) -> None:
         """Checks that all arguments have been consumed."""
         if self._left:
-            raise Mistake(f"unexpected argument {' '.join(self._left)!r}")
+            raise CommandError(f"unexpected argument {' '.join(self._left)!r}")
 
 
 def number(word: str, what: str, least: int = 0) -> int:
     try:
         value = int(word)
     except ValueError:
-        raise Mistake(f"{what} must be an integer, got {word!r}") from None
+        raise CommandError(f"{what} must be an integer, got {word!r}") from None
     if value < least:
-        raise Mistake(f"{what} must be at least {least}, got {value}")
+        raise CommandError(f"{what} must be at least {least}, got {value}")
     return value

@@ -7,18 +7,18 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from quorate.protocols.core import AddLearner, Configuration, ForcePrimary, Member, MembershipChange, NodeId, PromoteLearner, RemoveMember
-from quorate.testkit.engine_simulator.scenario.language import Words, verb
-from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
+from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
+from quorate.testkit.engine_simulator.scenario.language import Arguments, verb
 from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.world import member
 
 
-def ask(scene: Scene, name: NodeId, operation: Operation) -> None:
+def submit(scene: ScenarioContext, name: NodeId, operation: Operation) -> None:
     if not scene.stage.request(name, operation):
         scene.say(name, "is down")
 
 
-def answer_to(scene: Scene, label: str) -> Callable[[Operation, Outcome, NodeId | None], None]:
+def response_printer(scene: ScenarioContext, label: str) -> Callable[[Operation, Outcome, NodeId | None], None]:
     def settle(operation: Operation, outcome: Outcome, leader: NodeId | None) -> None:
         where = f" at {operation.index}" if operation.index else ""
         scene.say(operation.node, f"answers {label}: {outcome.value}{where}" + (f", ask {leader}" if leader else ""))
@@ -27,33 +27,33 @@ def answer_to(scene: Scene, label: str) -> Callable[[Operation, Outcome, NodeId 
 
 
 @verb("propose NODE VALUE")
-def propose(scene: Scene, words: Words) -> None:
+def propose(scene: ScenarioContext, words: Arguments) -> None:
     """Asks NODE to replicate VALUE."""
     node, value = words.node(), words.word("VALUE")
-    ask(scene, node.name, Operation("write", answer_to(scene, f'"{value}"'), data=value.encode()))
+    submit(scene, node.name, Operation("write", response_printer(scene, f'"{value}"'), data=value.encode()))
 
 
 @verb("read NODE")
-def read(scene: Scene, words: Words) -> None:
+def read(scene: ScenarioContext, words: Arguments) -> None:
     """Requests a read barrier from NODE."""
-    ask(scene, words.node().name, Operation("read", answer_to(scene, "a read")))
+    submit(scene, words.node().name, Operation("read", response_printer(scene, "a read")))
 
 
 @verb("lease NODE")
-def lease(scene: Scene, words: Words) -> None:
+def lease(scene: ScenarioContext, words: Arguments) -> None:
     """Requests a read barrier from NODE, which may use its lease."""
-    ask(scene, words.node().name, Operation("lease", answer_to(scene, "a lease read")))
+    submit(scene, words.node().name, Operation("lease", response_printer(scene, "a lease read")))
 
 
 @verb("transfer NODE TARGET")
-def transfer(scene: Scene, words: Words) -> None:
+def transfer(scene: ScenarioContext, words: Arguments) -> None:
     """Asks NODE to transfer leadership to TARGET."""
     node, target = words.node(), words.word("TARGET")
-    ask(scene, node.name, Operation("transfer", answer_to(scene, f"the transfer to {target}"), to=target))
+    submit(scene, node.name, Operation("transfer", response_printer(scene, f"the transfer to {target}"), to=target))
 
 
 @verb("change NODE add|promote|promote_by_hand|remove TARGET [promote]")
-def change(scene: Scene, words: Words) -> None:
+def change(scene: ScenarioContext, words: Arguments) -> None:
     """Asks NODE to add TARGET as a learner (and optionally promote it once it has caught up), to promote a learner, to become primary even
     at the risk of losing data, or to remove a member.
     """
@@ -63,7 +63,7 @@ def change(scene: Scene, words: Words) -> None:
     if what == "add":
         target = words.word("TARGET")
         if target[0] != "n" or not target[1:].isdecimal():
-            raise Mistake(f"a node name must be n followed by a number, got {target!r}")
+            raise CommandError(f"a node name must be n followed by a number, got {target!r}")
         promote = words.more and words.one_of("the last argument", ("promote",)) == "promote"
         known = scene.nodes.get(target)
         if known is None:
@@ -80,4 +80,4 @@ def change(scene: Scene, words: Words) -> None:
             "remove": RemoveMember,
         }
         wanted = kinds[what](target)
-    ask(scene, node.name, Operation("change", answer_to(scene, f"{what} {target}"), change=wanted))
+    submit(scene, node.name, Operation("change", response_printer(scene, f"{what} {target}"), change=wanted))

@@ -26,7 +26,7 @@ CUT_STREAM = Rule(cut=True, stream=True)
 Deliver = Callable[[NodeId, NodeId, Message], None]
 """A callback that receives (source, destination, message)."""
 
-Broke = Callable[[NodeId, NodeId], None]
+OnBroken = Callable[[NodeId, NodeId], None]
 """A callback that receives the (source, destination) of a connection that was closed because of a corrupted frame."""
 
 
@@ -65,7 +65,7 @@ class Network:
         deliver: Deliver,
         rule: Rule,
         queue_max: int = LINK_QUEUE_MAX,
-        broke: Broke = lambda source, destination: None,
+        broke: OnBroken = lambda source, destination: None,
     ) -> None:
         self._seed = seed
         self._schedule = schedule

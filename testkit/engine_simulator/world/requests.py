@@ -13,7 +13,7 @@ from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 
 # The interval between checks for due commands. It is about 100 ms, as in the runtime's replicas.
-LOOK_TICKS = 10
+DUE_CHECK_TICKS = 10
 
 
 class Requests:
@@ -80,7 +80,7 @@ class Requests:
         node = self._node
         if ticks < self._look_at:
             return
-        self._look_at = ticks + LOOK_TICKS
+        self._look_at = ticks + DUE_CHECK_TICKS
         if node.machine.term == node.leads:
             for command in node.machine.state.due(ticks * node.clock.tick_ns // MILLISECOND, node.leads):
                 core.propose(command, self._next_token())

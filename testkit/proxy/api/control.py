@@ -28,7 +28,7 @@ from quorate.testkit.proxy.network import ProxyNetwork
 from quorate.testkit.proxy.probe import probe_all
 from quorate.testkit.proxy.selectors import Selection, find_leader
 from quorate.testkit.proxy.tap import FrameRecord
-from quorate.testkit.proxy.transactions import Transactions, UnknownTransaction
+from quorate.testkit.proxy.transactions import FaultTransactions, UnknownTransaction
 
 KEEP_ALIVE_S = 15.0
 """The interval between keep-alive comments, which stop clients and intermediate proxies from closing the event stream."""
@@ -43,7 +43,7 @@ class Control:
     def __init__(self, network: ProxyNetwork) -> None:
         self.network = network
         clients = {name: node.client for name, node in network.nodes.items()}
-        self.transactions = Transactions(network, lambda: find_leader(clients))
+        self.transactions = FaultTransactions(network, lambda: find_leader(clients))
         self.toxiproxy = Toxiproxy(network, Toxics(network))
         self.calibration: Calibration | None = None
         self._calibrating = asyncio.Lock()

@@ -23,7 +23,7 @@ FAULTS_MAX = 256
 NS_PER_US = 1_000
 HANDSHAKES = ("hello", "welcome")
 
-Share = Annotated[float, Field(ge=0, le=1)]
+Probability = Annotated[float, Field(ge=0, le=1)]
 Ms = Annotated[float, Field(ge=0, le=DELAY_MS_MAX)]
 Names = Annotated[list[str], Field(min_length=1, max_length=64)]
 Identifier = Annotated[str, AfterValidator(checked_name)]
@@ -114,17 +114,17 @@ class FaultPayload(Payload):
     delay_ms: Ms = 0
     jitter_ms: Ms = 0
     jitter: Literal["uniform", "normal", "exponential", "pareto"] = "uniform"
-    drop: Share = 0
-    duplicate: Share = 0
-    reorder: Share = 0
+    drop: Probability = 0
+    duplicate: Probability = 0
+    reorder: Probability = 0
     reorder_ms: Ms = 0
-    corrupt: Share = 0
+    corrupt: Probability = 0
     corrupt_part: Literal["payload", "header", "forged"] = "payload"
     bytes_per_s: int = Field(default=0, ge=0, le=1 << 40)
     cut: bool = False
     only: list[str] = []
     first: int = Field(default=0, ge=0, le=1 << 30)
-    tear: Share = 0
+    tear: Probability = 0
     slice: SlicePayload | None = None
     close_after_bytes: int | None = Field(default=None, ge=0)
     slow_close_ms: Ms = 0

@@ -8,7 +8,7 @@ from quorate.cluster.http.samples import Sample
 from quorate.testkit.proxy.fault import Fault
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.network import CLIENT, ProxyNetwork
-from quorate.testkit.proxy.transactions import Transaction
+from quorate.testkit.proxy.transactions import FaultTransaction
 
 US_PER_NS = 1_000
 NOT_RULES = frozenset({"plain", "other"})
@@ -57,7 +57,7 @@ def link_view(link: Link) -> dict[str, object]:
     }
 
 
-def transaction_view(transaction: Transaction, network: ProxyNetwork) -> dict[str, object]:
+def transaction_view(transaction: FaultTransaction, network: ProxyNetwork) -> dict[str, object]:
     return {
         "id": transaction.id,
         "seed": transaction.seed,

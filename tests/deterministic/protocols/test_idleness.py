@@ -6,7 +6,7 @@ from typing import Any
 
 from quorate.protocols.core import Effects
 from quorate.protocols.raft.engine import Raft
-from quorate.testkit.engine_simulator.case import Case, Subject
+from quorate.testkit.engine_simulator.case import Case, SystemUnderTest
 from quorate.testkit.engine_simulator.engines import load
 
 STEPS = 3_000
@@ -66,7 +66,7 @@ class Overlong(Watched):
 
 
 def violations(kind: type[Watched], seeds: range) -> list[str]:
-    subject = Subject(replace(load("raft"), factory=kind))
+    subject = SystemUnderTest(replace(load("raft"), factory=kind))
     results = [subject.run(Case(seed, STEPS)) for seed in seeds]
     return [str(result.violation) for result in results if result.violation is not None]
 

@@ -8,7 +8,7 @@ import pytest
 
 from quorate.protocols.engines import ENGINES
 from quorate.testkit.engine_simulator.campaign import EVENTS
-from quorate.testkit.engine_simulator.case import Case, Subject
+from quorate.testkit.engine_simulator.case import Case, SystemUnderTest
 from quorate.testkit.engine_simulator.engines import load
 from tests.support.paths import ROOT
 
@@ -30,7 +30,7 @@ SEEDS = [(path.stem, case, bug) for path in sorted(FOLDER.glob("*.txt")) for cas
 
 @pytest.mark.parametrize(("engine", "case", "bug"), SEEDS, ids=[f"{engine}-{case.seed}" for engine, case, _ in SEEDS])
 def test_a_seed_that_found_a_bug_holds(engine: str, case: Case, bug: str) -> None:
-    result = Subject(load(engine)).run(case)
+    result = SystemUnderTest(load(engine)).run(case)
 
     assert result.violation is None, f"{bug}: {result.violation}"
 

@@ -4,7 +4,7 @@ import pytest
 
 from quorate.protocols.fastpaxos import FastPaxosOptions
 from quorate.testkit.engine_simulator.engines import load
-from quorate.testkit.engine_simulator.measuring.rig import Physics, Rig
+from quorate.testkit.engine_simulator.measuring.harness import Harness, Latencies
 from quorate.testkit.engine_simulator.world.network import frame_bytes
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
@@ -16,7 +16,7 @@ OPTIONS = FastPaxosOptions(
 
 def burst_ms(count: int, *, nodes: int, at_leader: bool = True) -> float:
     """How long so many writes take, all asked at one moment at so many nodes."""
-    rig = Rig(load("fastpaxos"), OPTIONS, frame_bytes, 1, physics=Physics())
+    rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, physics=Latencies())
     leader = rig.boot()
     rig.rest(SECOND)
     asked = sorted(rig.nodes.values(), key=lambda node: (node is leader) != at_leader)[:nodes]
@@ -46,7 +46,7 @@ def test_a_fast_round_ends_for_values_that_lost_in_it() -> None:
 
 def test_who_collides_all_the_time_is_sent_to_the_leader_for_a_while() -> None:
     """Two writes at once at two nodes, again and again: after some collisions the other node names the leader instead."""
-    rig = Rig(load("fastpaxos"), OPTIONS, frame_bytes, 1, physics=Physics())
+    rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, physics=Latencies())
     leader = rig.boot()
     other = next(node for node in rig.nodes.values() if node is not leader)
     rig.rest(SECOND)

@@ -4,9 +4,9 @@ import pytest
 
 from quorate.protocols.logship.messages import Ship
 from quorate.testkit.engine_simulator import Campaign
-from quorate.testkit.engine_simulator.case import Case, Subject
+from quorate.testkit.engine_simulator.case import Case, SystemUnderTest
 from quorate.testkit.engine_simulator.engines.logship_view import LOGSHIP, MESSAGES
-from quorate.testkit.engine_simulator.faults.nemesis import BY_HAND, BY_HAND_FROM
+from quorate.testkit.engine_simulator.faults.nemesis import MANUAL_PROMOTION, MANUAL_PROMOTION_FIRST_NUMBER
 from quorate.testkit.engine_simulator.faults.shapes import isolate
 from quorate.testkit.engine_simulator.swarm import Settings
 from quorate.testkit.engine_simulator.world.schedule import SECOND
@@ -35,14 +35,14 @@ def test_the_sample_reaches_every_branch_of_the_engine() -> None:
 
 def test_a_seed_decides_what_the_operator_does_and_a_shrinker_may_leave_it_out() -> None:
     first, again = (Campaign(LOGSHIP, 3).run(3_000) for _ in range(2))
-    by_hand = [strike.number for strike in first.strikes if strike.fault == BY_HAND]
-    kept = frozenset(strike.number for strike in first.strikes if strike.fault != BY_HAND)
-    without = Subject(LOGSHIP).run(Case(3, steps=3_000, only=kept))
+    by_hand = [strike.number for strike in first.strikes if strike.fault == MANUAL_PROMOTION]
+    kept = frozenset(strike.number for strike in first.strikes if strike.fault != MANUAL_PROMOTION)
+    without = SystemUnderTest(LOGSHIP).run(Case(3, steps=3_000, only=kept))
 
     assert (first.fingerprint, first.strikes) == (again.fingerprint, again.strikes)
     assert by_hand
-    assert all(number >= BY_HAND_FROM for number in by_hand)
-    assert BY_HAND not in [strike.fault for strike in without.strikes]
+    assert all(number >= MANUAL_PROMOTION_FIRST_NUMBER for number in by_hand)
+    assert MANUAL_PROMOTION not in [strike.fault for strike in without.strikes]
 
 
 def test_the_operator_promotes_who_holds_something_and_not_who_knows_the_newest_generation() -> None:

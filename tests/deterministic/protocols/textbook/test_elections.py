@@ -16,15 +16,15 @@ from quorate.testkit.engine_simulator.faults.shapes import halves, minority
 from quorate.testkit.engine_simulator.measuring.advisory import AdvisoryWorld, MakeNode, name_of
 from quorate.testkit.engine_simulator.measuring.agreement import (
     ALGORITHMS,
-    EngineElectorate,
-    advisory_electorate,
-    agreed,
-    engine_electorate,
-    rivalry,
-    settled,
-    succession,
+    EngineElectionCluster,
+    advisory_cluster,
+    agreed_leader,
+    engine_cluster,
+    measure_failover,
+    measure_split_brain,
+    settled_leader,
 )
-from quorate.testkit.engine_simulator.measuring.rig import Physics, Request
+from quorate.testkit.engine_simulator.measuring.harness import Latencies, Request
 from quorate.testkit.engine_simulator.world.network import frame_bytes
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
@@ -141,11 +141,11 @@ def test_a_higher_node_that_comes_back_takes_over_if_it_may(make: MakeNode, take
     world.rest(SECOND)
     world.crash(5)
     world.rest(SECOND)
-    assert "n4" == agreed(world)
+    assert "n4" == agreed_leader(world)
     world.restart(5)
     world.rest(SECOND)
 
-    assert leader == agreed(world)
+    assert leader == agreed_leader(world)
 
 
 # --- two leaders, as soon as it is not ---
@@ -153,22 +153,22 @@ def test_a_higher_node_that_comes_back_takes_over_if_it_may(make: MakeNode, take
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_without_a_log_both_sides_of_a_partition_have_a_leader(algorithm: str) -> None:
-    found = rivalry(advisory_electorate(algorithm, 1, nodes=5), 1)
+    found = measure_split_brain(advisory_cluster(algorithm, 1, nodes=5), 1)
 
     assert found.in_one_epoch
     assert found.together_ns > 3 * SECOND
 
 
-def raft_cut_off() -> tuple[EngineElectorate, Node]:
+def raft_cut_off() -> tuple[EngineElectionCluster, Node]:
     """Five nodes, and their leader, which has just been cut off with one other."""
-    world = EngineElectorate(load("raft"), RAFT_OPTIONS, frame_bytes, 1, nodes=5, physics=Physics())
+    world = EngineElectionCluster(load("raft"), RAFT_OPTIONS, frame_bytes, 1, nodes=5, physics=Latencies())
     world.boot()
-    leader = settled(world, 1)
+    leader = settled_leader(world, 1)
     world.cut(minority([leader, *(name for name in world.nodes if name != leader)]))
     return world, world.nodes[leader]
 
 
-def holders(world: EngineElectorate, write: Request) -> list[str]:
+def holders(world: EngineElectionCluster, write: Request) -> list[str]:
     """The nodes that have it in their logs."""
     token = write.operation.token
     return [name for name, node in world.nodes.items() if token in {entry.origin for entry in node.disk.durable.entries.values()}]
@@ -203,8 +203,8 @@ def test_with_a_log_two_that_take_themselves_for_the_leader_have_different_epoch
 
 
 def test_the_same_is_measured_of_an_engine_and_of_an_algorithm_without_a_log() -> None:
-    raft = succession(engine_electorate(load("raft"), RAFT_OPTIONS, frame_bytes, 1, nodes=3), 1)
-    bully = succession(advisory_electorate("bully", 1, nodes=3), 1)
+    raft = measure_failover(engine_cluster(load("raft"), RAFT_OPTIONS, frame_bytes, 1, nodes=3), 1)
+    bully = measure_failover(advisory_cluster("bully", 1, nodes=3), 1)
 
     # The engine waits for the lease of the dead leader, bully for its answer. Of bully's two nodes one asks two and the other one; the
     # lower one gets an answer; the winner tells both, the dead one too.

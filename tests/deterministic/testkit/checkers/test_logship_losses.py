@@ -14,7 +14,7 @@ from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.engines.logship_view import LOGSHIP, options
-from quorate.testkit.engine_simulator.faults.nemesis import BY_HAND, BY_HAND_FROM
+from quorate.testkit.engine_simulator.faults.nemesis import MANUAL_PROMOTION, MANUAL_PROMOTION_FIRST_NUMBER
 from quorate.testkit.engine_simulator.invariants.consensus import LEADER_COMPLETE, ONE_LEADER, QUORUM_DURABLE, InvariantChecker
 from quorate.testkit.engine_simulator.invariants.logship import LogshipChecker
 from quorate.testkit.engine_simulator.workload import Observer
@@ -26,7 +26,7 @@ STEPS = 4_000
 BUDGET = Budget(seconds=20, states_max=500_000)
 MODES = {"async": False, "semisync": True}
 APPLICATIONS: dict[str, Callable[[], Application]] = {"register": lambda: Registers(cas=0), "cas": Registers, "list-append": Lists}
-NOBODY_PROMOTES = frozenset(range(BY_HAND_FROM, BY_HAND_FROM + STEPS))
+NOBODY_PROMOTES = frozenset(range(MANUAL_PROMOTION_FIRST_NUMBER, MANUAL_PROMOTION_FIRST_NUMBER + STEPS))
 
 
 def in_mode(mode: str) -> Engine:
@@ -51,7 +51,7 @@ def judged(model: str, mode: str, seed: int, omitted: frozenset[int] = frozenset
 def test_acknowledged_writes_are_lost_and_the_history_checkers_say_so(model: str, mode: str) -> None:
     verdict, checker, faults = judged(model, mode, 0)
 
-    assert BY_HAND in faults
+    assert MANUAL_PROMOTION in faults
     assert checker.lost
     assert Answer.INVALID is verdict.answer, verdict
 
@@ -63,7 +63,7 @@ def test_the_same_world_without_a_promotion_by_hand_loses_nothing(model: str, mo
     verdict, checker, faults = judged(model, mode, 0, NOBODY_PROMOTES)
 
     assert faults
-    assert BY_HAND not in faults
+    assert MANUAL_PROMOTION not in faults
     assert not checker.lost
     assert Answer.VALID is verdict.answer, verdict
 

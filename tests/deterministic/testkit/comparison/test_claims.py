@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from quorate.testkit.comparison.claims import (
-    ASKS_ONCE,
     ELECTS_FASTER,
-    GOES_ON,
     MAJORITY,
+    ONE_ELECTION_ROUND,
     PROMISE_ONCE,
     SERVES_FIRST,
+    STAYS_AVAILABLE,
     below,
     comparisons,
     count_verdicts,
@@ -80,7 +80,7 @@ def test_who_asks_for_votes_again_is_decided_by_the_seeds_that_did(raft: list[fl
     made.put("election.closed.3.attempts", "raft", of(raft))
     made.put("election.closed.3.attempts", "zab", of(zab))
 
-    assert verdict is verdict_of(made, ASKS_ONCE, "3 nodes, connections close")
+    assert verdict is verdict_of(made, ONE_ELECTION_ROUND, "3 nodes, connections close")
 
 
 def test_what_looks_the_same_is_the_same() -> None:
@@ -95,7 +95,7 @@ def test_what_looks_the_same_is_the_same() -> None:
 def test_one_shape_in_which_nobody_can_write_refutes_that_partitions_do_no_harm() -> None:
     made = results(("raft", "zab"))
     made.put("cut.ring.leader", "zab", "3 another, 2 nobody")
-    found = {claim.case: claim for claim in evaluate(made)[0] if claim.note == GOES_ON}
+    found = {claim.case: claim for claim in evaluate(made)[0] if claim.note == STAYS_AVAILABLE}
 
     assert (YES, "goes on in all of 8 shapes") == (found["raft"].verdict, found["raft"].evidence)
     assert (NO, "in the end nobody could write with: ring") == (found["zab"].verdict, found["zab"].evidence)

@@ -5,7 +5,7 @@ from math import comb
 import pytest
 
 from quorate.quantiles import quantile
-from quorate.testkit.comparison.measurements import Measurement, exact, in_words, of, ratios
+from quorate.testkit.comparison.measurements import Measurement, exact, format_measurement, of, ratios
 
 
 @pytest.mark.parametrize(
@@ -46,4 +46,4 @@ def test_ratios_are_made_round_by_round() -> None:
     [(exact(6), "6 messages"), (of([7] * 9), "7 messages"), (of([1_000, 2_000, 3_000]), "2,000 messages (1,000..3,000)")],
 )
 def test_a_figure_is_spoken_with_how_sure_it_is(figure: Measurement, words: str) -> None:
-    assert words == in_words(figure, "messages", 0)
+    assert words == format_measurement(figure, "messages", 0)

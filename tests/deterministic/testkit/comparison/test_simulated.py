@@ -7,7 +7,7 @@ from quorate.cluster.wire.codec import decode, encode
 from quorate.protocols.engines import ENGINES
 from quorate.protocols.raft.messages import Commit
 from quorate.protocols.textbook.paxos import Ballot, Prepare
-from quorate.testkit.comparison.engines import UnknownEngine, check, defaults, paxos_bytes, subject, wire_bytes
+from quorate.testkit.comparison.engines import UnknownEngine, check, defaults, paxos_bytes, simulated_engine, wire_bytes
 from quorate.testkit.comparison.results import LAGS, LIVE, SECTIONS, Results
 from quorate.testkit.comparison.simulated import MANUAL_FAILOVER, Effort, Step, run, simulate, steps
 
@@ -29,7 +29,7 @@ def test_engines_are_compared_with_a_nodes_default_settings(monkeypatch: pytest.
 
     for name in ENGINES:
         assert 1000 == defaults(name).timing.election_timeout_ms
-        assert 100 == getattr(subject(name).options, "election_ticks", 100)
+        assert 100 == getattr(simulated_engine(name).options, "election_ticks", 100)
 
 
 def test_a_message_is_as_long_as_the_frame_that_carries_it() -> None:

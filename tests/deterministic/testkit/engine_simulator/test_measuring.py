@@ -6,12 +6,12 @@ from quorate.protocols.logship import LogshipOptions
 from quorate.testkit.engine_simulator.engines import load
 from quorate.testkit.engine_simulator.faults.shapes import isolate
 from quorate.testkit.engine_simulator.measuring.basic import basic
-from quorate.testkit.engine_simulator.measuring.catching import catch_up
-from quorate.testkit.engine_simulator.measuring.commits import batched, beside_write, contended, idle, lone
+from quorate.testkit.engine_simulator.measuring.catchup import catch_up
+from quorate.testkit.engine_simulator.measuring.commits import batched, contended, idle, read_after_write, single_request
 from quorate.testkit.engine_simulator.measuring.elections import crash, crash_with_lag
-from quorate.testkit.engine_simulator.measuring.loops import everywhere
-from quorate.testkit.engine_simulator.measuring.partitions import LASTS_NS, SHAPES, behaviour, in_the_middle, star
-from quorate.testkit.engine_simulator.measuring.rig import COUNTABLE, Physics, Rig, Stuck
+from quorate.testkit.engine_simulator.measuring.harness import COUNTABLE, Harness, Latencies, MeasurementError
+from quorate.testkit.engine_simulator.measuring.loops import write_at_all_nodes
+from quorate.testkit.engine_simulator.measuring.partitions import DURATION_NS, SHAPES, in_the_middle, measure_partition, star
 from quorate.testkit.engine_simulator.measuring.textbook import TEXTBOOK_RAFT
 from quorate.testkit.engine_simulator.world.network import frame_bytes
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
@@ -34,7 +34,7 @@ from tests.support.protocols.measured_options import OPTIONS, RAFT, RAFT_OPTIONS
     ],
 )
 def test_a_lone_write_in_three_nodes_costs_these_messages(engine: str, kinds: dict[str, int]) -> None:
-    cost = lone(load(engine), OPTIONS[engine], frame_bytes, 1)
+    cost = single_request(load(engine), OPTIONS[engine], frame_bytes, 1)
 
     assert kinds == cost.kinds
     assert sum(kinds.values()) == cost.messages
@@ -45,11 +45,11 @@ def test_a_lone_write_in_three_nodes_costs_these_messages(engine: str, kinds: di
 
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_lone_write_costs_three_messages_for_each_follower_of_raft(nodes: int) -> None:
-    assert 3 * (nodes - 1) == lone(RAFT, RAFT_OPTIONS, frame_bytes, 1, nodes=nodes).messages
+    assert 3 * (nodes - 1) == single_request(RAFT, RAFT_OPTIONS, frame_bytes, 1, nodes=nodes).messages
 
 
 def test_who_asks_another_node_than_the_leader_pays_the_way_to_it() -> None:
-    cost = lone(RAFT, RAFT_OPTIONS, frame_bytes, 1, at_leader=False)
+    cost = single_request(RAFT, RAFT_OPTIONS, frame_bytes, 1, at_leader=False)
 
     assert (4, True) == (cost.delays, cost.redirected)
 
@@ -63,7 +63,7 @@ def test_two_writes_at_two_nodes_at_once_cost_two_writes_where_one_leader_orders
 
 def test_writers_at_all_nodes_get_as_much_as_the_way_to_the_leader_allows() -> None:
     """A write takes 4 ms at the leader, and 6 with the way to it, which two thirds of the writers have to go."""
-    rate, slowest_ms = everywhere(RAFT, RAFT_OPTIONS, frame_bytes, 1)
+    rate, slowest_ms = write_at_all_nodes(RAFT, RAFT_OPTIONS, frame_bytes, 1)
 
     assert 2_900 < rate < 3_200
     assert 6 == round(slowest_ms)
@@ -71,7 +71,7 @@ def test_writers_at_all_nodes_get_as_much_as_the_way_to_the_leader_allows() -> N
 
 def test_reads_write_nothing_and_a_lease_sends_nothing() -> None:
     read, elsewhere, lease = (
-        lone(RAFT, RAFT_OPTIONS, frame_bytes, 1, kind=kind, at_leader=leader)
+        single_request(RAFT, RAFT_OPTIONS, frame_bytes, 1, kind=kind, at_leader=leader)
         for kind, leader in (("read", True), ("read", False), ("lease", True))
     )
 
@@ -95,7 +95,7 @@ def test_an_idle_leader_and_its_followers_beat_ten_times_a_second_each_way() -> 
 
 def test_textbook_raft_says_nothing_but_append_entries() -> None:
     """The commit index rides on the next append, be it a heartbeat."""
-    write, read = (lone(TEXTBOOK_RAFT, RAFT_OPTIONS, frame_bytes, 1, kind=kind) for kind in ("write", "read"))
+    write, read = (single_request(TEXTBOOK_RAFT, RAFT_OPTIONS, frame_bytes, 1, kind=kind) for kind in ("write", "read"))
     messages, _, kinds = idle(TEXTBOOK_RAFT, RAFT_OPTIONS, frame_bytes, 1)
 
     assert {"Append": 2, "Appended": 2} == write.kinds == read.kinds
@@ -103,7 +103,7 @@ def test_textbook_raft_says_nothing_but_append_entries() -> None:
 
 
 def test_a_read_right_after_a_write_waits_for_disks_only_where_heartbeats_are_appends() -> None:
-    assert (0, 1) == tuple(beside_write(engine, RAFT_OPTIONS, frame_bytes, 1) for engine in (RAFT, TEXTBOOK_RAFT))
+    assert (0, 1) == tuple(read_after_write(engine, RAFT_OPTIONS, frame_bytes, 1) for engine in (RAFT, TEXTBOOK_RAFT))
 
 
 def test_basic_paxos_pays_two_phases_and_a_proposers_fsync_for_each_value() -> None:
@@ -128,7 +128,7 @@ def test_closed_connections_are_heard_of_at_once_and_silence_after_an_election_t
 
 def test_the_news_of_a_death_comes_after_the_last_word() -> None:
     """Else a follower would believe in the dead leader again, and wait for a whole election timeout."""
-    slow = Rig(RAFT, RAFT_OPTIONS, lambda message: 10_000, 1, physics=Physics(bytes_per_s=1_000_000))
+    slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 10_000, 1, physics=Latencies(bytes_per_s=1_000_000))
     leader = slow.boot()
     for _ in range(3):
         slow.ask(leader)  # 10 ms on the line, each
@@ -141,7 +141,7 @@ def test_the_news_of_a_death_comes_after_the_last_word() -> None:
 
 @pytest.mark.parametrize(("engine", "question"), [("raft", "PreVote"), ("kraft", "PreVote"), ("multipaxos", "Ask")])
 def test_each_time_that_a_candidate_asks_two_others_is_an_attempt(engine: str, question: str) -> None:
-    world = Rig(load(engine), OPTIONS[engine], frame_bytes, 1, physics=Physics())
+    world = Harness(load(engine), OPTIONS[engine], frame_bytes, 1, physics=Latencies())
     world.boot()
 
     assert world.counts.messages[question] == 2 * len(world.tenures.attempts) > 0
@@ -175,7 +175,7 @@ def test_catching_up_by_a_snapshot_sends_what_is_left_instead_of_what_happened()
 
 def test_a_way_of_catching_up_that_was_not_taken_is_not_measured() -> None:
     """What lies within the margin that engines keep below a snapshot is sent from the log."""
-    with pytest.raises(Stuck, match="caught up by the log, where a snapshot was to be measured"):
+    with pytest.raises(MeasurementError, match="caught up by the log, where a snapshot was to be measured"):
         catch_up(RAFT, RAFT_OPTIONS, frame_bytes, 1, by_snapshot=True, lag=3_000)
 
 
@@ -203,18 +203,18 @@ def test_the_middle_of_a_bridge_is_the_leader_where_it_shall_be() -> None:
     ],
 )
 def test_who_leads_under_a_partition(shape: str, leader: str) -> None:
-    found = behaviour(RAFT, RAFT_OPTIONS, frame_bytes, 1, next(each for each in SHAPES if each.name == shape))
+    found = measure_partition(RAFT, RAFT_OPTIONS, frame_bytes, 1, next(each for each in SHAPES if each.name == shape))
 
     assert leader == found.leader
     assert (0 if leader == "the old leader" else 1) == found.changes
     # What is not available is the gap of the election.
-    assert 0 < found.gap_ms < (1 - found.available) * LASTS_NS / MILLISECOND + 300
+    assert 0 < found.gap_ms < (1 - found.available) * DURATION_NS / MILLISECOND + 300
 
 
 @pytest.mark.parametrize("engine", sorted(OPTIONS))
 def test_every_engine_finds_the_only_node_that_sees_a_quorum(engine: str) -> None:
     """Whatever its number, and though each of the others would rather lead itself."""
-    found = [behaviour(load(engine), OPTIONS[engine], frame_bytes, seed, SHAPES[-2]) for seed in (1, 2)]
+    found = [measure_partition(load(engine), OPTIONS[engine], frame_bytes, seed, SHAPES[-2]) for seed in (1, 2)]
 
     assert "star, leader at its edge" == SHAPES[-2].name
     assert [("another", 1)] * 2 == [(each.leader, each.changes) for each in found]
@@ -222,8 +222,8 @@ def test_every_engine_finds_the_only_node_that_sees_a_quorum(engine: str) -> Non
 
 def test_a_write_is_acknowledged_when_two_of_three_disks_hold_it_and_by_log_shipping_when_one_does() -> None:
     alone = SHAPES[0]
-    raft = behaviour(RAFT, RAFT_OPTIONS, frame_bytes, 1, alone)
-    shipped = behaviour(load("logship"), LogshipOptions(), frame_bytes, 1, alone)
+    raft = measure_partition(RAFT, RAFT_OPTIONS, frame_bytes, 1, alone)
+    shipped = measure_partition(load("logship"), LogshipOptions(), frame_bytes, 1, alone)
 
     assert (2, "another") == (raft.disks, raft.leader)
     assert (1, "the old leader", 1.0) == (shipped.disks, shipped.leader, shipped.available)
@@ -232,8 +232,8 @@ def test_a_write_is_acknowledged_when_two_of_three_disks_hold_it_and_by_log_ship
 # --- the rig ---
 
 
-def rig(seed: int = 1) -> Rig:
-    return Rig(RAFT, RAFT_OPTIONS, frame_bytes, seed, physics=COUNTABLE)
+def rig(seed: int = 1) -> Harness:
+    return Harness(RAFT, RAFT_OPTIONS, frame_bytes, seed, physics=COUNTABLE)
 
 
 def test_what_does_not_come_is_an_error_that_says_what_was_waited_for() -> None:
@@ -242,7 +242,7 @@ def test_what_does_not_come_is_an_error_that_says_what_was_waited_for() -> None:
     world.network.cut(isolate(list(world.nodes), leader.name))
     request = world.ask(leader)
 
-    with pytest.raises(Stuck, match=r"raft, seed 1: an answer took more than 0\.1 s"):
+    with pytest.raises(MeasurementError, match=r"raft, seed 1: an answer took more than 0\.1 s"):
         world.run(lambda: request.done, SECOND // 10, "an answer")
 
 
@@ -257,7 +257,7 @@ def test_a_cut_link_counts_what_was_sent_into_it() -> None:
 
 
 def test_frames_wait_for_those_before_them_on_their_link() -> None:
-    slow = Rig(RAFT, RAFT_OPTIONS, lambda message: 1_000, 1, physics=Physics(fsync_ns=0, bytes_per_s=1_000_000))
+    slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 1_000, 1, physics=Latencies(fsync_ns=0, bytes_per_s=1_000_000))
     leader = slow.boot()
     slow.rest(SECOND)
     first = slow.ask(leader)

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.testkit.engine_simulator import Result, Strike, Violation, swarm
+from quorate.testkit.engine_simulator import InjectedFault, Result, Violation, swarm
 from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.campaign import LIVENESS
-from quorate.testkit.engine_simulator.case import Case, Subject, read_numbers, write_numbers
+from quorate.testkit.engine_simulator.case import Case, SystemUnderTest, format_numbers, parse_numbers
 from quorate.testkit.engine_simulator.shrink import NothingToShrink, Run, shrink
 
 STRIKES = 64
@@ -31,7 +31,7 @@ class World:
         result = Result(case.seed, settings)
         last = min(case.steps, self.at) // 100
         result.strikes = [
-            Strike(number, number * 100, "kill", f"n{number}")
+            InjectedFault(number, number * 100, "kill", f"n{number}")
             for number in range(min(STRIKES, last))
             if case.only is None or number in case.only
         ]
@@ -134,14 +134,14 @@ def test_a_case_that_holds_cannot_be_shrunk() -> None:
     ("numbers", "text"), [((), "none"), ((0,), "0"), ((3, 5, 6, 7), "3,5-7"), ((1, 2), "1-2"), ((1, 3, 5), "1,3,5"), (range(100), "0-99")]
 )
 def test_numbers_are_written_as_ranges_and_read_back(numbers: tuple[int, ...], text: str) -> None:
-    assert text == write_numbers(frozenset(numbers))
-    assert frozenset(numbers) == read_numbers(text)
+    assert text == format_numbers(frozenset(numbers))
+    assert frozenset(numbers) == parse_numbers(text)
 
 
 @pytest.mark.parametrize("text", ["", "x", "3-", "-3", "3,,4", "3, 4", "3;4", "1-2-3", "9-3", "9999999999"])
 def test_what_is_no_list_of_numbers_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"3,5-9|a range goes"):
-        read_numbers(text)
+        parse_numbers(text)
 
 
 def test_a_case_is_written_as_the_options_that_replay_it() -> None:
@@ -163,7 +163,7 @@ LACKING = ("VotesTwice", "TermNotPersisted", "CommitsOldTermsByCounting", pytest
 @pytest.mark.parametrize("name", LACKING)
 def test_a_failing_world_becomes_small_and_fails_in_the_same_way(name: str) -> None:
     [row] = [row for row in rows_of("raft") if row.name == name]
-    subject = Subject(row.engine, row.node_class, row.disk_class, row.sessions)
+    subject = SystemUnderTest(row.engine, row.node_class, row.disk_class, row.sessions)
     case, before = next(
         (case, result)
         for case in (Case(seed, STEPS) for seed in range(SEEDS))

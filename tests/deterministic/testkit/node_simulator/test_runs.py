@@ -26,7 +26,7 @@ from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History
 from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 from quorate.testkit.engine_simulator.ablations.raft import AcksBeforeSync, CountsItselfBeforeSync
-from quorate.testkit.engine_simulator.ablations.row import without as engine_without
+from quorate.testkit.engine_simulator.ablations.row import with_rules as engine_without
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.fault_names import NODE_FAULTS

@@ -8,7 +8,7 @@ import pytest
 from quorate.cluster.wire.codec import encode, schema_of
 from quorate.cluster.wire.rpc import PEER_FRAME_MAX
 from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply, Vote
-from quorate.testkit.proxy.framing import MESSAGES, ClientFramer, NotFrames, PeerFramer, RawFramer, describe
+from quorate.testkit.proxy.framing import MESSAGES, ClientFramer, FramingError, PeerFramer, RawFramer, describe
 from tests.support.testkit.proxy.lines import packed
 
 HELLO = bytes(msgpack.packb((0, 0, "hello", (1, "demo", "n1", "n2", 3, "disk", -1, "127.0.0.1:1"))))
@@ -54,7 +54,7 @@ def test_a_payload_that_is_no_message_is_unknown(payload: bytes) -> None:
 
 @pytest.mark.parametrize("garbage", [b"\xc1", b"\xdd\xff\xff\xff\xff"])
 def test_garbage_is_no_frame(garbage: bytes) -> None:
-    with pytest.raises(NotFrames, match="not msgpack-RPC"):
+    with pytest.raises(FramingError, match="not msgpack-RPC"):
         PeerFramer().feed(packed(Heartbeat(1, 1, 1)) + garbage)
 
 
@@ -62,7 +62,7 @@ def test_a_frame_that_never_ends_is_refused_at_the_size_that_nodes_refuse() -> N
     framer = PeerFramer()
     framer.feed(b"\xc6" + (PEER_FRAME_MAX + 1).to_bytes(4, "big"))
     piece = bytes(1 << 20)
-    with pytest.raises(NotFrames):
+    with pytest.raises(FramingError):
         for _ in range(PEER_FRAME_MAX // len(piece) + 2):
             framer.feed(piece)
 

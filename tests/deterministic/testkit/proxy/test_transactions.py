@@ -6,7 +6,7 @@ from pydantic import ValidationError
 from quorate.errors import BadRequest, Unavailable
 from quorate.testkit.proxy.api.payloads import TransactionPayload, explain
 from quorate.testkit.proxy.network import ProxyNetwork, Upstream
-from quorate.testkit.proxy.transactions import Transactions, UnknownTransaction
+from quorate.testkit.proxy.transactions import FaultTransactions, UnknownTransaction
 from tests.support.clocks import VirtualClock
 from tests.support.testkit.proxy.lines import MS
 
@@ -23,7 +23,7 @@ class World:
             self.asked += 1
             return leader
 
-        self.transactions = Transactions(self.network, find)
+        self.transactions = FaultTransactions(self.network, find)
 
     async def put(self, id: str, *faults: dict[str, object], ttl_s: float = 10, seed: int = 0) -> dict[str, list[str]]:
         payload = TransactionPayload.model_validate({"id": id, "ttl_s": ttl_s, "seed": seed, "faults": faults})

@@ -23,16 +23,16 @@ KEYS = 1_000
 BOOT_NS_MAX = 60 * SECOND
 """The startup limit, which is dozens of election timeouts. An engine that has no leader by then has a bug."""
 
-Size = Callable[[Message], int]
+MessageSize = Callable[[Message], int]
 """A function that returns the size of a message on the wire, in bytes."""
 
 
-class Stuck(Exception):
+class MeasurementError(Exception):
     """An expected event did not happen in time. The engine either has a bug or needs an operator."""
 
 
 @dataclass(frozen=True, slots=True)
-class Physics:
+class Latencies:
     """The network and disk latencies, in nanoseconds. They are the same for all engines."""
 
     message_ns: int = MILLISECOND
@@ -45,7 +45,7 @@ class Physics:
     """
 
 
-COUNTABLE = Physics(fsync_ns=10 * MICROSECOND, bytes_per_s=0)
+COUNTABLE = Latencies(fsync_ns=10 * MICROSECOND, bytes_per_s=0)
 """Latencies in which a message takes 100 times as long as an fsync, so that both counts can be derived from the total time."""
 
 
@@ -69,12 +69,12 @@ class Counts:
         return Counts(self.messages - before.messages, self.bytes - before.bytes, self.fsyncs - before.fsyncs)
 
 
-class Line(Network):
+class FixedLatencyNetwork(Network):
     """A network whose links all have the same latency and bandwidth and preserve order. Only cut links lose messages."""
 
     counts: Counts
-    physics: Physics
-    size: Size
+    physics: Latencies
+    size: MessageSize
     free_ns: dict[tuple[NodeId, NodeId], int]
     """The time at which each link will have sent all queued frames."""
 
@@ -109,12 +109,12 @@ class CountedDisk(SimulatedDisk):
         super()._begin()
 
 
-ASKING = frozenset({"pre_vote", "asking", "looking"})
+ELECTION_NOTES = frozenset({"pre_vote", "asking", "looking"})
 """The kinds of notes with which a node reports an election attempt in Raft and KRaft, in Paxos, and in ZAB."""
 
 
 @dataclass(slots=True)
-class Tenures:
+class ElectionHistory:
     """The election attempts and the leaders so far."""
 
     attempts: set[object] = field(default_factory=set)
@@ -125,15 +125,15 @@ class Tenures:
     """The (node, term) of each leader, in the order in which they were elected."""
 
 
-class WatchedNode(Node):
+class RecordingNode(Node):
     """A node that records its role changes whenever its core produces effects."""
 
-    tenures: Tenures
+    tenures: ElectionHistory
 
     def carry_out(self, effects: Effects) -> None:
         tenures = self.tenures
         for note in effects.notes:
-            if note.kind in ASKING:
+            if note.kind in ELECTION_NOTES:
                 tenures.attempts.add(note.fields.get("round", (self.name, self.host.schedule.now)))
         if self.leads and (self.name, self.leads) not in tenures.leaders:
             tenures.leaders.append((self.name, self.leads))
@@ -162,13 +162,13 @@ class Request:
         return self.ended_ns - self.asked_ns
 
 
-class Rig(World):
+class Harness(World):
     """A world for measurements, with nodes n1, n2 and so on. Only the caller injects faults."""
 
-    network: Line
+    network: FixedLatencyNetwork
 
     def __init__(
-        self, engine: Engine, options: object, size: Size, seed: int, *, nodes: int = 3, physics: Physics, compact_every: int = 0
+        self, engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int = 3, physics: Latencies, compact_every: int = 0
     ) -> None:
         self.counts = Counts()
         self.physics = physics
@@ -177,15 +177,15 @@ class Rig(World):
         settings = Settings(nodes=nodes, hint_ppm=PPM if physics.closes else 0, compact_every=compact_every)
         measured = replace(engine, options=lambda settings: options)
         super().__init__(
-            measured, settings, seed, node_class=WatchedNode, disk_class=CountedDisk, machine=lambda: Machine(RegisterMachine())
+            measured, settings, seed, node_class=RecordingNode, disk_class=CountedDisk, machine=lambda: Machine(RegisterMachine())
         )
-        self.tenures = Tenures()
+        self.tenures = ElectionHistory()
         for node in self.nodes.values():
-            assert isinstance(node, WatchedNode) and isinstance(node.disk, CountedDisk), node
+            assert isinstance(node, RecordingNode) and isinstance(node.disk, CountedDisk), node
             node.tenures, node.disk.counts = self.tenures, self.counts
 
-    def make_network(self) -> Line:
-        line = Line(self.seed, self.schedule, self.deliver, self.settings.rule)
+    def make_network(self) -> FixedLatencyNetwork:
+        line = FixedLatencyNetwork(self.seed, self.schedule, self.deliver, self.settings.rule)
         line.counts, line.physics, line.size, line.free_ns = self.counts, self.physics, self._size, {}
         return line
 
@@ -219,7 +219,7 @@ class Rig(World):
         limit = self.now + within_ns
         while not until():
             if self.now > limit:
-                raise Stuck(f"{self.engine.name}, seed {self.seed}: {what} took more than {within_ns / SECOND:g} s; {self}")
+                raise MeasurementError(f"{self.engine.name}, seed {self.seed}: {what} took more than {within_ns / SECOND:g} s; {self}")
             self.step()
 
     def rest(self, ns: int) -> None:
@@ -314,7 +314,7 @@ class Rig(World):
             if request.done:
                 return request
             self.rest(retry_ns)
-        raise Stuck(f"{self.engine.name}, seed {self.seed}: no write was served within {within_ns / SECOND:g} s; {self}")
+        raise MeasurementError(f"{self.engine.name}, seed {self.seed}: no write was served within {within_ns / SECOND:g} s; {self}")
 
 
 def holds(node: Node, operation: Operation) -> bool:

@@ -5,7 +5,7 @@ from random import Random
 
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.measuring.elections import ALIGNED_NS_MAX, write_many
-from quorate.testkit.engine_simulator.measuring.rig import Physics, Rig, Size, Stuck
+from quorate.testkit.engine_simulator.measuring.harness import Harness, Latencies, MeasurementError, MessageSize
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 LAG = 20_000
@@ -22,11 +22,11 @@ class CatchUp:
     bytes: int
 
 
-def catch_up(engine: Engine, options: object, size: Size, seed: int, *, by_snapshot: bool, lag: int = LAG) -> CatchUp:
+def catch_up(engine: Engine, options: object, size: MessageSize, seed: int, *, by_snapshot: bool, lag: int = LAG) -> CatchUp:
     """Measures the catch-up of a follower that was down for `lag` writes. With `by_snapshot`, the other nodes have compacted
     most of them.
     """
-    rig = Rig(engine, options, size, seed, physics=Physics(), compact_every=COMPACT_EVERY if by_snapshot else 0)
+    rig = Harness(engine, options, size, seed, physics=Latencies(), compact_every=COMPACT_EVERY if by_snapshot else 0)
     leader = rig.boot()
     slow = Random(f"{seed}/slow").choice([node for node in rig.nodes.values() if node is not leader])
     rig.crash(slow)
@@ -39,7 +39,7 @@ def catch_up(engine: Engine, options: object, size: Size, seed: int, *, by_snaps
     spent = rig.counts.since(before)
     ways = ("the log", "a snapshot")
     if bool(spent.messages["snapshot"]) != by_snapshot:
-        raise Stuck(
+        raise MeasurementError(
             f"{engine.name}, seed {seed}: expected the follower to catch up from {ways[by_snapshot]}, but it used {ways[not by_snapshot]}"
         )
     return CatchUp(rig.now - begun_ns, spent.total, spent.bytes)

@@ -11,17 +11,17 @@ from quorate.testkit.engine_simulator.world.network import Network
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.world import World
 
-Figures = Mapping[str, int]
+OptionValues = Mapping[str, int]
 """An engine's options, by name."""
 
 
-class Mistake(ValueError):
+class CommandError(ValueError):
     """A command is invalid or cannot be executed. The interpreter adds the usage, the file and the line to the message."""
 
     usage = ""
 
 
-class Mailbox(Network):
+class ManualNetwork(Network):
     """A network that holds messages until a command delivers or drops them."""
 
     waiting: list[tuple[NodeId, NodeId, Message]]
@@ -32,10 +32,12 @@ class Mailbox(Network):
         return True
 
 
-class Stage(World):
+class ScenarioWorld(World):
     """A world in which nothing happens without a command."""
 
-    def __init__(self, engine: Engine, nodes: int, figures: Figures, own: Mapping[NodeId, Figures], node_class: type[Node]) -> None:
+    def __init__(
+        self, engine: Engine, nodes: int, figures: OptionValues, own: Mapping[NodeId, OptionValues], node_class: type[Node]
+    ) -> None:
         self._figures = figures
         self._own = own
         self.transfers: list[tuple[Node, Transfer, Image]] = []
@@ -47,7 +49,7 @@ class Stage(World):
         super().__init__(stage, settings, seed=1, node_class=node_class, trace=True, timed=False)
 
     def make_network(self) -> Network:
-        self.mailbox = Mailbox(self.seed, self.schedule, self.deliver, self.settings.rule)
+        self.mailbox = ManualNetwork(self.seed, self.schedule, self.deliver, self.settings.rule)
         self.mailbox.waiting = []
         return self.mailbox
 
@@ -61,27 +63,27 @@ class Stage(World):
         self.transfers.append((source, transfer, image))
 
 
-class Scene:
+class ScenarioContext:
     """The context of a running scenario: its world, once it has been created, and the helpers that verbs share."""
 
     def __init__(self, engine: Engine, node_class: type[Node]) -> None:
         self.engine = engine
         self._node_class = node_class
-        self._stage: Stage | None = None
+        self._stage: ScenarioWorld | None = None
 
     @property
-    def stage(self) -> Stage:
+    def stage(self) -> ScenarioWorld:
         if self._stage is None:
-            raise Mistake("a scenario must begin with `cluster`")
+            raise CommandError("a scenario must begin with `cluster`")
         return self._stage
 
     @property
     def nodes(self) -> dict[NodeId, Node]:
         return {} if self._stage is None else self._stage.nodes
 
-    def raise_curtain(self, nodes: int, figures: Figures, own: Mapping[NodeId, Figures]) -> None:
+    def raise_curtain(self, nodes: int, figures: OptionValues, own: Mapping[NodeId, OptionValues]) -> None:
         """Replaces the world with a new cluster of `nodes` nodes and starts them all."""
-        self._stage = stage = Stage(self.engine, nodes, figures, own, self._node_class)
+        self._stage = stage = ScenarioWorld(self.engine, nodes, figures, own, self._node_class)
         stage.trace.on = False
         for node in stage.nodes.values():
             stage.start(node)
