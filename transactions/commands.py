@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple, Self
 
-from quorate.transactions.encoding import Answer, Done, Forgotten, Item, Record, Rejected, Request, Unknown
-from quorate.transactions.records import STATES_BY_NUMBER, Registration, State, Transaction
+from quorate.transactions.encoding import Done, Forgotten, Item, Record, Rejected, Request, ResultTag, Unknown
+from quorate.transactions.records import STATES_BY_NUMBER, Registration, State, TransactionRecord
 
 
 class Command(IntEnum):
@@ -68,27 +68,27 @@ class LockedRows(NamedTuple):
 # Results
 
 
-class Identity(Record, tag=Answer.OK):
+class Identity(Record, tag=ResultTag.OK):
     """The coordinator's id and the current time on its clock."""
 
     id: str
     now_ms: int
 
 
-class Registered(Record, tag=Answer.OK):
+class Registered(Record, tag=ResultTag.OK):
     """The result that confirms that the log contains the transaction and the branches."""
 
     deadline_ms: int
     began_ms: int
 
 
-class Locked(Record, tag=Answer.OK):
+class Locked(Record, tag=ResultTag.OK):
     """The result that confirms that the branch is registered at `branch_index` and holds its row locks."""
 
     branch_index: int
 
 
-class Decision(Record, tag=Answer.OK):
+class Decision(Record, tag=ResultTag.OK):
     """The state of a transaction, and the reason for a rollback. Only a query can return the state ACTIVE."""
 
     state: State
@@ -100,11 +100,11 @@ class Decision(Record, tag=Answer.OK):
         return cls(STATES_BY_NUMBER[state], reason)
 
 
-class AlreadyDecided(Decision, tag=Answer.CLOSED):
+class AlreadyDecided(Decision, tag=ResultTag.CLOSED):
     """The result for a transaction that has ended, or that was decided before a command tried to extend it. Nothing was changed."""
 
 
-class Taken(Record, tag=Answer.TAKEN):
+class LockConflict(Record, tag=ResultTag.TAKEN):
     """The result for a row that is locked by another transaction, which has changed it or is undoing that change."""
 
     gid: str
@@ -119,28 +119,28 @@ class Taken(Record, tag=Answer.TAKEN):
         return cls(gid, STATES_BY_NUMBER[state], since_ms, key)
 
 
-class Shown(Record, tag=Answer.OK):
+class ShowResult(Record, tag=ResultTag.OK):
     """One unfinished transaction."""
 
-    transaction: Transaction
+    transaction: TransactionRecord
 
     @classmethod
     def from_row(cls, row: list[Any]) -> Self:
-        return cls(*map(Transaction.from_row, row[1:]))
+        return cls(*map(TransactionRecord.from_row, row[1:]))
 
 
-class Listed(Record, tag=Answer.OK):
+class ListResult(Record, tag=ResultTag.OK):
     """Unfinished transactions, ordered by gid."""
 
-    transactions: Sequence[Transaction]
+    transactions: Sequence[TransactionRecord]
 
     @classmethod
     def from_row(cls, row: list[Any]) -> Self:
         _, transactions = row
-        return cls([Transaction.from_row(each) for each in transactions])
+        return cls([TransactionRecord.from_row(each) for each in transactions])
 
 
-class ListedLocks(Record, tag=Answer.OK):
+class ListLocksResult(Record, tag=ResultTag.OK):
     """Branches that hold row locks, ordered by gid."""
 
     branches: Sequence[LockedRows]
@@ -181,7 +181,7 @@ class Register(Request[Registered | Ended | Unknown], tag=Command.REGISTER):
     branches: Sequence[Item[Registration]]
 
 
-class Lock(Request[Locked | Taken | Ended | Unknown], tag=Command.LOCK):
+class Lock(Request[Locked | LockConflict | Ended | Unknown], tag=Command.LOCK):
     """Registers a branch with the rows that it has changed, unless another transaction holds one of them."""
 
     gid: str
@@ -245,31 +245,31 @@ class GetOutcome(Request[Decision | Ended | Unknown], tag=Query.OUTCOME):
     gid: str
 
 
-class Show(Request[Shown | Ended | Unknown], tag=Query.SHOW):
+class Show(Request[ShowResult | Ended | Unknown], tag=Query.SHOW):
     """Reads an unfinished transaction."""
 
     gid: str
 
 
-class ListUnfinished(Request[Listed], tag=Query.LIST):
+class ListUnfinished(Request[ListResult], tag=Query.LIST):
     """Lists the unfinished transactions whose gid sorts after `after`."""
 
     after: str
     limit: int
 
 
-class FindTaken(Request[Done | Taken | Rejected], tag=Query.TAKEN):
+class FindLockConflict(Request[Done | LockConflict | Rejected], tag=Query.TAKEN):
     """Finds the first of these rows that another transaction has locked."""
 
     gid: str
     keys: Sequence[bytes]
 
 
-class ListLocks(Request[ListedLocks | Rejected], tag=Query.LOCKS):
+class ListLocks(Request[ListLocksResult | Rejected], tag=Query.LOCKS):
     """Lists the row locks of the transactions whose gid sorts after `after`."""
 
     after: str
     limit: int
 
 
-AnyQuery = GetOutcome | Show | ListUnfinished | FindTaken | ListLocks
+AnyQuery = GetOutcome | Show | ListUnfinished | FindLockConflict | ListLocks

@@ -10,14 +10,14 @@ from typing import Any, NamedTuple
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.administration import Administration, Known
-from quorate.transactions.encoding import Answer
+from quorate.transactions.administration import Administration, OutcomeLookup
+from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Outcome
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.database import Mode, SqlDatabase
 from quorate.transactions.sql.tables import Tables
 
-PASSES_S = 1.0
+PASS_INTERVAL_S = 1.0
 """The delay between the two passes, which is enough for a branch that is being finished to disappear."""
 
 
@@ -37,14 +37,14 @@ class Orphan(NamedTuple):
     """A prepared branch that no process will finish."""
 
     branch: BranchId
-    known: Known
+    known: OutcomeLookup
 
     @property
     def why(self) -> str:
         match self.known.answer:
-            case Answer.UNKNOWN:
+            case ResultTag.UNKNOWN:
                 return "the log has no record of its transaction"
-            case Answer.FORGOTTEN:
+            case ResultTag.FORGOTTEN:
                 return "its transaction is too old, and the outcome is no longer retained"
             case _:
                 return f"its transaction has ended: {self.known.outcome.value}"
@@ -77,7 +77,7 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
             else:
                 findings.append(Finding(name, "settings", True, f'{product} supports mode="{mode}"'))
             if mode == "at":
-                await _rehearse_undo(database, tables, connection)
+                await _dry_run_undo(database, tables, connection)
             await tables.rehearse(connection)
             if not await tables.coordinator_id(connection):
                 findings.append(
@@ -94,11 +94,13 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
     if not orphans:
         findings.append(Finding(name, "orphans", True, "none"))
     for orphan in orphans:
-        findings.append(await _finished(database, orphan) if finish else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.why}"))
+        findings.append(
+            await _finish_orphan(database, orphan) if finish else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.why}")
+        )
     return findings
 
 
-async def _rehearse_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:
+async def _dry_run_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:
     """Raises BadRequest, with advice that covers every table, if the user may not create or use `quorate_undo`."""
     from quorate.transactions.at.resource_manager import IMAGE_DIALECTS  # Only AT mode needs sqlglot.
     from quorate.transactions.at.undo_table import UndoTable
@@ -111,26 +113,26 @@ async def _rehearse_undo(database: SqlDatabase, tables: Tables, connection: Asyn
 
 
 async def _orphans(database: SqlDatabase, log: Administration) -> list[Orphan]:
-    first = {orphan.branch for orphan in await _ownerless(database, log)}
+    first = {orphan.branch for orphan in await _orphan_candidates(database, log)}
     if not first:
         return []
-    await asyncio.sleep(PASSES_S)
-    return [orphan for orphan in await _ownerless(database, log) if orphan.branch in first]
+    await asyncio.sleep(PASS_INTERVAL_S)
+    return [orphan for orphan in await _orphan_candidates(database, log) if orphan.branch in first]
 
 
-async def _ownerless(database: SqlDatabase, log: Administration) -> list[Orphan]:
+async def _orphan_candidates(database: SqlDatabase, log: Administration) -> list[Orphan]:
     """Finds orphan candidates in one pass. A branch is registered before it is prepared, so a later read of the log must include it."""
     found = []
     for branch in await database.prepared():
         if branch.coordinator == log.id:
             known = await log.known(branch.gid)
-            if known.answer != Answer.OK:
+            if known.answer != ResultTag.OK:
                 found.append(Orphan(branch, known))
     return found
 
 
-async def _finished(database: SqlDatabase, orphan: Orphan) -> Finding:
-    if orphan.known.answer == Answer.FORGOTTEN:
+async def _finish_orphan(database: SqlDatabase, orphan: Orphan) -> Finding:
+    if orphan.known.answer == ResultTag.FORGOTTEN:
         return Finding(
             database.name,
             "orphan",

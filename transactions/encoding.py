@@ -70,7 +70,7 @@ class Record:
         return cls(*row[1 : 1 + len(cls.types)])
 
 
-class Answer(IntEnum):
+class ResultTag(IntEnum):
     """The tag of a result. The fields that follow OK depend on the request."""
 
     OK = 0
@@ -81,21 +81,21 @@ class Answer(IntEnum):
     TAKEN = 5
 
 
-class Done(Record, tag=Answer.OK):
+class Done(Record, tag=ResultTag.OK):
     """The result of a command that was applied and has nothing to report."""
 
 
-class Unknown(Record, tag=Answer.UNKNOWN):
+class Unknown(Record, tag=ResultTag.UNKNOWN):
     """The result for a transaction or topic that does not exist. In response to a decision request, it means that the transaction is rolled
     back.
     """
 
 
-class Forgotten(Record, tag=Answer.FORGOTTEN):
+class Forgotten(Record, tag=ResultTag.FORGOTTEN):
     """The result for a transaction that is so old that its outcome is no longer retained."""
 
 
-class Rejected(Record, tag=Answer.REFUSED):
+class Rejected(Record, tag=ResultTag.REFUSED):
     """The result of a request that is malformed or exceeds a limit, and has changed nothing. Any request can have this result."""
 
     message: str
@@ -120,7 +120,7 @@ class Request(Record, Generic[R]):
             result: R = self._results[row[0]].from_row(row)
         except (*MALFORMED, LookupError):
             match row:
-                case [Answer.REFUSED, message]:
+                case [ResultTag.REFUSED, message]:
                     raise BadRequest(str(message)) from None
             raise BadRequest(f"invalid response to {self.tag.name}: {row!r:.100}") from None
         return result

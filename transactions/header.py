@@ -12,26 +12,26 @@ from quorate.errors import BadRequest
 from quorate.transactions.records import is_gid
 
 HEADER = "Quorate-Transaction"
-LEFT_S = 30.0
+REMAINING_S_DEFAULT = 30.0
 """The default time until the deadline, for a header without `left`."""
-LEFT_S_MAX = 30 * 86_400.0
+REMAINING_S_MAX = 30 * 86_400.0
 
 
-class Invitation(NamedTuple):
+class TransactionHeader(NamedTuple):
     """The `Quorate-Transaction` header of a request: the transaction's id and the seconds until its deadline."""
 
     gid: str
-    left: float = LEFT_S
+    left: float = REMAINING_S_DEFAULT
 
     def __str__(self) -> str:
         return f"{self.gid}; left={self.left:.3f}"
 
     @classmethod
-    def parse(cls, header: str) -> "Invitation":
+    def parse(cls, header: str) -> "TransactionHeader":
         """Parses the header. Raises BadRequest if it is invalid."""
         gid, values = parse_header(header)
         try:
-            left = min(max(float(values.get("left", LEFT_S)), 0.001), LEFT_S_MAX)
+            left = min(max(float(values.get("left", REMAINING_S_DEFAULT)), 0.001), REMAINING_S_MAX)
         except ValueError:
             raise BadRequest(f"`left` in the {HEADER} header must be a number of seconds, got {values['left']!r:.40}") from None
         return cls(gid, left)

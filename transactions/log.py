@@ -21,36 +21,36 @@ from quorate.transactions.commands import (
     Decide,
     Decision,
     Ended,
-    FindTaken,
+    FindLockConflict,
     Finish,
     GetOutcome,
     Identify,
     Lock,
+    LockConflict,
     Locked,
     PlainReport,
     Register,
     Registered,
     Report,
     Show,
-    Shown,
-    Taken,
+    ShowResult,
 )
 from quorate.transactions.encoding import Forgotten, R, Request, Unknown
 from quorate.transactions.errors import Closed, Outcome
-from quorate.transactions.records import GID_LENGTH, GROUP, Branch, BranchState, State, Transaction, is_gid, pack, registration
+from quorate.transactions.records import GID_LENGTH, GROUP, Branch, BranchState, State, TransactionRecord, is_gid, pack, registration
 from quorate.transactions.tasks import TaskOwner
 from quorate.units import INTEGER_MAX
 
-REPORT_S = 0.1
+REPORT_DELAY_S = 0.1
 """How long reports of finished branches are collected so that they share one log entry. It is well below `driver.GRACE_MS`, after which the
 branches are assigned to other workers.
 """
 REPORTS_MAX = 500
 """The maximum number of branch reports in one command."""
-CALL_S = 5.0
+CALL_TIMEOUT_S = 5.0
 OPEN_MIN = 5
 """The minimum number of open transactions for group commit. With fewer, another command is unlikely to arrive in time."""
-TURNS = 12
+LOOP_ITERATIONS = 12
 """The number of event loop iterations that a batch waits. With 16 transactions in flight, waiting longer saves no further rounds."""
 WAIT_S_MAX = 0.02
 """The maximum time that a batch waits, because rows stay locked in the meantime."""
@@ -59,7 +59,7 @@ _DONE = bytes((Status.DONE,))
 OUTCOMES = {State.ACTIVE: Outcome.UNDECIDED, State.COMMITTED: Outcome.COMMITTED, State.ROLLED_BACK: Outcome.ROLLED_BACK}
 
 
-class Gathering:
+class GroupCommit:
     """Batches the log commands of one process's concurrent transactions, so that they share a round of replication.
 
     A round of replication costs nearly the same for one command as for twenty. A registration therefore waits for others, as with
@@ -82,7 +82,7 @@ class Gathering:
                 return
             self._over = asyncio.Event()
             loop = asyncio.get_running_loop()
-            loop.call_soon(self._on_turn, self._over, TURNS, loop.time() + WAIT_S_MAX)
+            loop.call_soon(self._on_turn, self._over, LOOP_ITERATIONS, loop.time() + WAIT_S_MAX)
         await self._over.wait()
 
     def end(self) -> None:
@@ -111,7 +111,7 @@ class CoordinatorLog(TaskOwner):
         self.worker = make_id(8)
         self.id = ""
         """The coordinator's id, which is set by `open`."""
-        self.gathering = Gathering()
+        self.gathering = GroupCommit()
         self._ahead_ms = 0
         """The offset of the coordinator's clock from the clock of this process's event loop."""
         self._reports: list[PlainReport] = []
@@ -119,7 +119,7 @@ class CoordinatorLog(TaskOwner):
 
     async def open(self) -> None:
         loop = asyncio.get_running_loop()
-        identity = await self._write(Identify(self._make_id(8)), CALL_S)
+        identity = await self._write(Identify(self._make_id(8)), CALL_TIMEOUT_S)
         self.id, self._ahead_ms = identity.id, identity.now_ms - int(loop.time() * 1000)
 
     def new_gid(self) -> str:
@@ -141,7 +141,7 @@ class CoordinatorLog(TaskOwner):
 
     async def lock(
         self, gid: str, branch: Branch, keys: Sequence[bytes], *, lasts: float | None, phases: int, timeout: float
-    ) -> "int | Taken":
+    ) -> "int | LockConflict":
         """Registers a branch with global locks on the rows that it has changed, and returns its index or the conflicting lock.
 
         `lasts` has the same meaning as in `begin`, and is None if the transaction has already begun. Raises Closed if the transaction has
@@ -152,20 +152,20 @@ class CoordinatorLog(TaskOwner):
         result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), list(keys)), timeout)
         if isinstance(result, Locked):
             return result.branch_index
-        if isinstance(result, Taken):
+        if isinstance(result, LockConflict):
             return result
         raise _closed(gid, result)
 
-    async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "Taken | None":
+    async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "LockConflict | None":
         """Returns the first of these rows that another transaction has locked, or None."""
-        result = await self._ask(FindTaken(gid, list(keys)), min(timeout, TIMEOUT_S_MAX))
-        return result if isinstance(result, Taken) else None
+        result = await self._ask(FindLockConflict(gid, list(keys)), min(timeout, TIMEOUT_S_MAX))
+        return result if isinstance(result, LockConflict) else None
 
     async def settled(self, gid: str, *, timeout: float) -> None:
         """Waits until a transaction has been decided or the timeout has expired."""
-        timeout = min(timeout, TIMEOUT_S_MAX - CALL_S)
+        timeout = min(timeout, TIMEOUT_S_MAX - CALL_TIMEOUT_S)
         with suppress(QuorateError):
-            await self._client.call("transactions_settled", gid, int(timeout * 1000), timeout=timeout + CALL_S, repeatable=True)
+            await self._client.call("transactions_settled", gid, int(timeout * 1000), timeout=timeout + CALL_TIMEOUT_S, repeatable=True)
 
     async def decide(
         self, gid: str, *, commit: bool, ready: Iterable[str] = (), refused: Iterable[str] = (), reason: str = "", timeout: float
@@ -193,10 +193,10 @@ class CoordinatorLog(TaskOwner):
             case Forgotten():
                 raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
 
-    async def show(self, gid: str, *, timeout: float = CALL_S) -> Transaction | None:
+    async def show(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> TransactionRecord | None:
         """Returns an unfinished transaction, or None if it has ended or never existed."""
         result = await self._ask(Show(gid), timeout)
-        return result.transaction if isinstance(result, Shown) else None
+        return result.transaction if isinstance(result, ShowResult) else None
 
     def finished(self, gid: str, branch: str, state: BranchState, note: str = "") -> None:
         """Queues a report of a branch's outcome. Until the report is written, another process may finish the branch again."""
@@ -207,17 +207,17 @@ class CoordinatorLog(TaskOwner):
     async def undone(self, gid: str, branch: str, state: BranchState, note: str) -> None:
         """Reports the outcome of an AT rollback immediately, because the report releases the branch's row locks."""
         with suppress(QuorateError):
-            await self._write(Finish([Report(gid, branch, state, note)]), CALL_S)
+            await self._write(Finish([Report(gid, branch, state, note)]), CALL_TIMEOUT_S)
 
     async def _report(self) -> None:
         try:
             while self._reports:
                 if len(self._reports) < REPORTS_MAX:
-                    await asyncio.sleep(REPORT_S)
+                    await asyncio.sleep(REPORT_DELAY_S)
                 rows, self._reports = self._reports[:REPORTS_MAX], self._reports[REPORTS_MAX:]
                 rows.sort(key=itemgetter(0))  # The state machine ends a transaction in one step if its reports are adjacent.
                 with suppress(QuorateError):  # The leader will have the branches finished again, which produces new reports.
-                    await self._write(Finish(rows), CALL_S)
+                    await self._write(Finish(rows), CALL_TIMEOUT_S)
         finally:
             self._reporting = None
 
@@ -231,16 +231,18 @@ class CoordinatorLog(TaskOwner):
 
     def work(self, capabilities: Iterable[str]) -> Subscription:
         """Subscribes to phase-two orders. Each notification is [gid, commit, branch]."""
-        return self._client.subscribe("transactions_work", self.worker, sorted(capabilities), end="transactions_leave", timeout=CALL_S)
+        return self._client.subscribe(
+            "transactions_work", self.worker, sorted(capabilities), end="transactions_leave", timeout=CALL_TIMEOUT_S
+        )
 
     async def alive(self) -> bool:
         """Sends a heartbeat to the leader. Returns False if this process must subscribe again."""
-        return bool(await self._client.call("transactions_alive", self.worker, timeout=CALL_S, repeatable=True))
+        return bool(await self._client.call("transactions_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True))
 
     async def failed(self, gid: str, branch: str, error: str) -> None:
         """Reports why a branch could not be finished, so that operators can see the error."""
         with suppress(QuorateError):
-            await self._client.call("transactions_failed", gid, branch, error[:1_000], timeout=CALL_S, repeatable=True)
+            await self._client.call("transactions_failed", gid, branch, error[:1_000], timeout=CALL_TIMEOUT_S, repeatable=True)
 
     # Requests
 
@@ -280,7 +282,7 @@ def _duration_ms(seconds: float) -> int:
     return max(1, int(min(seconds * 1000, INTEGER_MAX)))
 
 
-async def settled(work: Coroutine[object, object, None]) -> None:
+async def run_to_completion(work: Coroutine[object, object, None]) -> None:
     """Runs `work` to completion even if the caller is cancelled, and then propagates the cancellation.
 
     The cancellation takes precedence over an error from `work`. Otherwise a caller that catches the error and retries would never stop.

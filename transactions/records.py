@@ -117,7 +117,7 @@ registration: Callable[[Branch], Registration] = itemgetter(slice(8))
 """Returns the fields of a branch that are sent in a command."""
 
 
-class Transaction(NamedTuple):
+class TransactionRecord(NamedTuple):
     """The coordinator's record of an unfinished global transaction."""
 
     gid: str
@@ -159,17 +159,17 @@ class Transaction(NamedTuple):
         """Returns True if all branches are open and are listed in `finished`."""
         return not [branch for branch in self.branches if branch.state != _OPEN or branch.id not in finished]
 
-    def decided(self, state: State, now_ms: int, reason: str) -> "Transaction":
-        return Transaction(self.gid, self.worker, self.began_ms, self.deadline_ms, self.phases, self.branches, state, now_ms, reason)
+    def decided(self, state: State, now_ms: int, reason: str) -> "TransactionRecord":
+        return TransactionRecord(self.gid, self.worker, self.began_ms, self.deadline_ms, self.phases, self.branches, state, now_ms, reason)
 
-    def with_branches(self, branches: tuple[Branch, ...]) -> "Transaction":
-        return Transaction(*self[:5], branches, *self[6:])
+    def with_branches(self, branches: tuple[Branch, ...]) -> "TransactionRecord":
+        return TransactionRecord(*self[:5], branches, *self[6:])
 
     def needs_locks(self, branch: Branch) -> bool:
         """Returns True if this transaction may still change the branch's rows."""
         return self.state == State.ACTIVE or (self.state == State.ROLLED_BACK and branch.state in (BranchState.OPEN, BranchState.HEURISTIC))
 
-    def with_branch(self, id: str, state: BranchState, note: str = "") -> "Transaction":
+    def with_branch(self, id: str, state: BranchState, note: str = "") -> "TransactionRecord":
         """Returns a copy in which one open branch has a new state. RESOLVED also replaces any other state."""
         for place, branch in enumerate(self.branches):
             if branch.id == id and (branch.state == _OPEN or state == BranchState.RESOLVED):
@@ -178,7 +178,7 @@ class Transaction(NamedTuple):
         return self
 
     @classmethod
-    def from_row(cls, row: Sequence[Any]) -> "Transaction":
+    def from_row(cls, row: Sequence[Any]) -> "TransactionRecord":
         """Builds the record from a decoded msgpack array."""
         gid, worker, began_ms, deadline_ms, phases, branches, state, decided_ms, reason = row
         made = tuple(Branch(*fields)._replace(state=BranchState(branch_state), note=note) for *fields, branch_state, note in branches)
@@ -211,7 +211,7 @@ def row_key(database: str, table: str, values: Sequence[object]) -> bytes:
     return key if len(key) <= KEY_LENGTH_MAX else DIGEST + blake2b(key, digest_size=32).digest()
 
 
-def row_named(key: bytes) -> str:
+def describe_row(key: bytes) -> str:
     """Returns a human-readable form of a row key."""
     if key.startswith(DIGEST):
         return f"row {key[1:9].hex()}"

@@ -48,7 +48,7 @@ class BranchId(NamedTuple):
         return cls(*found.groups()) if found else None
 
 
-class Finished(Enum):
+class BranchResult(Enum):
     """The final state of a branch in its resource. A heuristic outcome is kept until an operator resolves it."""
 
     COMMITTED = "committed"
@@ -119,7 +119,7 @@ class ResourceManager(ABC):
         """Begins a local transaction for the branch. Lock waits in that transaction time out after `timeout` seconds."""
 
     @abstractmethod
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         """Commits or rolls back the branch. A rollback also makes a later `prepare` fail.
 
         Raises Unavailable if the resource is unreachable or cannot finish the branch yet. The caller should then retry later.

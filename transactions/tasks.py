@@ -40,7 +40,7 @@ async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
             await event.wait()
 
 
-async def together(works: Sequence[Awaitable[object]]) -> None:
+async def gather_all(works: Sequence[Awaitable[object]]) -> None:
     """Awaits all of `works` concurrently, and raises the first error once all have ended. Cancelling a vote would leave its branch in
     doubt.
     """

@@ -22,7 +22,7 @@ from quorate.text import counted
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
     from quorate.transactions.doctor import Finding
-    from quorate.transactions.outbox.administration import Survey
+    from quorate.transactions.outbox.administration import OutboxStatus
 
 LETTERS_MAX = 500
 """The maximum number of dead letters that one command can name."""
@@ -200,7 +200,7 @@ def outbox(
     import asyncio
 
     from quorate.cli.transactions.listing import show_outboxes
-    from quorate.transactions.outbox.administration import Administration
+    from quorate.transactions.outbox.administration import OutboxAdministration
     from quorate.transactions.sql.connections import Connections
 
     addresses = _addresses(invocation, databases)
@@ -210,10 +210,10 @@ def outbox(
     if len(chosen) > LETTERS_MAX:
         raise UsageError(f"at most {LETTERS_MAX} dead letters can be named, got {len(chosen)}; use `all` to select every one")
 
-    async def work_on(name: str, address: str) -> "tuple[int, Survey]":
+    async def work_on(name: str, address: str) -> "tuple[int, OutboxStatus]":
         connections = Connections(name, address)
         try:
-            administration = Administration(connections)
+            administration = OutboxAdministration(connections)
             survey = await administration.survey()
             if not chosen:
                 return 0, survey
@@ -223,7 +223,7 @@ def outbox(
         finally:
             await connections.close()
 
-    async def work_on_all() -> "list[tuple[int, Survey]]":
+    async def work_on_all() -> "list[tuple[int, OutboxStatus]]":
         return [await work_on(name, address) for name, address in addresses.items()]
 
     found = asyncio.run(work_on_all())

@@ -11,11 +11,11 @@ from quorate.cli import output
 from quorate.cli.output import Column
 from quorate.text import visible
 from quorate.transactions.records import BranchState, Mode, State
-from quorate.transactions.survey import BRANCH_STATES, STATES, Survey, Unfinished, participant
+from quorate.transactions.status_report import BRANCH_STATES, STATES, StatusReport, UnfinishedTransaction, participant
 from quorate.units import format_duration
 
 if TYPE_CHECKING:
-    from quorate.transactions.outbox.administration import Survey as OutboxSurvey
+    from quorate.transactions.outbox.administration import OutboxStatus as OutboxSurvey
 
 
 def printable(text: str) -> str:
@@ -23,19 +23,19 @@ def printable(text: str) -> str:
     return visible(text.encode("utf-8", "surrogatepass"))
 
 
-def show_all(found: Survey) -> None:
+def show_all(found: StatusReport) -> None:
     columns = [Column("TRANSACTION"), Column("DECIDED"), Column("SINCE", number=True), Column("WAITS FOR"), Column("WHY")]
     output.table(columns, [_row(each, found.now_ms) for each in found.shown])
 
 
-def _row(each: Unfinished, now_ms: int) -> list[str]:
+def _row(each: UnfinishedTransaction, now_ms: int) -> list[str]:
     since = _duration(each.since_ms, now_ms)
     return [each.transaction.gid, STATES[each.transaction.state], since, printable(each.waits_for), printable(each.why)]
 
 
-def show_one(each: Unfinished, now_ms: int) -> None:
+def show_one(each: UnfinishedTransaction, now_ms: int) -> None:
     """Prints the timeline and the branches of one transaction."""
-    for line in _time_line(each, now_ms):
+    for line in _timeline(each, now_ms):
         output.line(line)
     if each.transaction.branches:
         columns = [Column("BRANCH"), Column("PARTICIPANT"), Column("STATE"), Column("ATTEMPTS", number=True), Column("NEXT"), Column("WHY")]
@@ -43,7 +43,7 @@ def show_one(each: Unfinished, now_ms: int) -> None:
         output.line(output.plain_table(columns, _branches(each, now_ms)))
 
 
-def _time_line(each: Unfinished, now_ms: int) -> Iterator[str]:
+def _timeline(each: UnfinishedTransaction, now_ms: int) -> Iterator[str]:
     transaction = each.transaction
     yield f"{_clock(transaction.began_ms)}  begun{f' by process {printable(transaction.worker)}' if transaction.worker else ''}"
     if transaction.state == State.ACTIVE:
@@ -55,7 +55,7 @@ def _time_line(each: Unfinished, now_ms: int) -> Iterator[str]:
         yield f"{_clock(now_ms)}  waiting for {printable(each.waits_for)} ({_duration(each.since_ms, now_ms)} so far)"
 
 
-def _branches(each: Unfinished, now_ms: int) -> Iterator[list[str]]:
+def _branches(each: UnfinishedTransaction, now_ms: int) -> Iterator[list[str]]:
     awaited = {branch.branch: branch for branch in each.awaited}
     for branch in each.transaction.branches:
         cells = [printable(branch.id), printable(participant(branch)), BRANCH_STATES[branch.state]]
@@ -78,7 +78,7 @@ class Lock(NamedTuple):
     """The locked rows. This is empty for an XA branch, whose locks only the database knows."""
 
 
-def locks_of(found: Survey, rows: Mapping[tuple[str, str], str]) -> list[Lock]:
+def locks_of(found: StatusReport, rows: Mapping[tuple[str, str], str]) -> list[Lock]:
     """Returns the branches that hold locks, sorted by database and then oldest first. `rows` comes from `Administration.locks`."""
     locks = [
         Lock(

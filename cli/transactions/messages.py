@@ -14,8 +14,8 @@ from quorate.text import counted
 from quorate.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
-    from quorate.transactions.topics.client.administration import Survey, TopicsAdministration
-    from quorate.transactions.topics.records import Failed
+    from quorate.transactions.topics.client.administration import TopicsAdministration, TopicsStatus
+    from quorate.transactions.topics.records import FailedMessage
 
 PERIOD_YEARS_MAX = 3_000
 """The longest accepted period. It allows `999999d`, which users write to mean "forever"."""
@@ -87,7 +87,7 @@ def retry(invocation: Invocation, topic: TopicArgument, group: GroupArgument, nu
     - `quorate transactions messages retry orders billing`
     """
     count = _with_topics(invocation, lambda topics: topics.revive(topic, group, numbers or ()))
-    _tell_count(count, "queued for redelivery", json=invocation.json)
+    _print_count(count, "queued for redelivery", json=invocation.json)
 
 
 @messages_app.command("drop")
@@ -100,7 +100,7 @@ def drop(invocation: Invocation, topic: TopicArgument, group: GroupArgument, num
     - `quorate transactions messages drop orders billing 17`
     """
     count = _with_topics(invocation, lambda topics: topics.drop(topic, group, numbers or ()))
-    _tell_count(count, "dropped", json=invocation.json)
+    _print_count(count, "dropped", json=invocation.json)
 
 
 @messages_app.command("resolve")
@@ -216,14 +216,14 @@ def _parsed_ms(option: str, text: str) -> int:
         raise UsageError(f"{option}: {error}") from None
 
 
-def _tell_count(count: int, done: str, *, json: bool) -> None:
+def _print_count(count: int, done: str, *, json: bool) -> None:
     if json:
         output.document({"count": count})
     else:
         output.line(f"{counted(count, 'message')} {done}")
 
 
-def _show(found: "Survey", now_ms: int) -> None:
+def _show(found: "TopicsStatus", now_ms: int) -> None:
     from quorate.cli.transactions.listing import printable
 
     if not found.topics and not found.held_count:
@@ -258,7 +258,7 @@ def _show(found: "Survey", now_ms: int) -> None:
         output.table(columns, held)
 
 
-def _as_json(found: "Survey") -> dict[str, output.Json]:
+def _as_json(found: "TopicsStatus") -> dict[str, output.Json]:
     return {
         "bytes": found.size,
         "topics": [topic._asdict() | {"groups": [group._asdict() for group in topic.groups]} for topic in found.topics],
@@ -267,7 +267,7 @@ def _as_json(found: "Survey") -> dict[str, output.Json]:
     }
 
 
-def _body_repr(letter: "Failed") -> str:
+def _body_repr(letter: "FailedMessage") -> str:
     """Returns the repr of the decoded body, or of the stored bytes if they cannot be decoded."""
     from quorate.transactions.topics.client.topics import UndecodableBody, decode_body
 
@@ -277,7 +277,7 @@ def _body_repr(letter: "Failed") -> str:
         return repr(letter.message.body)
 
 
-def _letter_row(letter: "Failed") -> list[str]:
+def _letter_row(letter: "FailedMessage") -> list[str]:
     from quorate.cli.transactions.listing import printable
 
     body = printable(_body_repr(letter))
@@ -285,7 +285,7 @@ def _letter_row(letter: "Failed") -> list[str]:
     return [str(letter.message.sequence), printable(letter.message.id), printable(letter.error), shown]
 
 
-def _letter_json(letter: "Failed") -> dict[str, output.Json]:
+def _letter_json(letter: "FailedMessage") -> dict[str, output.Json]:
     message = letter.message
     return {
         "number": message.sequence,

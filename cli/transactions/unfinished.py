@@ -13,8 +13,8 @@ from quorate.cli.transactions.databases import doctor, explain, outbox, work
 from quorate.cli.transactions.messages import messages_app
 
 if TYPE_CHECKING:
-    from quorate.transactions.administration import Administration, Known
-    from quorate.transactions.survey import Survey
+    from quorate.transactions.administration import Administration, OutcomeLookup
+    from quorate.transactions.status_report import StatusReport
 
 T = TypeVar("T")
 
@@ -70,15 +70,15 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
     - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
     """
     from quorate.cli.transactions.listing import show_one
-    from quorate.transactions.encoding import Answer
+    from quorate.transactions.encoding import ResultTag
 
     _check(gid)
 
-    async def ask(log: "Administration") -> "tuple[Known, Survey]":
+    async def ask(log: "Administration") -> "tuple[OutcomeLookup, StatusReport]":
         return await log.known(gid, timeout=invocation.timeout), await log.survey(gid=gid, limit=1, timeout=invocation.timeout)
 
     known, found = _with_log(invocation, ask)
-    is_known = bool(found.shown) or known.answer in (Answer.OK, Answer.CLOSED)
+    is_known = bool(found.shown) or known.answer in (ResultTag.OK, ResultTag.CLOSED)
     if invocation.json:
         told = found.shown[0].as_json() if found.shown else {"gid": gid, "state": known.outcome.value if is_known else None}
         output.document(told | {"finished": not found.shown, "known": is_known})
@@ -86,7 +86,7 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
         show_one(found.shown[0], found.now_ms)
     elif is_known:
         output.line(f"{known.outcome.value}; all branches have finished")
-    elif known.answer == Answer.FORGOTTEN:
+    elif known.answer == ResultTag.FORGOTTEN:
         output.line("the transaction never existed, or its outcome is no longer retained")
     else:
         output.line("no such transaction; it was never committed")
@@ -107,7 +107,7 @@ def locks(invocation: Invocation) -> None:
     """
     from quorate.cli.transactions.listing import locks_of, show_locks
 
-    async def ask(log: "Administration") -> "tuple[Survey, dict[tuple[str, str], str]]":
+    async def ask(log: "Administration") -> "tuple[StatusReport, dict[tuple[str, str], str]]":
         return await log.survey(limit=LIMIT_MAX, timeout=invocation.timeout), await log.locks(timeout=invocation.timeout)
 
     found, rows = _with_log(invocation, ask)
@@ -171,14 +171,14 @@ def rollback(
     """
     from quorate.cli.transactions.listing import printable
     from quorate.errors import Refused
-    from quorate.transactions.encoding import Answer
+    from quorate.transactions.encoding import ResultTag
     from quorate.transactions.errors import Outcome
 
     _check(gid)
 
     async def roll_back(log: "Administration") -> tuple[bool, Outcome, str]:
         known = await log.known(gid, timeout=invocation.timeout)
-        if known.answer in (Answer.UNKNOWN, Answer.FORGOTTEN):
+        if known.answer in (ResultTag.UNKNOWN, ResultTag.FORGOTTEN):
             return False, known.outcome, known.reason
         return True, *await log.decide(gid, commit=False, reason=reason, timeout=invocation.timeout)
 

@@ -22,7 +22,7 @@ PRICE = 100
 SOLD, REFUSED = "sold", "refused"
 TOO_MANY = 10**10
 """A quantity that exceeds every stock."""
-WAYS = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
+MODES = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
 BY_MESSAGE = ("messages", "outbox")
 """The modes in which the other services cannot refuse an order, so customers never order too much."""
 
@@ -75,7 +75,7 @@ async def settled_accounts(http: httpx.AsyncClient, patience: float) -> Accounts
         try:
             answers = [await http.get(url) for url in (f"{SHOP}/orders", f"{WAREHOUSE}/taken", f"{BANK}/taken")]
             accounts = Accounts(*(answer.raise_for_status().json() for answer in answers))
-            if all(accounts.agree(way) for way in WAYS) or time.monotonic() > give_up:
+            if all(accounts.agree(way) for way in MODES) or time.monotonic() > give_up:
                 return accounts
         except httpx.HTTPError:
             if time.monotonic() > give_up:
@@ -85,7 +85,7 @@ async def settled_accounts(http: httpx.AsyncClient, patience: float) -> Accounts
 
 async def main(seconds: float, patience: float) -> int:
     async with httpx.AsyncClient(timeout=30) as http:
-        customers = [Customer(way) for way in WAYS]
+        customers = [Customer(way) for way in MODES]
         enough = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGINT, enough.set)
         asyncio.get_running_loop().call_later(seconds, enough.set)

@@ -55,21 +55,21 @@ async def release(session: AsyncSession, amount: int) -> None:
 # Messages: deductions for orders that the shop has already stored
 
 
-async def follow(message_id: str, goods: str, amount: int) -> None:
+async def handle_order(message_id: str, goods: str, amount: int) -> None:
     """Handles a message. Messages are delivered at least once, and the inbox makes each one take effect exactly once."""
     async with AsyncSession(local.engine) as session, session.begin():
         if await local.first(session, "orders", message_id):
             await take(session, goods, amount)
 
 
-async def follow_topic() -> None:
+async def consume_topic() -> None:
     """Consumes orders from a Quorate topic."""
     async for message in tx.messages("orders", group=NAME):
-        await follow(message.id, "messages", message.body[NAME])
+        await handle_order(message.id, "messages", message.body[NAME])
         await message.done()
 
 
-async def follow_queue() -> None:
+async def consume_queue() -> None:
     """Consumes orders from RabbitMQ, to which the shop's outbox publishes."""
     connection = await aio_pika.connect_robust(os.environ["RABBITMQ"])
     async with connection:
@@ -81,10 +81,10 @@ async def follow_queue() -> None:
         async with queue.iterator() as messages:
             async for message in messages:
                 async with message.process(requeue=True):
-                    await follow(str(message.message_id), "outbox", json.loads(message.body)[NAME])
+                    await handle_order(str(message.message_id), "outbox", json.loads(message.body)[NAME])
 
 
-async def repeat(work) -> None:
+async def run_forever(work) -> None:
     """Runs a consumer forever, and restarts it when the broker or the database is unavailable."""
     while True:
         with suppress(Exception):
@@ -100,7 +100,7 @@ async def running(app: FastAPI) -> AsyncIterator[None]:
             for goods in GOODS:
                 await connection.execute(text("INSERT INTO part VALUES (:goods, :start, 0)"), {"goods": goods, "start": START})
     async with tx, asyncio.TaskGroup() as tasks:
-        following = [tasks.create_task(repeat(work)) for work in (follow_topic, follow_queue)]
+        following = [tasks.create_task(run_forever(work)) for work in (consume_topic, consume_queue)]
         yield
         for task in following:
             task.cancel()

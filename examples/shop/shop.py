@@ -25,19 +25,19 @@ at = tx.database("shop_at", DATABASE, mode="at")
 local = tx.database("shop", DATABASE, mode="local")
 invoices = tx.keys()
 outbox = local.outbox(RabbitMQ(os.environ["RABBITMQ"], exchange="orders"))
-inside = httpx.AsyncClient(event_hooks=tx.httpx, timeout=10)
+transactional_client = httpx.AsyncClient(event_hooks=tx.httpx, timeout=10)
 """The HTTP client that propagates the current transaction to the services that it calls."""
-outside = httpx.AsyncClient(timeout=5)
+plain_client = httpx.AsyncClient(timeout=5)
 
 
 async def insert(session: AsyncSession, way: str, order: str, pieces: int) -> None:
     await session.execute(text("INSERT INTO orders VALUES (:id, :way, :pieces)"), {"id": order, "way": way, "pieces": pieces})
 
 
-async def parts(way: str, pieces: int) -> None:
+async def call_services(way: str, pieces: int) -> None:
     """Calls the warehouse and the bank inside the current transaction."""
     for service, amount in (WAREHOUSE, pieces), (BANK, pieces * PRICE):
-        answer = await inside.post(f"{service}/take/{way}", params={"amount": amount})
+        answer = await transactional_client.post(f"{service}/take/{way}", params={"amount": amount})
         answer.raise_for_status()
 
 
@@ -48,7 +48,7 @@ async def sell_xa(order: str, pieces: int) -> None:
     async with tx.begin(timeout=5):
         last = await invoices.get("shop/invoice")
         await invoices.put("shop/invoice", str(int(last.text) + 1 if last else 1))  # Invoice numbers have no gaps.
-        await parts("xa", pieces)
+        await call_services("xa", pieces)
         async with xa.session() as session:
             await insert(session, "xa", order, pieces)
 
@@ -69,7 +69,7 @@ async def is_reasonable(session: AsyncSession, order: str, pieces: int) -> bool:
 async def sell_3pc(order: str, pieces: int) -> None:
     async with tx.begin(timeout=5, phases=3):
         await store(order, pieces)
-        await parts("3pc", pieces)
+        await call_services("3pc", pieces)
 
 
 # AT mode: plain SQL that commits immediately and is rolled back from the undo log
@@ -79,26 +79,26 @@ async def sell_at(order: str, pieces: int) -> None:
     async with tx.begin(timeout=5):
         async with at.session() as session:
             await insert(session, "at", order, pieces)
-        await parts("at", pieces)
+        await call_services("at", pieces)
 
 
 # TCC: try, confirm, cancel
 
 
 @local.action
-async def note(session: AsyncSession, way: str, order: str, pieces: int) -> None:
+async def record_order(session: AsyncSession, way: str, order: str, pieces: int) -> None:
     await insert(session, way, order, pieces)
 
 
-@note.cancel
-async def strike(session: AsyncSession, way: str, order: str, pieces: int) -> None:
+@record_order.cancel
+async def delete_order(session: AsyncSession, way: str, order: str, pieces: int) -> None:
     await session.execute(text("DELETE FROM orders WHERE id = :id"), {"id": order})
 
 
 async def sell_tcc(order: str, pieces: int) -> None:
     async with tx.begin(timeout=5):
-        await note("tcc", order, pieces)
-        await parts("tcc", pieces)
+        await record_order("tcc", order, pieces)
+        await call_services("tcc", pieces)
 
 
 # Saga: steps with compensations, for services that know nothing about Quorate
@@ -107,7 +107,7 @@ async def sell_tcc(order: str, pieces: int) -> None:
 @tx.action
 async def book(service: str, amount: int) -> str:
     key = branch_key()
-    answer = await outside.put(f"{service}/bookings/{key}", params={"amount": amount})
+    answer = await plain_client.put(f"{service}/bookings/{key}", params={"amount": amount})
     if answer.status_code == 409:
         raise Refused(answer.text)
     answer.raise_for_status()
@@ -115,14 +115,14 @@ async def book(service: str, amount: int) -> str:
 
 
 @book.cancel
-async def give_back(service: str, amount: int) -> None:
-    answer = await outside.delete(f"{service}/bookings/{branch_key()}", params={"amount": amount})
+async def cancel_booking(service: str, amount: int) -> None:
+    answer = await plain_client.delete(f"{service}/bookings/{branch_key()}", params={"amount": amount})
     answer.raise_for_status()
 
 
 async def sell_saga(order: str, pieces: int) -> None:
     async with tx.begin(timeout=60):
-        await note("saga", order, pieces)
+        await record_order("saga", order, pieces)
         await book(WAREHOUSE, pieces)
         await book(BANK, pieces * PRICE)
 
@@ -143,7 +143,7 @@ async def sell_outbox(order: str, pieces: int) -> None:
         await outbox.send(session, "orders", {"warehouse": pieces, "bank": pieces * PRICE})
 
 
-WAYS = {
+MODES = {
     "xa": sell_xa,
     "3pc": sell_3pc,
     "at": sell_at,
@@ -158,7 +158,7 @@ WAYS = {
 async def running(app: FastAPI) -> AsyncIterator[None]:
     async with local.engine.begin() as connection:
         await connection.execute(text("CREATE TABLE IF NOT EXISTS orders (id VARCHAR(40) PRIMARY KEY, way VARCHAR(20), pieces BIGINT)"))
-    async with inside, outside, tx:
+    async with transactional_client, plain_client, tx:
         yield
 
 
@@ -168,9 +168,9 @@ app = FastAPI(lifespan=running)
 @app.put("/orders/{way}/{order}")
 async def on_order(way: str, order: str, pieces: int) -> str:
     """Places an order. Status 409 means that it was refused. After any other error, or no response, `GET /orders` shows the outcome."""
-    if way not in WAYS:
-        raise HTTPException(404, f"the mode must be one of {', '.join(WAYS)}, got {way!r}")
-    await WAYS[way](order, pieces)
+    if way not in MODES:
+        raise HTTPException(404, f"the mode must be one of {', '.join(MODES)}, got {way!r}")
+    await MODES[way](order, pieces)
     return "sold"
 
 
@@ -187,7 +187,7 @@ async def explain(request: Request, error: QuorateError) -> JSONResponse:
 @app.get("/orders")
 async def on_list() -> dict[str, dict[str, int]]:
     """Returns the quantity of each order, grouped by mode."""
-    found: dict[str, dict[str, int]] = {way: {} for way in WAYS}
+    found: dict[str, dict[str, int]] = {way: {} for way in MODES}
     async with local.engine.connect() as connection:
         for order, way, pieces in await connection.execute(text("SELECT id, way, pieces FROM orders")):
             found[way][order] = pieces

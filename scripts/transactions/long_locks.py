@@ -32,7 +32,7 @@ async def add(session: AsyncSession, cents: int) -> None:
     await session.execute(text(UPDATE.format(cents)))
 
 
-async def give_back(session: AsyncSession, cents: int) -> None:
+async def refund(session: AsyncSession, cents: int) -> None:
     await add(session, -cents)
 
 
@@ -40,7 +40,7 @@ async def long_locks(setup: BankAndShop, seconds: float) -> None:
     tx = Coordinator(setup.cluster.endpoints)
     change = tx.database("bank", setup.url("bank"), mode="xa").action(add)
     reserve = tx.database("reservations", setup.url("bank"), mode="local").action(add)
-    reserve.cancel(give_back)
+    reserve.cancel(refund)
 
     async def pay(begun: AbstractAsyncContextManager[Transaction], action: Callable[[int], Awaitable[None]]) -> None:
         async with begun:

@@ -26,7 +26,7 @@ from quorate import connect
 from quorate.testkit import closed_loop
 from quorate.testkit.demo import temporary_cluster
 from quorate.transactions import Coordinator
-from quorate.transactions.resources import BranchId, DecidingResource, Finished, Work
+from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, Work
 from quorate.transactions.topics.operations import Decide, Hold
 
 BODY = {"order": 7, "text": "x" * 80}
@@ -45,8 +45,8 @@ class Memory(DecidingResource):
     async def begin(self, branch: BranchId, *, timeout: float) -> "MemoryWork":
         return MemoryWork()
 
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
-        return Finished.COMMITTED if commit else Finished.ROLLED_BACK
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
+        return BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK
 
     async def settle(self, branch: BranchId) -> bool:
         return True

@@ -31,7 +31,7 @@ PER_TRANSACTION = 500
 SENDERS = 16
 SENT = 10_000
 DELAYS = 300
-PAUSE_S = 0.01
+INTERVAL_S = 0.01
 
 
 class Consumer:
@@ -79,28 +79,28 @@ async def backlog(url: str) -> None:
     began = time.perf_counter()
     async with program(url, consumer):
         await consumer.until(BACKLOG)
-        tell(f"a backlog of {BACKLOG:,} messages", f"{BACKLOG / (time.perf_counter() - began):,.0f} per second")
+        report(f"a backlog of {BACKLOG:,} messages", f"{BACKLOG / (time.perf_counter() - began):,.0f} per second")
 
 
-async def at_once(url: str) -> None:
+async def concurrent(url: str) -> None:
     consumer = Consumer()
     async with program(url, consumer) as outbox:
         began = time.perf_counter()
         await closed_loop.measure((send(outbox) for _ in range(SENT)), SENDERS)
         await consumer.until(SENT)
-        tell("concurrent send and publish", f"{SENT / (time.perf_counter() - began):,.0f} per second")
+        report("concurrent send and publish", f"{SENT / (time.perf_counter() - began):,.0f} per second")
 
 
 async def delay(outbox: Outbox, consumer: Consumer, where: str) -> None:
     delays = []
     for _ in range(DELAYS):
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(INTERVAL_S)
         awaited = consumer.count + 1
         await send(outbox)
         committed = time.perf_counter()
         await consumer.until(awaited)
         delays.append((consumer.last_at - committed) * 1000)
-    tell(f"delay, {where}", f"p50 {quantile(delays, 0.5):.1f} ms, p99 {quantile(delays, 0.99):.1f} ms")
+    report(f"delay, {where}", f"p50 {quantile(delays, 0.5):.1f} ms, p99 {quantile(delays, 0.99):.1f} ms")
 
 
 async def delays(url: str) -> None:
@@ -111,13 +111,13 @@ async def delays(url: str) -> None:
             await delay(elsewhere, consumer, "another process")
 
 
-def tell(what: str, figure: str) -> None:
+def report(what: str, figure: str) -> None:
     print(f"{what:<32}{figure}", flush=True)
 
 
 async def main() -> None:
     with running(PostgreSQL, is_synced=True) as server:
-        for measure in backlog, at_once, delays:
+        for measure in backlog, concurrent, delays:
             await measure(server.url(await server.new_database(), "asyncpg"))
 
 

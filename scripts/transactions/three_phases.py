@@ -19,7 +19,7 @@ def crash(world: World) -> None:
     world.crash(COORDINATOR)
 
 
-def crash_and_part(world: World) -> None:
+def crash_and_partition(world: World) -> None:
     world.crash(COORDINATOR)
     world.after(10, lambda: world.part(["a"], ["b", "c"]))
 
@@ -42,5 +42,5 @@ def show(title: str, phases: int, point: str, act: Callable[[World], None], *, n
 if __name__ == "__main__":
     show("Two phases, the coordinator dies after the votes", 2, "asked c", crash)
     show("Three phases, the coordinator dies after the votes", 3, "asked c", crash)
-    show("Three phases, and a network partition separates a from the others", 3, "pre-committed a", crash_and_part)
-    show("The same, but only a majority may decide", 3, "pre-committed a", crash_and_part, needs_majority=True)
+    show("Three phases, and a network partition separates a from the others", 3, "pre-committed a", crash_and_partition)
+    show("The same, but only a majority may decide", 3, "pre-committed a", crash_and_partition, needs_majority=True)

@@ -9,7 +9,7 @@ import pytest
 
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work
+from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, Work
 from tests.support.waiting import PATIENCE_S, doubling, until
 
 COORDINATOR = "c0ffee0000000001"
@@ -47,7 +47,7 @@ class ResourceManagerContract:
         before = await world.read()
         finished = await manager.finish(branch, commit=True, details=work.details)
 
-        assert (0, Finished.COMMITTED, 5) == (before, finished, await world.read())
+        assert (0, BranchResult.COMMITTED, 5) == (before, finished, await world.read())
         assert [] == await waiting(manager, branch)
 
     async def test_a_prepared_branch_that_is_rolled_back_leaves_nothing(self, world: World) -> None:
@@ -57,7 +57,7 @@ class ResourceManagerContract:
         await work.prepare()
         finished = await manager.finish(branch, commit=False, details=work.details)
 
-        assert (Finished.ROLLED_BACK, 0) == (finished, await world.read())
+        assert (BranchResult.ROLLED_BACK, 0) == (finished, await world.read())
         assert [] == await waiting(manager, branch)
 
     @pytest.mark.parametrize("commit", [True, False])
@@ -69,7 +69,7 @@ class ResourceManagerContract:
         managers = [manager, manager, await world.manager()]
         finished = [await each.finish(branch, commit=commit, details=work.details) for each in managers]
 
-        assert 3 * [Finished.COMMITTED if commit else Finished.ROLLED_BACK] == finished
+        assert 3 * [BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK] == finished
         assert (5 if commit else 0) == await world.read()
 
     async def test_another_process_sees_and_finishes_what_one_has_prepared(self, world: World) -> None:
@@ -79,7 +79,7 @@ class ResourceManagerContract:
         await work.prepare()
 
         assert [branch] == await waiting(second, branch)
-        assert Finished.COMMITTED == await second.finish(branch, commit=True, details=work.details)
+        assert BranchResult.COMMITTED == await second.finish(branch, commit=True, details=work.details)
         assert 5 == await world.read()
 
     async def test_two_processes_may_finish_a_branch_at_the_same_time(self, world: World) -> None:
@@ -89,7 +89,7 @@ class ResourceManagerContract:
         await work.prepare()
         finished = await asyncio.gather(*(each.finish(branch, commit=True, details=work.details) for each in (first, second, second)))
 
-        assert ([Finished.COMMITTED] * 3, 5) == (finished, await world.read())
+        assert ([BranchResult.COMMITTED] * 3, 5) == (finished, await world.read())
 
     async def test_a_rollback_that_comes_before_the_prepare_makes_it_fail(self, world: World) -> None:
         first, second, branch = await world.manager(), await world.manager(), new_branch()
@@ -99,7 +99,7 @@ class ResourceManagerContract:
         with pytest.raises(QuorateError) as refusal:
             await work.prepare()
 
-        assert (Finished.ROLLED_BACK, True) == (finished, refusal.value.definite)
+        assert (BranchResult.ROLLED_BACK, True) == (finished, refusal.value.definite)
         assert ([], 0) == (await waiting(first, branch), await world.read())
 
     async def test_a_rollback_that_comes_before_the_branch_makes_its_prepare_fail(self, world: World) -> None:
@@ -110,12 +110,12 @@ class ResourceManagerContract:
         with pytest.raises(QuorateError):
             await work.prepare()
 
-        assert (Finished.ROLLED_BACK, 0) == (finished, await world.read())
+        assert (BranchResult.ROLLED_BACK, 0) == (finished, await world.read())
 
     async def test_a_commit_of_what_was_never_prepared_is_heuristic(self, world: World) -> None:
         manager = await world.manager()
 
-        assert Finished.HEURISTIC == await manager.finish(new_branch(), commit=True, details={})
+        assert BranchResult.HEURISTIC == await manager.finish(new_branch(), commit=True, details={})
 
     async def test_a_rollback_of_what_is_committed_is_heuristic(self, world: World) -> None:
         manager, branch = await world.manager(), new_branch()
@@ -124,7 +124,7 @@ class ResourceManagerContract:
         await work.prepare()
         await manager.finish(branch, commit=True, details=work.details)
 
-        assert Finished.HEURISTIC == await manager.finish(branch, commit=False, details=work.details)
+        assert BranchResult.HEURISTIC == await manager.finish(branch, commit=False, details=work.details)
         assert 5 == await world.read()
 
     async def test_an_abandoned_branch_leaves_nothing_and_holds_nothing(self, world: World) -> None:
@@ -150,7 +150,7 @@ class ResourceManagerContract:
             await asyncio.wait([voting])
             finished = await manager.finish(branch, commit=commit, details=work.details)
 
-            assert finished is (Finished.COMMITTED if commit else Finished.ROLLED_BACK)
+            assert finished is (BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK)
             assert ([], 1) == (await waiting(manager, branch), await world.read())
 
     async def test_a_lock_is_not_waited_for_longer_than_the_branch_allows(self, world: World) -> None:
@@ -175,9 +175,9 @@ class ResourceManagerContract:
         await world.add(work, 1)
         await work.prepare()
 
-        assert Finished.ROLLED_BACK == await manager.finish(upper, commit=False, details={})
+        assert BranchResult.ROLLED_BACK == await manager.finish(upper, commit=False, details={})
         assert [a] == await waiting(manager, a, upper)
-        assert Finished.COMMITTED == await manager.finish(a, commit=True, details=work.details)
+        assert BranchResult.COMMITTED == await manager.finish(a, commit=True, details=work.details)
 
     async def test_another_coordinator_is_refused(self, world: World) -> None:
         manager = await world.manager()

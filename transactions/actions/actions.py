@@ -22,8 +22,8 @@ from quorate.backoff import Backoff
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.transactions.actions.functions import Function
-from quorate.transactions.client.participants import Finisher
-from quorate.transactions.client.participation import Participation
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.records import BranchState
 from quorate.transactions.resources import BranchId, LocalResource, Operation
@@ -34,10 +34,10 @@ Handler = Callable[..., object]
 H = TypeVar("H", bound=Handler)
 OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
-ATTEMPTS = 5
+ATTEMPTS_MAX = 5
 """The maximum number of attempts at a saga step whose outcome is unknown. After that, the transaction is rolled back."""
 BACKOFF_S = Backoff(0.2, 2.0)
-FINISH_S = 30.0
+HANDLER_TIMEOUT_S = 30.0
 """The timeout of a confirm or cancel handler, which is then retried later. The deciding process, and possibly other branches, wait for the
 handler.
 """
@@ -63,7 +63,7 @@ def branch_key() -> str:
 
 
 @contextmanager
-def _key_of(branch: BranchId) -> Iterator[None]:
+def _with_branch_key(branch: BranchId) -> Iterator[None]:
     """Sets the value that `branch_key` returns for the duration of the block."""
     token = _branch.set(branch)
     try:
@@ -72,7 +72,7 @@ def _key_of(branch: BranchId) -> Iterator[None]:
         _branch.reset(token)
 
 
-def unpacked(arguments: bytes) -> tuple[list[object], dict[str, object]]:
+def unpack_arguments(arguments: bytes) -> tuple[list[object], dict[str, object]]:
     """Decodes the positional and keyword arguments that the log stores for a call."""
     args, kwargs = unpackb(arguments, strict_map_key=False)
     return args, kwargs
@@ -84,7 +84,9 @@ class Action(ABC, Generic[P, T]):
     _takes_session = True
     """True if the action and its handlers receive an AsyncSession as their first argument."""
 
-    def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], Participation]) -> None:
+    def __init__(
+        self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], TransactionContext]
+    ) -> None:
         self.name = name
         """The name in the log, for example "book", or "shop.reserve" for an action of the database "shop"."""
         self._function: Function[T] = Function(function, role=f"action {name}", takes_session=self._takes_session)
@@ -105,10 +107,12 @@ class Action(ABC, Generic[P, T]):
         return f"{self.name}({', '.join(parts)})"
 
 
-class UndoableAction(Action[P, T], Finisher):
+class CompensableAction(Action[P, T], BranchFinisher):
     """An action that takes effect immediately. The log stores its arguments for the confirm and cancel handlers."""
 
-    def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], Participation]) -> None:
+    def __init__(
+        self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], TransactionContext]
+    ) -> None:
         super().__init__(name, function, current)
         self._confirm: Function[object] | None = None
         self._cancel: Function[object] | None = None
@@ -128,20 +132,22 @@ class UndoableAction(Action[P, T], Finisher):
         return handler
 
     async def finish(self, branch: BranchId, arguments: bytes, *, commit: bool) -> BranchState:
-        args, kwargs = unpacked(arguments)
+        args, kwargs = unpack_arguments(arguments)
         try:
             return await self._finish(branch, args, kwargs, commit=commit)
         except TimeoutError as error:
             if not isinstance(error.__cause__, asyncio.CancelledError):
                 raise
-            raise Unavailable(f"the {'confirm' if commit else 'cancel'} handler of {self.name} timed out after {FINISH_S:g} s") from error
+            raise Unavailable(
+                f"the {'confirm' if commit else 'cancel'} handler of {self.name} timed out after {HANDLER_TIMEOUT_S:g} s"
+            ) from error
 
     @abstractmethod
     async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
         """Runs the confirm or the cancel handler, and interrupts it after FINISH_S."""
 
     async def _register(
-        self, transaction: Participation, args: tuple[object, ...], kwargs: Mapping[str, object], *, resource: str = ""
+        self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object], *, resource: str = ""
     ) -> BranchId:
         """Registers the call as a branch. A failure here fails the transaction, because the application may catch the error and
         continue.
@@ -158,7 +164,7 @@ class UndoableAction(Action[P, T], Finisher):
         check_size((args, kwargs), f"the argument list of {self.name}")
         try:
             packed: bytes = packb((args, kwargs))
-            unpacked(packed)
+            unpack_arguments(packed)
         except (TypeError, ValueError, OverflowError) as error:
             raise BadRequest(
                 f"the arguments of {self.name} are stored in the log, so they must be numbers, strings, bytes, booleans, None, "
@@ -167,7 +173,7 @@ class UndoableAction(Action[P, T], Finisher):
         return packed
 
 
-class Step(UndoableAction[P, T]):
+class SagaStep(CompensableAction[P, T]):
     """A saga step: an action whose effect is outside any declared database."""
 
     _takes_session = False
@@ -192,19 +198,19 @@ class Step(UndoableAction[P, T]):
             transaction.is_last(self.described(args, kwargs))
         return result
 
-    async def _call(self, transaction: Participation, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
+    async def _call(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         """Calls the function, and retries it while its outcome is unknown."""
         attempt = 1
         while True:
             try:
-                with _key_of(branch):
+                with _with_branch_key(branch):
                     return await self._function(*args, **kwargs)
             except Exception as error:
                 if isinstance(error, Refused) and attempt == 1:
                     transaction.did_not_happen(branch.branch)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
-                if isinstance(error, Refused) or attempt == ATTEMPTS:
+                if isinstance(error, Refused) or attempt == ATTEMPTS_MAX:
                     transaction.fail(error)
                     raise
             await asyncio.sleep(BACKOFF_S.delay(attempt - 1))
@@ -213,18 +219,18 @@ class Step(UndoableAction[P, T]):
     async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
         handler = self._confirm if commit else self._cancel
         if handler is not None:
-            with _key_of(branch):
-                await handler.call(args, kwargs, timeout_s=FINISH_S)
+            with _with_branch_key(branch):
+                await handler.call(args, kwargs, timeout_s=HANDLER_TIMEOUT_S)
         elif not commit:
             return BranchState.HEURISTIC
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
 
 
-class Reservation(UndoableAction[P, T]):
+class TccAction(CompensableAction[P, T]):
     """A TCC action. Its try, confirm and cancel phases each run in a separate local transaction."""
 
     def __init__(
-        self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], Participation], resource: LocalResource
+        self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], TransactionContext], resource: LocalResource
     ) -> None:
         super().__init__(name, function, current)
         self._resource = resource
@@ -257,12 +263,12 @@ class Reservation(UndoableAction[P, T]):
             if handler is not None:
                 await handler(session, *args, **kwargs)
 
-        async with asyncio.timeout(FINISH_S):
+        async with asyncio.timeout(HANDLER_TIMEOUT_S):
             await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
 
 
-class PreparedAction(Action[P, T]):
+class XaAction(Action[P, T]):
     """An action that runs in the transaction's XA branch of a database.
 
     With three phases, the action is first checked without taking locks. It runs at the end of the block, so the call returns None.
@@ -272,7 +278,7 @@ class PreparedAction(Action[P, T]):
         self,
         name: str,
         function: Callable[..., Awaitable[T]],
-        current: Callable[[], Participation],
+        current: Callable[[], TransactionContext],
         session: OpenSession,
         reading_session: OpenSession,
     ) -> None:

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar, overload
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.transactions.actions.actions import Step
+from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
-from quorate.transactions.client.answering import Answering
+from quorate.transactions.client.context import TransactionContext, current, current_context
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import JoinedTransaction
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.participation import Participation, current, current_participation
+from quorate.transactions.client.status_checks import StatusCheckResponder
 from quorate.transactions.client.transaction import Transaction
 from quorate.transactions.client.verdicts import wait_for_verdict
 from quorate.transactions.client.worker import Worker
 from quorate.transactions.errors import Outcome
-from quorate.transactions.header import Invitation
-from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
+from quorate.transactions.header import TransactionHeader
+from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
 from quorate.transactions.topics.client.branch import TopicsResource
@@ -179,12 +179,12 @@ class Coordinator:
         return self._cluster.group(name)
 
     @overload
-    def action(self, function: Callable[P, Awaitable[T]]) -> Step[P, T]: ...
+    def action(self, function: Callable[P, Awaitable[T]]) -> SagaStep[P, T]: ...
 
     @overload
-    def action(self, function: Callable[P, T]) -> Step[P, T]: ...
+    def action(self, function: Callable[P, T]) -> SagaStep[P, T]: ...
 
-    def action(self, function: Callable[P, Awaitable[T]] | Callable[P, T]) -> Step[P, T]:
+    def action(self, function: Callable[P, Awaitable[T]] | Callable[P, T]) -> SagaStep[P, T]:
         """Declares a saga step: a function whose effect is outside any declared database.
 
         Use this method as a decorator, and declare the compensation with the step's `cancel` decorator. The step raises `Refused` to report
@@ -212,7 +212,7 @@ class Coordinator:
             ```
         """
         self._check_declaring(f"action {name_of(function)!r}")
-        step: Step[P, T] = Step(check_name(name_of(function), "action", 40), function, self._current)
+        step: SagaStep[P, T] = SagaStep(check_name(name_of(function), "action", 40), function, self._current)
         self._participants.add_action(step)
         return step
 
@@ -245,11 +245,11 @@ class Coordinator:
         running.push_async_callback(log.close)
         worker = Worker(log, self._participants)
         working = asyncio.create_task(worker.run())
-        running.push_async_callback(_cancelled, working)
-        answering = asyncio.create_task(Answering(topics, self._participants, log.id).run())
-        running.push_async_callback(_cancelled, answering)
+        running.push_async_callback(_cancel_and_wait, working)
+        answering = asyncio.create_task(StatusCheckResponder(topics, self._participants, log.id).run())
+        running.push_async_callback(_cancel_and_wait, answering)
         try:
-            async with asyncio.timeout(CALL_S):
+            async with asyncio.timeout(CALL_TIMEOUT_S):
                 await worker.is_offering.wait()
         except TimeoutError:
             raise Unavailable(f"the coordinator's group {GROUP} has no leader; run `quorate status` to see which nodes are down") from None
@@ -302,9 +302,9 @@ class Coordinator:
         Raises:
             BadRequest: If the header is invalid, or the coordinator has not been entered.
         """
-        return JoinedTransaction(self._opened(), self._participants, Invitation.parse(header), self._make_id(3))
+        return JoinedTransaction(self._opened(), self._participants, TransactionHeader.parse(header), self._make_id(3))
 
-    async def outcome(self, gid: str, *, timeout: float = CALL_S) -> Outcome:
+    async def outcome(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
         """Returns the outcome of a transaction, for example after `InDoubt` or `RollingBack`.
 
         Args:
@@ -330,8 +330,8 @@ class Coordinator:
             raise BadRequest("the Coordinator must be entered first; use `async with coordinator:`")
         return self._log
 
-    def _current(self) -> Participation:
-        return current_participation(self._opened())
+    def _current(self) -> TransactionContext:
+        return current_context(self._opened())
 
     # Messages
 
@@ -423,7 +423,7 @@ async def _open_client(running: AsyncExitStack, endpoints: str | Iterable[str] |
         ) from None
 
 
-async def _cancelled(task: "asyncio.Task[None]") -> None:
+async def _cancel_and_wait(task: "asyncio.Task[None]") -> None:
     task.cancel()
     with suppress(asyncio.CancelledError, QuorateError):
         await task

@@ -8,10 +8,10 @@ from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest
-from quorate.transactions.actions.actions import PreparedAction, Reservation
+from quorate.transactions.actions.actions import TccAction, XaAction
 from quorate.transactions.actions.functions import name_of
+from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.participation import Participation
 from quorate.transactions.client.request_session import RequestSession
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.outbox import Outbox
@@ -59,7 +59,7 @@ class Database(Generic[S]):
         url: str | URL | AsyncEngine | Callable[..., S],
         mode: Literal["xa", "local", "at"],
         participants: Participants,
-        current: Callable[[], Participation],
+        current: Callable[[], TransactionContext],
         check_declaring: Callable[[str], None],
         sessionmaker: Callable[..., S] | None = None,
     ) -> None:
@@ -132,7 +132,7 @@ class Database(Generic[S]):
             yield cast(S, session)
             await session.rollback()
 
-    def action(self, function: Callable[..., Awaitable[T]]) -> "PreparedAction[Any, T] | Reservation[Any, T]":
+    def action(self, function: Callable[..., Awaitable[T]]) -> "XaAction[Any, T] | TccAction[Any, T]":
         """Declares an action that runs in this database. Use this method as a decorator.
 
         With `mode="local"`, the function is the try phase of a TCC action. Declare the other phases with the action's `confirm` and
@@ -152,8 +152,8 @@ class Database(Generic[S]):
         name = f"{self.name}.{check_name(name_of(function), 'action', 40)}"
         self._check_declaring(f"action {name!r}")
         if self.mode != "local":
-            return PreparedAction(name, function, self._current, self.session, self.reading_session)
-        reservation: Reservation[Any, T] = Reservation(name, function, self._current, self._resource)
+            return XaAction(name, function, self._current, self.session, self.reading_session)
+        reservation: TccAction[Any, T] = TccAction(name, function, self._current, self._resource)
         self._participants.add_action(reservation)
         return reservation
 

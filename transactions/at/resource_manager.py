@@ -24,10 +24,10 @@ from quorate.transactions.at.restoring.rollback import BranchRollback
 from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import UndoTable
-from quorate.transactions.client.participation import Participation
+from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.records import row_key
 from quorate.transactions.resources import BranchId, UndoingResource
-from quorate.transactions.sql.database import RUN_S, SqlDatabase
+from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase
 from quorate.transactions.sql.open_transaction import OpenTransaction
 from quorate.transactions.sql.tables import Mark, row
 
@@ -96,7 +96,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
     # Phase one
 
     @asynccontextmanager
-    async def session(self, transaction: Participation) -> AsyncIterator[AsyncSession]:
+    async def session(self, transaction: TransactionContext) -> AsyncIterator[AsyncSession]:
         """Runs the block in a local transaction that commits when the block ends. A nested block in the same task joins the outer one."""
         key = transaction.gid, asyncio.current_task()
         try:
@@ -184,7 +184,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
         """Runs `work` in an internal local transaction. `work` must be idempotent, because it may be retried even after it has
         committed.
         """
-        transaction = await self.connections.begin(None, isolation=self._undo_isolation, timeout=RUN_S)
+        transaction = await self.connections.begin(None, isolation=self._undo_isolation, timeout=ACTION_TIMEOUT_S)
         try:
             result = await work(await transaction.session.connection())
         except BaseException as error:

@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.client.joining import JoinedTransaction, invite, take_answer
-from quorate.transactions.client.participation import current
+from quorate.transactions.client.context import current
+from quorate.transactions.client.joining import JoinedTransaction, record_vote, request_header
 from quorate.transactions.client.responses import PendingResponse, ending
 from quorate.transactions.header import HEADER
 
@@ -137,30 +137,30 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
     transaction = current.get()
     if transaction is None:
         return await handler(request)
-    await _invite(request)
+    await _add_header(request)
     response = await handler(request)
     try:
-        take_answer(transaction, response.headers.get(HEADER), f"{request.url.origin()}", response.status)
+        record_vote(transaction, response.headers.get(HEADER), f"{request.url.origin()}", response.status)
     except QuorateError:
         response.close()  # The caller never receives the response, so it cannot close it.
         raise
     return response
 
 
-async def _invite(request: "httpx.Request | ClientRequest") -> None:
+async def _add_header(request: "httpx.Request | ClientRequest") -> None:
     transaction = current.get()
     if transaction is not None:
         transaction.check_open()
         await transaction.announce()
-        request.headers[HEADER] = invite(transaction)
+        request.headers[HEADER] = request_header(transaction)
 
 
-async def _take_answer(response: "httpx.Response") -> None:
+async def _read_vote(response: "httpx.Response") -> None:
     transaction = current.get()
     if transaction is not None:
         service = f"{response.url.scheme}://{response.url.netloc.decode()}"
-        take_answer(transaction, response.headers.get(HEADER), service, response.status_code)
+        record_vote(transaction, response.headers.get(HEADER), service, response.status_code)
 
 
-HTTPX: Mapping[str, list[Callable[[Any], Awaitable[None]]]] = {"request": [_invite], "response": [_take_answer]}
+HTTPX: Mapping[str, list[Callable[[Any], Awaitable[None]]]] = {"request": [_add_header], "response": [_read_vote]}
 """The `event_hooks` of an httpx client."""

@@ -10,17 +10,17 @@ from types import TracebackType
 
 from quorate.errors import BadRequest
 from quorate.logs import application_logger
+from quorate.transactions.client.context import Status, TransactionContext, current, error_text
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.participation import Participation, Status, current, described
-from quorate.transactions.commands import Taken
+from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import NotJoined, RolledBack
-from quorate.transactions.header import Invitation, parse_header, voted_branches
-from quorate.transactions.log import CoordinatorLog, settled
+from quorate.transactions.header import TransactionHeader, parse_header, voted_branches
+from quorate.transactions.log import CoordinatorLog, run_to_completion
 from quorate.transactions.records import Branch
 from quorate.transactions.tasks import has_loop
 
 
-class JoinedTransaction(Participation):
+class JoinedTransaction(TransactionContext):
     """This process's share of a transaction that another process began. Create it with `Coordinator.join`.
 
     Enter it around the work for one request, and call `vote` before sending the response. Leaving the block without a vote rolls the work
@@ -37,10 +37,10 @@ class JoinedTransaction(Participation):
         ```
     """
 
-    def __init__(self, log: CoordinatorLog, participants: Participants, invitation: Invitation, suffix: str) -> None:
+    def __init__(self, log: CoordinatorLog, participants: Participants, invitation: TransactionHeader, suffix: str) -> None:
         super().__init__(log, participants, invitation.gid, f".{suffix}")
         self._left = invitation.left
-        self._around: Participation | None = None
+        self._around: TransactionContext | None = None
         self._answer = ""
         self._become(Status.ACTIVE)
 
@@ -57,7 +57,7 @@ class JoinedTransaction(Participation):
             return
         self.fail(error or RolledBack("the request ended without a vote"))
         if kind is not GeneratorExit:
-            await settled(self.abandon())
+            await run_to_completion(self.abandon())
         elif has_loop():  # Without an event loop, no cleanup is possible.
             self.log.spawn(self.abandon())
 
@@ -68,7 +68,7 @@ class JoinedTransaction(Participation):
         """
         await self.log.register(self.gid, branches, timeout=self.left)
 
-    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
+    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | LockConflict:
         """Registers an AT branch and requests its global row locks.
 
         :meta private:
@@ -108,7 +108,7 @@ class JoinedTransaction(Participation):
                 except Exception as error:
                     self.fail(error)
                     # The header says only that the service failed, and no exception reaches the application.
-                    application_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=described(error))
+                    application_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=error_text(error))
             if self.failure is not None:
                 await self.abandon()
                 self._answer = f"{self.gid}; failed=1"
@@ -120,12 +120,12 @@ class JoinedTransaction(Participation):
         return self._answer
 
 
-def invite(transaction: Participation) -> str:
+def request_header(transaction: TransactionContext) -> str:
     """Returns the `Quorate-Transaction` header for an outgoing request."""
-    return str(Invitation(transaction.gid, transaction.left))
+    return str(TransactionHeader(transaction.gid, transaction.left))
 
 
-def take_answer(transaction: Participation, header: str | None, service: str, status: int) -> None:
+def record_vote(transaction: TransactionContext, header: str | None, service: str, status: int) -> None:
     """Records the vote in a service's response. Raises NotJoined if the service did not join, in which case its changes are permanent."""
     try:
         gid, values = parse_header(header or "")

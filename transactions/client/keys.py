@@ -18,22 +18,22 @@ from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
 from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, TooLarge
-from quorate.transactions.client.participation import Participation
+from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.records import began_ms
-from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work, name_of_group
+from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, Work, name_of_group
 
-CALL_S = 5.0
+FINISH_TIMEOUT_S = 5.0
 """The timeout of one attempt to commit or roll back a branch."""
-YOUNGER_S = 0.05
+YOUNGER_WAIT_S = 0.05
 """How long a transaction retries when it conflicts with a lock of an older transaction. The older transaction may be waiting for this one
 in another group, and must not wait forever. An older transaction retries until its deadline.
 """
-PAUSE_S_MAX = 0.02
+RETRY_DELAY_S_MAX = 0.02
 
 FINISHED = {
-    BranchOutcome.COMMITTED: Finished.COMMITTED,
-    BranchOutcome.ROLLED_BACK: Finished.ROLLED_BACK,
-    BranchOutcome.UNKNOWN: Finished.HEURISTIC,
+    BranchOutcome.COMMITTED: BranchResult.COMMITTED,
+    BranchOutcome.ROLLED_BACK: BranchResult.ROLLED_BACK,
+    BranchOutcome.UNKNOWN: BranchResult.HEURISTIC,
 }
 
 
@@ -78,9 +78,9 @@ class GroupKeys(ResourceManager):
                 decoding.decode_prepare(await self._client().propose(command, timeout=work.left))
                 return
             except KeyLocked as locked:
-                until = work.until if began < locked.began else min(work.until, first + YOUNGER_S)
+                until = work.until if began < locked.began else min(work.until, first + YOUNGER_WAIT_S)
                 attempt += 1
-                pause = Random(f"{branch} {attempt}").uniform(0.001, PAUSE_S_MAX)
+                pause = Random(f"{branch} {attempt}").uniform(0.001, RETRY_DELAY_S_MAX)
                 if loop.time() + pause >= until:
                     self._refused.add(str(branch))
                     raise
@@ -90,19 +90,19 @@ class GroupKeys(ResourceManager):
                 raise
             await asyncio.sleep(pause)
 
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         if not commit and str(branch) in self._refused:
             self._refused.remove(str(branch))
-            return Finished.ROLLED_BACK
+            return BranchResult.ROLLED_BACK
         command = commands.encode(commands.finish(str(branch), began_ms(branch.gid), commit=commit))
-        return FINISHED[decoding.decode_finish(await self._client().propose(command, timeout=CALL_S)).outcome]
+        return FINISHED[decoding.decode_finish(await self._client().propose(command, timeout=FINISH_TIMEOUT_S)).outcome]
 
     async def prepared(self) -> list[BranchId]:
         found: list[str] = []
         more = True
         while more:
             query = commands.encode(commands.prepared(after=found[-1] if found else ""))
-            ids, more = decoding.decode_prepared(await self._client().query(query, timeout=CALL_S))
+            ids, more = decoding.decode_prepared(await self._client().query(query, timeout=FINISH_TIMEOUT_S))
             found += ids
         return [branch for id in found if (branch := BranchId.parse(id)) is not None]
 
@@ -110,7 +110,7 @@ class GroupKeys(ResourceManager):
         """Does nothing, because the coordinator owns the client."""
 
 
-class SeenRange:
+class ReadRange:
     """All keys in [start, end) as of one revision."""
 
     def __init__(self, start: bytes, end: bytes, revision: int, items: tuple[KeyValue, ...]) -> None:
@@ -133,7 +133,7 @@ class KeysWork(Work):
         self.details = {"group": resource.group}
         self.until = asyncio.get_running_loop().time() + timeout
         self.reads: dict[bytes, KeyValue | None] = {}
-        self.ranges: list[SeenRange] = []
+        self.ranges: list[ReadRange] = []
         self.writes: dict[bytes, tuple[bytes | None, int]] = {}
         """The new value and the lease of each written key. A value of None deletes the key."""
         self._resource = resource
@@ -182,7 +182,7 @@ class KeysWork(Work):
         wanted = ordered[:limit] if limit else ordered
         return RangeResult(seen.revision, len(ordered), len(wanted) < len(ordered), tuple(wanted))
 
-    async def _fetch(self, start: bytes, end: bytes, needed: int, *, descending: bool) -> SeenRange:
+    async def _fetch(self, start: bytes, end: bytes, needed: int, *, descending: bool) -> ReadRange:
         """Reads the range until it has `needed` keys, or the whole range if `needed` is 0."""
         found: list[KeyValue] = []
         low, high, revision = start, end, 0
@@ -196,15 +196,15 @@ class KeysWork(Work):
                     f"a range read in a transaction can return at most {PREPARED_KEYS_MAX} keys; read a smaller range, or pass a limit"
                 )
             if not page.more:
-                return SeenRange(start, end, revision, tuple(found))
+                return ReadRange(start, end, revision, tuple(found))
             if descending:
                 high = found[-1].key
             else:
                 low = found[-1].key + b"\0"
             if needed and len(found) >= needed:
-                return SeenRange(high if descending else start, end if descending else low, revision, tuple(found))
+                return ReadRange(high if descending else start, end if descending else low, revision, tuple(found))
 
-    def _check_unchanged(self, seen: SeenRange) -> None:
+    def _check_unchanged(self, seen: ReadRange) -> None:
         """Raises KeyChanged if the range contradicts an earlier read, so that reads are repeatable."""
         before = {key: item for key, item in self.reads.items() if seen.has(key)}
         for other in self.ranges:
@@ -235,7 +235,7 @@ class Keys:
         ```
     """
 
-    def __init__(self, resource: GroupKeys, current: Callable[[], Participation]) -> None:
+    def __init__(self, resource: GroupKeys, current: Callable[[], TransactionContext]) -> None:
         self._resource = resource
         self._current = current
 

@@ -17,16 +17,16 @@ from msgpack import unpackb
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
 from quorate.transactions.records import Branch, BranchState, Mode
-from quorate.transactions.resources import BranchId, Finished, ResourceManager, UndoingResource
+from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, UndoingResource
 
 STATES = {
-    Finished.COMMITTED: BranchState.COMMITTED,
-    Finished.ROLLED_BACK: BranchState.ROLLED_BACK,
-    Finished.HEURISTIC: BranchState.HEURISTIC,
+    BranchResult.COMMITTED: BranchState.COMMITTED,
+    BranchResult.ROLLED_BACK: BranchState.ROLLED_BACK,
+    BranchResult.HEURISTIC: BranchState.HEURISTIC,
 }
 
 
-class Finisher(ABC):
+class BranchFinisher(ABC):
     """Confirms or compensates the branches of one action."""
 
     name: str
@@ -42,7 +42,7 @@ class Finisher(ABC):
         """Confirms or compensates the branch. After an error, the call is retried later."""
 
 
-class Service(ABC):
+class BackgroundService(ABC):
     """A background service that runs while the coordinator is entered. The databases stay open while it runs."""
 
     @abstractmethod
@@ -60,8 +60,8 @@ class Participants:
         self._open: set[str] = set()
         self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """One lock for each resource, so that an unreachable database does not delay the first use of another."""
-        self.actions: dict[str, Finisher] = {}
-        self.services: list[Service] = []
+        self.actions: dict[str, BranchFinisher] = {}
+        self.services: list[BackgroundService] = []
         self.finishing: set[BranchId] = set()
         """The branches that this process is currently committing or rolling back."""
         self.running_steps: dict[BranchId, Callable[[], None]] = {}
@@ -71,7 +71,7 @@ class Participants:
         if self.resources.setdefault(resource.name, resource) is not resource:
             raise BadRequest(f"database {resource.name!r} is already declared; use the existing declaration, or choose another name")
 
-    def add_action(self, action: Finisher) -> None:
+    def add_action(self, action: BranchFinisher) -> None:
         if self.actions.setdefault(action.name, action) is not action:
             raise BadRequest(f"action {action.name!r} is already declared; the log identifies actions by name, so rename this function")
 

@@ -12,7 +12,7 @@ from greenlet import getcurrent, greenlet
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
-from quorate.transactions.client.participation import current
+from quorate.transactions.client.context import current
 from quorate.transactions.client.responses import PendingResponse, is_ending, is_held_across_response, pending_response
 from quorate.transactions.errors import Closed
 

@@ -17,7 +17,7 @@ from types import FrameType
 
 from quorate.logs import application_logger
 from quorate.transactions.errors import RolledBack
-from quorate.transactions.log import settled
+from quorate.transactions.log import run_to_completion
 
 End = Callable[[BaseException | None], Awaitable[None]]
 """A function that ends one block as if the block had exited with the given exception, or normally for None."""
@@ -58,7 +58,7 @@ class PendingResponse:
         """
         self.has_started = True
         if self.blocks:
-            await settled(self.end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
+            await run_to_completion(self.end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
 
     async def end_blocks(self, reason: BaseException | None) -> None:
         """Ends the open blocks as if `reason` had been raised in them. Any resulting error other than `reason` is raised."""

@@ -1,4 +1,4 @@
-"""A transaction in the process that began it: the block, the votes, the decision and phase two. See `Status` in participation.py.
+"""A transaction in the process that began it: the block, the votes, the decision and phase two. See `Status` in context.py.
 
 Invariant: only this process can request a commit, so until it does, it may roll back without waiting for the coordinator. A branch that
 cannot be finished here is finished later by any process that has declared its database or action.
@@ -11,8 +11,16 @@ from typing import TypeVar, cast
 
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.logs import application_logger
+from quorate.transactions.client.context import (
+    OpenBranch,
+    OpenBranchStatus,
+    Status,
+    TransactionContext,
+    current,
+    error_text,
+    local_mode_error,
+)
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.participation import Part, Participation, PartStatus, Status, cannot_follow, current, described
 from quorate.transactions.client.responses import (
     PendingResponse,
     is_ending,
@@ -21,23 +29,23 @@ from quorate.transactions.client.responses import (
     warn_if_response_was_sent,
 )
 from quorate.transactions.client.verdicts import Verdict, verdict_of, wait_for_verdict
-from quorate.transactions.commands import Taken
+from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, RollingBack
-from quorate.transactions.log import CoordinatorLog, settled
+from quorate.transactions.log import CoordinatorLog, run_to_completion
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
-from quorate.transactions.tasks import has_loop, together
+from quorate.transactions.tasks import gather_all, has_loop
 from quorate.transactions.topics.client.branch import MessagesWork
 
 E = TypeVar("E", bound=BaseException)
 
-DECIDE_S = 10.0
+DECIDE_TIMEOUT_S = 10.0
 """How long the decision is requested, even past the transaction's deadline, because the caller needs to know the outcome."""
-REMOTE_UNDO_S = 5.0
+REMOTE_UNDO_WAIT_S = 5.0
 """How long a rollback waits for the services that joined to undo their changes, before it reports ROLLING_BACK."""
 
 
-class Transaction(Participation):
+class Transaction(TransactionContext):
     """A global transaction that this process began. Create it with `Coordinator.begin`.
 
     The transaction commits at the end of the `async with` block. An exception in the block rolls the transaction back and then propagates.
@@ -67,7 +75,7 @@ class Transaction(Participation):
         self.phases = phases
         self._timeout = timeout
         self._timer: asyncio.Timeout
-        self._around: Participation | None = None
+        self._around: TransactionContext | None = None
         """The transaction of the enclosing block, if there is one."""
         self._response: PendingResponse | None = None
         """The HTTP response before which the block must end, if a dependency or a middleware holds it."""
@@ -168,7 +176,7 @@ class Transaction(Participation):
             late = f"timed out after {self._timeout:g} s"
             if is_nested:
                 raise self._fail_around(RolledBack(f"transaction {self.gid} {late} and will be rolled back")) from error
-            await settled(self._roll_back(late))
+            await run_to_completion(self._roll_back(late))
             raise self._rolled_back(late) from error
         else:
             if is_nested:
@@ -186,7 +194,7 @@ class Transaction(Participation):
     async def _end(self, error: BaseException | None) -> None:
         self.ended_by = asyncio.current_task()
         try:
-            await settled(self._commit() if error is None else self._roll_back(f"{type(error).__name__}: {error}"))
+            await run_to_completion(self._commit() if error is None else self._roll_back(f"{type(error).__name__}: {error}"))
         except asyncio.CancelledError as cancellation:
             cancellation.add_note(self._note)
             raise
@@ -234,7 +242,7 @@ class Transaction(Participation):
         """
         return not self._is_in_log and self.phases == 2
 
-    def _deciding_part(self) -> Part | None:
+    def _deciding_part(self) -> OpenBranch | None:
         """Returns the branch whose own commit is the decision, if there is one, and records that decider with the messages."""
         messages = self.parts.get(TOPICS)
         deciding = self.parts.get(self.local.name) if self.local is not None else None
@@ -246,7 +254,7 @@ class Transaction(Participation):
             elif len(self.parts) == 1 and self.can_be_decided_here and not self.branches:
                 messages.work.decider, deciding = None, messages
         if deciding is not None:
-            deciding.status = PartStatus.DECIDING
+            deciding.status = OpenBranchStatus.DECIDING
         return deciding
 
     async def write_branches(self, branches: list[Branch]) -> None:
@@ -256,7 +264,7 @@ class Transaction(Participation):
         """
         local = self.local
         if local is not None and not (branches and all(branch.resource in (local.name, TOPICS) for branch in branches)):
-            raise cannot_follow(local.name)
+            raise local_mode_error(local.name)
         if self._is_in_log:
             await self.log.register(self.gid, branches, timeout=self.left)
         elif branches and self.phases == 2 and all(self._asks_for_decision(branch) for branch in branches):
@@ -265,13 +273,13 @@ class Transaction(Participation):
             self._is_in_log = True
             await self.log.begin(self.gid, branches, phases=self.phases, lasts=self.left)
 
-    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
+    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | LockConflict:
         """Registers an AT branch and requests its global row locks.
 
         :meta private:
         """
         if self.local is not None:
-            raise cannot_follow(self.local.name)
+            raise local_mode_error(self.local.name)
         lasts = None if self._is_in_log else self.left
         self._is_in_log = True
         return await self.log.lock(self.gid, branch, keys, lasts=lasts, phases=self.phases, timeout=self.left)
@@ -291,13 +299,13 @@ class Transaction(Participation):
         await self._end_inner_sessions(self.failure)
         if self.failure is not None:
             await self._roll_back(f"{type(self.failure).__name__}: {self.failure}")
-            raise self._rolled_back(f"one of its operations failed: {described(self.failure)}") from self.failure
+            raise self._rolled_back(f"one of its operations failed: {error_text(self.failure)}") from self.failure
         deciding = self._deciding_part()
         try:
             async with asyncio.timeout(self.left):
                 await self.prepare()
         except Exception as error:
-            why = "timed out while preparing" if isinstance(error, TimeoutError) else described(error)
+            why = "timed out while preparing" if isinstance(error, TimeoutError) else error_text(error)
             await self._roll_back(why)
             raise self._rolled_back(why) from error
         if not self._is_in_log and not self.branches:
@@ -311,10 +319,10 @@ class Transaction(Participation):
         try:
             if self._is_in_log:
                 ready = [*self.branches, *self.votes]
-                decision, why = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_S)
+                decision, why = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_TIMEOUT_S)
             else:
                 self._is_in_log = True
-                decision, why = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_S)
+                decision, why = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_TIMEOUT_S)
         except QuorateError as error:
             self._become(Status.IN_DOUBT)
             raise InDoubt(
@@ -326,7 +334,7 @@ class Transaction(Participation):
         if self.outcome is Outcome.MIXED:
             raise Mixed(f"transaction {self.gid}: a participant did not follow the decision{self._differences_text}", gid=self.gid)
 
-    async def _decide_by(self, part: Part) -> None:
+    async def _decide_by(self, part: OpenBranch) -> None:
         """Decides the transaction by committing one branch. The coordinator's log has no entry for such a transaction."""
         try:
             await part.work.commit()
@@ -336,8 +344,8 @@ class Transaction(Participation):
                 f"transaction {self.gid} is in doubt because the outcome of its commit is not known yet: {error}", gid=self.gid
             ) from error
         except QuorateError as error:
-            await self._roll_back(described(error))
-            raise self._rolled_back(described(error)) from error
+            await self._roll_back(error_text(error))
+            raise self._rolled_back(error_text(error)) from error
         del self.branches[part.id]  # This branch needs no phase two.
         await self._finish(commit=True)
 
@@ -347,7 +355,7 @@ class Transaction(Participation):
         await self.abandon()
         if self._is_in_log:
             try:
-                await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_S)
+                await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_TIMEOUT_S)
             except QuorateError as error:
                 # No other process can request a commit, so the coordinator will also roll back, at the latest at the deadline.
                 application_logger().warning("could not report a rollback to the coordinator", gid=self.gid, reason=str(error))
@@ -366,7 +374,7 @@ class Transaction(Participation):
                 others.append(self._finish_branch(branch, commit=commit))
             else:
                 in_turn.setdefault(branch.undone_in_turn, []).append(branch)
-        await together([*others, *map(self._take_back, in_turn.values())])
+        await gather_all([*others, *map(self._take_back, in_turn.values())])
         leftovers = self.leftovers()
         # The branches' tasks refer to this transaction, so the sessions would otherwise be kept alive by a reference cycle.
         self.parts.clear()
@@ -385,7 +393,7 @@ class Transaction(Participation):
             return own
         finished = {id: branch for id, branch in self._results.items() if branch.state != BranchState.OPEN}
         try:
-            return await wait_for_verdict(self.log, self.participants, self.gid, decision, finished=finished, wait_s=REMOTE_UNDO_S)
+            return await wait_for_verdict(self.log, self.participants, self.gid, decision, finished=finished, wait_s=REMOTE_UNDO_WAIT_S)
         except QuorateError as error:
             return Verdict(Outcome.ROLLING_BACK, (*own.differences, f"the state of the services that joined is unknown ({error})"))
 
@@ -402,7 +410,7 @@ class Transaction(Participation):
             application_logger().warning(
                 "could not finish a branch; it will be retried", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
             )
-            self._results[branch.id] = branch._replace(note=described(error))
+            self._results[branch.id] = branch._replace(note=error_text(error))
             if self._is_in_log:
                 await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error}")
             return False

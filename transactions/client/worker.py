@@ -15,9 +15,9 @@ from quorate.transactions.records import Branch, Mode, capability
 from quorate.transactions.resources import BranchId
 from quorate.transactions.tasks import cancel_all
 
-ALIVE_S = 1.0
+HEARTBEAT_INTERVAL_S = 1.0
 """The heartbeat interval. Several heartbeats fit into the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
-PAUSE_S = 0.2
+RESUBSCRIBE_DELAY_S = 0.2
 """The delay before the worker subscribes again."""
 ORDERS_MAX = 32
 """The maximum number of branches of one database or action that are finished concurrently, so that a recovering database is not flooded.
@@ -42,7 +42,7 @@ class Worker:
                 with suppress(QuorateError):  # The leader has changed, or there is none, so the worker subscribes again.
                     await self._offer()
                 self.is_offering.clear()
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RESUBSCRIBE_DELAY_S)
         finally:
             await cancel_all(*self._running.values())
 
@@ -68,7 +68,7 @@ class Worker:
         """Sends heartbeats, and returns when the leader no longer knows this process."""
         is_known = True
         while is_known:
-            await asyncio.sleep(ALIVE_S)
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
             is_known = await self._log.alive()
 
     def _begin(self, gid: str, commit: bool, packed: bytes) -> None:

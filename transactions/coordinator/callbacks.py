@@ -24,9 +24,9 @@ from quorate.cluster.security.tls.contexts import Reloading, TlsFiles
 from quorate.cluster.security.tls.credentials import files_of
 from quorate.errors import QuorateError, Unavailable
 from quorate.transactions.administration import Administration
-from quorate.transactions.coordinator.driver import Driver, Order, Worker
+from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.header import HEADER, votes_of
-from quorate.transactions.records import AS_DECIDED, GROUP, Branch, Mode, Transaction
+from quorate.transactions.records import AS_DECIDED, GROUP, Branch, Mode, TransactionRecord
 from quorate.transactions.tasks import cancel_all
 
 BRANCH_HEADER = "Quorate-Branch"
@@ -34,18 +34,18 @@ ACTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
 """The pattern of an action name. It is a single path segment, so it cannot escape the service's base URL."""
 LEADER = "leader"
 """The worker id of service branches, which stands for whichever node is the leader."""
-CALL_S = 10.0
+CALL_TIMEOUT_S = 10.0
 """The timeout of one call. A service that needs longer responds with 425 and is called again."""
 CALLS_MAX = 64
 """The maximum number of concurrent calls to one service, so that a slow service cannot exhaust this node's resources."""
-ATTEMPTS = 5
+ATTEMPTS_MAX = 5
 """The maximum number of attempts at a try phase whose outcome is unknown. After that, the transaction is rolled back."""
 TRY_BACKOFF_S = Backoff(0.2, 2.0)
-ANSWER_BYTES_MAX = 500
+RESPONSE_BYTES_MAX = 500
 """The maximum number of bytes that are read from a response body, for use in error messages."""
 
 
-class Steps(NamedTuple):
+class CallbackOptions(NamedTuple):
     """Specifies which callbacks a branch needs. The log stores it as the branch's details."""
 
     is_tried: bool = True
@@ -58,11 +58,11 @@ class Steps(NamedTuple):
         return details
 
     @classmethod
-    def of(cls, branch: Branch) -> "Steps":
+    def of(cls, branch: Branch) -> "CallbackOptions":
         return cls(*unpackb(branch.details)) if branch.details else cls()
 
 
-class Kind(Enum):
+class ResponseKind(Enum):
     """The meaning of a service's response."""
 
     DONE = "done"
@@ -71,8 +71,8 @@ class Kind(Enum):
     UNKNOWN = "unknown"
 
 
-class Answered(NamedTuple):
-    kind: Kind
+class ServiceResponse(NamedTuple):
+    kind: ResponseKind
     why: str = ""
     votes: tuple[str, ...] = ()
     """The branches that the service has registered and prepared itself."""
@@ -98,7 +98,9 @@ class Callbacks:
         self._addresses = addresses
         self._places = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
         # Each service is limited by its semaphore. aiohttp's default limit of 100 connections is shared, so slow services would use it up.
-        self._session = ClientSession(connector=TCPConnector(limit=0), timeout=ClientTimeout(total=CALL_S), cookie_jar=DummyCookieJar())
+        self._session = ClientSession(
+            connector=TCPConnector(limit=0), timeout=ClientTimeout(total=CALL_TIMEOUT_S), cookie_jar=DummyCookieJar()
+        )
 
     async def __aenter__(self) -> "Callbacks":
         return self
@@ -106,13 +108,13 @@ class Callbacks:
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         await self._session.close()
 
-    async def call(self, gid: str, branch: Branch, step: str) -> Answered:
+    async def call(self, gid: str, branch: Branch, step: str) -> ServiceResponse:
         """Calls the service once. `step` is "" for the try phase, "/confirm" or "/cancel"."""
         address = self._addresses.get(branch.resource)
         if address is None:
-            return Answered(Kind.UNKNOWN, f"service {branch.resource} is not in this node's configuration")
+            return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} is not in this node's configuration")
         if not ACTION.fullmatch(branch.action):
-            return Answered(Kind.UNKNOWN, f"{branch.action!r:.80} is not a valid action name")
+            return ServiceResponse(ResponseKind.UNKNOWN, f"{branch.action!r:.80} is not a valid action name")
         path = f"/{branch.action}{step}"
         headers = {HEADER: gid, BRANCH_HEADER: branch.id, "Content-Type": "application/json"}
         if branch.trace:
@@ -123,47 +125,51 @@ class Callbacks:
                 self._places[branch.resource],
                 self._session.post(address + path, data=branch.arguments, headers=headers, allow_redirects=False, ssl=context) as response,
             ):
-                said = (await response.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").strip()
+                said = (await response.content.read(RESPONSE_BYTES_MAX)).decode("utf-8", "replace").strip()
                 status, votes = response.status, votes_of(gid, response.headers.get(HEADER))
         except QuorateError as error:
-            return Answered(Kind.UNKNOWN, f"service {branch.resource}: {error}")
+            return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource}: {error}")
         except (ClientError, TimeoutError, OSError) as error:
             what = "timed out" if isinstance(error, TimeoutError) else f"cannot be reached: {error}"
-            return Answered(Kind.UNKNOWN, f"service {branch.resource} {what}")
+            return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} {what}")
         why = f"service {branch.resource} responded with {status} to POST {path}{f': {said}' if said else ''}"
         if 200 <= status < 300:
-            return Answered(Kind.DONE, votes=votes) if votes is not None else Answered(Kind.UNKNOWN, f"{why}, but voted no")
-        return Answered({409: Kind.REFUSED, 425: Kind.WORKING}.get(status, Kind.UNKNOWN), why)
+            return (
+                ServiceResponse(ResponseKind.DONE, votes=votes)
+                if votes is not None
+                else ServiceResponse(ResponseKind.UNKNOWN, f"{why}, but voted no")
+            )
+        return ServiceResponse({409: ResponseKind.REFUSED, 425: ResponseKind.WORKING}.get(status, ResponseKind.UNKNOWN), why)
 
-    async def ask(self, transaction: Transaction, *, left: float) -> Votes:
+    async def ask(self, transaction: TransactionRecord, *, left: float) -> Votes:
         """Runs the try phase concurrently for all branches that need it, for at most `left` seconds."""
         votes = Votes()
         tried = []
         for branch in transaction.open_branches:
             if branch.mode == Mode.SERVICE:
-                if Steps.of(branch).is_tried:
+                if CallbackOptions.of(branch).is_tried:
                     tried.append(branch)
                 else:
                     votes.ready.append(branch.id)
         answers = await asyncio.gather(*(self._try(transaction.gid, branch, left) for branch in tried))
         for branch, answer in zip(tried, answers):
-            if answer.kind is Kind.DONE:
+            if answer.kind is ResponseKind.DONE:
                 votes.ready += [branch.id, *answer.votes]
                 continue
             votes.why = votes.why or answer.why
-            if answer.kind is Kind.REFUSED:
+            if answer.kind is ResponseKind.REFUSED:
                 votes.refused.append(branch.id)
         return votes
 
-    async def _try(self, gid: str, branch: Branch, left: float) -> Answered:
-        answer = Answered(Kind.UNKNOWN, f"service {branch.resource} did not respond before the deadline")
+    async def _try(self, gid: str, branch: Branch, left: float) -> ServiceResponse:
+        answer = ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} did not respond before the deadline")
         failure_count, pause = 0, TRY_BACKOFF_S.first
         try:
             async with asyncio.timeout(left):
                 while True:
                     answer = await self.call(gid, branch, "")
-                    failure_count += answer.kind is Kind.UNKNOWN
-                    if answer.kind in (Kind.DONE, Kind.REFUSED) or failure_count >= ATTEMPTS:
+                    failure_count += answer.kind is ResponseKind.UNKNOWN
+                    if answer.kind in (ResponseKind.DONE, ResponseKind.REFUSED) or failure_count >= ATTEMPTS_MAX:
                         return answer
                     await asyncio.sleep(pause)
                     pause = TRY_BACKOFF_S.after(pause)
@@ -171,14 +177,14 @@ class Callbacks:
             return answer
 
 
-class LeadingWorker(Worker):
+class LeaderWorker(ConnectedWorker):
     """The leader node in its role as a worker, which never expires."""
 
     def is_gone(self, now_ms: int) -> bool:
         return False
 
 
-class Finishing:
+class ServiceFinisher:
     """Calls the confirm and cancel endpoints of services while this node is the leader."""
 
     def __init__(self, services: Iterable[str], callbacks: Callbacks, driver: Driver, log: Callable[[], Administration]) -> None:
@@ -186,25 +192,25 @@ class Finishing:
         self._driver = driver
         self._log = log
         self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
-        self.worker = LeadingWorker(LEADER, frozenset(f"service:{name}" for name in services), self._begin, 0)
+        self.worker = LeaderWorker(LEADER, frozenset(f"service:{name}" for name in services), self._begin, 0)
 
     async def close(self) -> None:
         await cancel_all(*self._running.values())
 
-    def _begin(self, order: Order) -> None:
+    def _begin(self, order: BranchOrder) -> None:
         """Starts executing an order, unless it is already being executed."""
         key = order.transaction.gid, order.branch.id
         if key not in self._running:
             task = self._running[key] = asyncio.create_task(self._carry_out(order))
             task.add_done_callback(lambda _: self._running.pop(key, None))
 
-    async def _carry_out(self, order: Order) -> None:
+    async def _carry_out(self, order: BranchOrder) -> None:
         gid, branch = order.transaction.gid, order.branch
         try:
-            steps = Steps.of(branch)
+            steps = CallbackOptions.of(branch)
             if steps.is_confirmed if order.commit else steps.is_cancelled:
                 answer = await self._callbacks.call(gid, branch, "/confirm" if order.commit else "/cancel")
-                if answer.kind is not Kind.DONE:
+                if answer.kind is not ResponseKind.DONE:
                     self._driver.on_failed(gid, branch.id, answer.why)
                     return
             self._log().finished(gid, branch.id, AS_DECIDED[order.transaction.state])
@@ -212,7 +218,7 @@ class Finishing:
             self._driver.on_failed(gid, branch.id, f"{type(error).__name__}: {error}")
 
 
-class Connections:
+class NodeClients:
     """A node's own clients of the coordinator's log and of the services. Each is opened on first use, and closed when the node stops."""
 
     def __init__(self, node: HostingNode, services: Mapping[str, str]) -> None:
@@ -229,17 +235,17 @@ class Connections:
             if not addresses:
                 raise Unavailable(f"{self._node.name} does not know the members of the cluster yet; retry, or use another node")
             client = Client(addresses, exactly_once=False, credentials=self._node.credentials)
-            self._node.start(_held(client))
+            self._node.start(_keep_open(client))
             self._log = Administration(client)
         return self._log
 
     def callbacks(self) -> Callbacks:
         if self._callbacks is None:
             self._callbacks = Callbacks(self._services, files_of(self._node.credentials))
-            self._node.start(_held(self._callbacks))
+            self._node.start(_keep_open(self._callbacks))
         return self._callbacks
 
 
-async def _held(connection: AbstractAsyncContextManager[object]) -> None:
+async def _keep_open(connection: AbstractAsyncContextManager[object]) -> None:
     async with connection:
         await asyncio.Event().wait()

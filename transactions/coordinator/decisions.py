@@ -30,12 +30,12 @@ from quorate.transactions.commands import (
     Identify,
     Identity,
     Lock,
+    LockConflict,
     Locked,
     Register,
     Registered,
     Report,
     Resolve,
-    Taken,
 )
 from quorate.transactions.coordinator.outcomes import Outcomes
 from quorate.transactions.coordinator.row_locks import HELD_MAX, RowLocks
@@ -52,7 +52,7 @@ from quorate.transactions.records import (
     BranchState,
     Mode,
     Registration,
-    Transaction,
+    TransactionRecord,
     is_gid,
 )
 
@@ -83,7 +83,7 @@ class Decisions:
     def __init__(self) -> None:
         self.id = ""
         """The id that identifies this coordinator in the participating databases. It is empty until a client first requests it."""
-        self.unfinished: dict[str, Transaction] = {}
+        self.unfinished: dict[str, TransactionRecord] = {}
         """The unfinished transactions by gid, in the order in which they began."""
         self._unfinished_bytes = 0
         self.outcomes = Outcomes()
@@ -115,10 +115,10 @@ class Decisions:
             commit, reason = False, f"no vote of {', '.join(missing)}"
         return self._record_decision(now_ms, transaction, commit=commit, reason=reason)
 
-    def _is_decided(self, transaction: Transaction) -> bool:
+    def _is_decided(self, transaction: TransactionRecord) -> bool:
         return transaction.state != ACTIVE
 
-    def _missing_votes(self, transaction: Transaction, ready: Sequence[str]) -> list[str]:
+    def _missing_votes(self, transaction: TransactionRecord, ready: Sequence[str]) -> list[str]:
         return [branch.id for branch in transaction.branches if branch.id not in ready and branch.state == BranchState.OPEN]
 
     def _presume_abort(self, now_ms: int, gid: str) -> None:
@@ -126,7 +126,7 @@ class Decisions:
         if not self.knows(gid):
             self.outcomes.add(gid, ROLLED_BACK, now_ms)
 
-    def _record_decision(self, now_ms: int, transaction: Transaction, *, commit: bool, reason: str) -> Decision:
+    def _record_decision(self, now_ms: int, transaction: TransactionRecord, *, commit: bool, reason: str) -> Decision:
         """Records the decision. This is the only place where a transaction leaves the state ACTIVE."""
         state = COMMITTED if commit else ROLLED_BACK
         decided = transaction.decided(state, now_ms, "" if commit else reason[:NOTE_LENGTH_MAX])
@@ -146,7 +146,7 @@ class Decisions:
         if (ended := self._ended(command.gid)) is not None:
             return ended
         self._check_room()
-        transaction = Transaction(command.gid, command.worker, now_ms, now_ms, 2, _merged((), map(_read_branch, command.branches)))
+        transaction = TransactionRecord(command.gid, command.worker, now_ms, now_ms, 2, _merged((), map(_read_branch, command.branches)))
         return self._record_decision(now_ms, transaction, commit=True, reason="")
 
     def expire(self, now_ms: int, command: Expire) -> Done:
@@ -186,7 +186,9 @@ class Decisions:
                 f"{command.timeout_ms / 1000:g} s"
             )
         self._check_room()
-        self._store(Transaction(command.gid, command.worker, now_ms, now_ms + command.timeout_ms, command.phases, _merged((), branches)))
+        self._store(
+            TransactionRecord(command.gid, command.worker, now_ms, now_ms + command.timeout_ms, command.phases, _merged((), branches))
+        )
         return None
 
     def register(self, command: Register) -> Registered | Ended | Unknown:
@@ -200,10 +202,10 @@ class Decisions:
             self._store(transaction.with_branches(branches))
         return Registered(transaction.deadline_ms, transaction.began_ms)
 
-    def _is_closed(self, transaction: Transaction) -> bool:
+    def _is_closed(self, transaction: TransactionRecord) -> bool:
         return transaction.state != ACTIVE
 
-    def lock(self, now_ms: int, command: Lock) -> Locked | Taken | Ended | Unknown:
+    def lock(self, now_ms: int, command: Lock) -> Locked | LockConflict | Ended | Unknown:
         gid, keys = command.gid, _checked_keys(command.keys)
         if len(self.locks) + len(keys) > HELD_MAX:
             raise Refusal(f"the limit of {HELD_MAX} locked rows has been reached; `quorate transactions locks` shows the holders")
@@ -222,7 +224,7 @@ class Decisions:
         self._store(transaction.with_branches(branches))
         return Locked([each.id for each in branches].index(branch.id))
 
-    def _lock_rows(self, gid: str, branch: str, keys: Sequence[bytes]) -> Taken | None:
+    def _lock_rows(self, gid: str, branch: str, keys: Sequence[bytes]) -> LockConflict | None:
         if (taken := self.taken(gid, keys)) is None:
             self.locks.take(gid, branch, keys)
         return taken
@@ -267,7 +269,7 @@ class Decisions:
                 "they are waiting for"
             )
 
-    def _store(self, transaction: Transaction) -> None:
+    def _store(self, transaction: TransactionRecord) -> None:
         old = self.unfinished.get(transaction.gid)
         if old is None:
             self._unfinished_bytes += memory_bytes(transaction)
@@ -275,7 +277,7 @@ class Decisions:
             self._unfinished_bytes += memory_bytes(transaction) - memory_bytes(old)
         self.unfinished[transaction.gid] = transaction
 
-    def _store_or_end(self, now_ms: int, transaction: Transaction) -> None:
+    def _store_or_end(self, now_ms: int, transaction: TransactionRecord) -> None:
         if transaction.has_ended:
             self._end(now_ms, transaction)
             return
@@ -283,7 +285,7 @@ class Decisions:
         if self.locks.branches:
             self._free_rows(transaction.gid, [branch for branch in transaction.branches if not transaction.needs_locks(branch)])
 
-    def _end(self, now_ms: int, transaction: Transaction) -> None:
+    def _end(self, now_ms: int, transaction: TransactionRecord) -> None:
         if self.locks.branches:
             self._free_rows(transaction.gid, transaction.branches)
         self._unfinished_bytes -= memory_bytes(self.unfinished.pop(transaction.gid, None))
@@ -293,7 +295,7 @@ class Decisions:
         for branch in branches:
             self.locks.release(gid, branch.id)
 
-    def _remember(self, now_ms: int, transaction: Transaction) -> None:
+    def _remember(self, now_ms: int, transaction: TransactionRecord) -> None:
         self.outcomes.add(transaction.gid, transaction.state, now_ms)
 
     # Reading
@@ -308,16 +310,16 @@ class Decisions:
             return AlreadyDecided(state, "")
         return Forgotten() if is_gid(gid) and self.outcomes.may_have_forgotten(gid) else None
 
-    def taken(self, gid: str, keys: Sequence[bytes]) -> Taken | None:
+    def taken(self, gid: str, keys: Sequence[bytes]) -> LockConflict | None:
         """Returns the first of these rows that another transaction has locked, or None."""
         if (taken := self.locks.taken(gid, keys)) is None:
             return None
         key, holder = taken
         other = self.unfinished[holder]
-        return Taken(holder, other.state, other.decided_ms or other.began_ms, key)
+        return LockConflict(holder, other.state, other.decided_ms or other.began_ms, key)
 
 
-def memory_bytes(transaction: Transaction | None) -> int:
+def memory_bytes(transaction: TransactionRecord | None) -> int:
     if transaction is None:
         return 0
     size = TRANSACTION_BYTES

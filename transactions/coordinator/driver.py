@@ -12,30 +12,30 @@ from typing import NamedTuple
 from quorate.backoff import Backoff
 from quorate.transactions.commands import Expiry
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import Branch, Mode, State, Transaction, capability
+from quorate.transactions.records import Branch, Mode, State, TransactionRecord, capability
 
-SILENT_MS = 5_000
+HEARTBEAT_TIMEOUT_MS = 5_000
 """The time without a heartbeat after which a process is presumed dead and its undecided transactions are rolled back. Processes send a
 heartbeat every second.
 """
-LOST_MS = 1_500
+RECONNECT_TIMEOUT_MS = 1_500
 """The time that a process has to reconnect after its connection has closed, for example because the network or a node failed."""
 GRACE_MS = 400
 """The time that the deciding process has to finish its own branches. After that, the remaining branches are assigned to workers."""
 BACKOFF_MS = Backoff(250, 30_000)
 """The backoff between attempts to finish a branch. A branch is retried indefinitely."""
-LOOK_MS = 200
+SCAN_INTERVAL_MS = 200
 """The interval between scans of the unfinished transactions, while there are any."""
-LOOKED_AT_MAX = 2_000
+SCANNED_MAX = 2_000
 """The maximum number of transactions in one scan, which takes a few milliseconds. The next scan continues where this one stopped."""
 EXPIRED_MAX = 500
 """The maximum number of transactions that one command rolls back."""
 
 
-class Order(NamedTuple):
+class BranchOrder(NamedTuple):
     """An order to a worker to commit or roll back one branch."""
 
-    transaction: Transaction
+    transaction: TransactionRecord
     branch: Branch
 
     @property
@@ -44,23 +44,25 @@ class Order(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Worker:
+class ConnectedWorker:
     """A connected process that can commit and roll back branches."""
 
     id: str
     capabilities: frozenset[str]
     """The kinds of branches that the process can finish. See `capability`."""
-    send: Callable[[Order], None]
+    send: Callable[[BranchOrder], None]
     heard_ms: int
     lost_ms: int | None = None
     """The time at which the connection was closed."""
 
     def is_gone(self, now_ms: int) -> bool:
-        return now_ms - self.heard_ms >= SILENT_MS or (self.lost_ms is not None and now_ms - self.lost_ms >= LOST_MS)
+        return now_ms - self.heard_ms >= HEARTBEAT_TIMEOUT_MS or (
+            self.lost_ms is not None and now_ms - self.lost_ms >= RECONNECT_TIMEOUT_MS
+        )
 
 
 @dataclass(slots=True)
-class Attempts:
+class RetryState:
     """The retry state of one branch."""
 
     count: int = 0
@@ -70,10 +72,10 @@ class Attempts:
 
 
 @dataclass(slots=True)
-class Due:
+class DriverWork:
     """The orders to send and the transactions to roll back after one scan."""
 
-    orders: list[tuple[Worker, Order]] = field(default_factory=list)
+    orders: list[tuple[ConnectedWorker, BranchOrder]] = field(default_factory=list)
     expired: list[Expiry] = field(default_factory=list)
 
 
@@ -81,10 +83,10 @@ class Driver:
     """Schedules expiry and phase two for as long as this node is the leader."""
 
     def __init__(self, machine: CoordinatorMachine, now_ms: int) -> None:
-        self.workers: dict[str, Worker] = {}
+        self.workers: dict[str, ConnectedWorker] = {}
         self.machine = machine
         self._began_ms = now_ms
-        self._attempts: dict[str, dict[str, Attempts]] = {}
+        self._attempts: dict[str, dict[str, RetryState]] = {}
         """The retry state of the open branches of decided transactions, by gid and branch."""
         self._decided: list[str] = []
         self._left: Iterator[str] = iter(())
@@ -92,7 +94,7 @@ class Driver:
 
     # Events
 
-    def on_worker(self, worker: Worker) -> None:
+    def on_worker(self, worker: ConnectedWorker) -> None:
         """Registers a process that has connected or reconnected. The branches that it can finish are retried immediately."""
         self.workers[worker.id] = worker
         for gid, of_branches in self._attempts.items():
@@ -132,10 +134,10 @@ class Driver:
                         attempts.next_ms = now_ms
         return count
 
-    def attempts(self, gid: str, branch: str) -> Attempts | None:
+    def attempts(self, gid: str, branch: str) -> RetryState | None:
         return self._attempts.get(gid, {}).get(branch)
 
-    def able(self, branch: Branch) -> list[Worker]:
+    def able(self, branch: Branch) -> list[ConnectedWorker]:
         """Returns the connected workers that can finish the branch."""
         needed = capability(branch)
         return [worker for worker in self.workers.values() if needed in worker.capabilities and worker.lost_ms is None]
@@ -144,11 +146,11 @@ class Driver:
 
     def wait_ms(self) -> int | None:
         """Returns the time until the next scan, or None if there are no unfinished transactions."""
-        return LOOK_MS if self.machine.unfinished else None
+        return SCAN_INTERVAL_MS if self.machine.unfinished else None
 
-    def look(self, now_ms: int, unix_ms: int) -> Due:
+    def look(self, now_ms: int, unix_ms: int) -> DriverWork:
         """Scans the newly decided transactions and the next batch of all others, and returns the work that is due."""
-        due = Due()
+        due = DriverWork()
         for worker in [worker for worker in self.workers.values() if worker.is_gone(now_ms)]:
             del self.workers[worker.id]
         decided, self._decided = self._decided, []
@@ -170,32 +172,32 @@ class Driver:
 
     def _next(self) -> list[str]:
         unfinished = self.machine.unfinished
-        found = list(islice(self._left, LOOKED_AT_MAX))
-        if len(found) < LOOKED_AT_MAX:
+        found = list(islice(self._left, SCANNED_MAX))
+        if len(found) < SCANNED_MAX:
             self._attempts = {gid: attempts for gid, attempts in self._attempts.items() if gid in unfinished}
             self._left = iter(list(unfinished))
-            found += islice(self._left, LOOKED_AT_MAX - len(found))
+            found += islice(self._left, SCANNED_MAX - len(found))
         return found
 
-    def _had_time(self, transaction: Transaction, now_ms: int, unix_ms: int) -> bool:
+    def _had_time(self, transaction: TransactionRecord, now_ms: int, unix_ms: int) -> bool:
         """Returns True if the process that began the transaction has had enough time to connect to this leader."""
-        return now_ms - self._began_ms >= SILENT_MS and unix_ms - transaction.began_ms >= SILENT_MS
+        return now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and unix_ms - transaction.began_ms >= HEARTBEAT_TIMEOUT_MS
 
-    def _carry_out(self, transaction: Transaction, now_ms: int, due: Due, *, spared: str) -> None:
+    def _carry_out(self, transaction: TransactionRecord, now_ms: int, due: DriverWork, *, spared: str) -> None:
         """Adds an order for each branch that is due, except for the branches that the process `spared` is still finishing."""
         for branch in transaction.due_branches:
             if spared and branch.worker == spared:
                 continue
-            attempts = self._attempts.setdefault(transaction.gid, {}).setdefault(branch.id, Attempts())
+            attempts = self._attempts.setdefault(transaction.gid, {}).setdefault(branch.id, RetryState())
             if attempts.next_ms > now_ms:
                 continue
             worker = self._worker_for(branch, attempts)
             if worker is not None:
                 attempts.next_ms = now_ms + BACKOFF_MS.delay(attempts.count)
                 attempts.count += 1
-                due.orders.append((worker, Order(transaction, branch)))
+                due.orders.append((worker, BranchOrder(transaction, branch)))
 
-    def _worker_for(self, branch: Branch, attempts: Attempts) -> Worker | None:
+    def _worker_for(self, branch: Branch, attempts: RetryState) -> ConnectedWorker | None:
         """Chooses the worker for a branch: first the process that ran it, if that process is alive, and then the others in turn.
 
         A saga step has no barrier in a database, so it stays with its own process until that process reports a failure. Only that process

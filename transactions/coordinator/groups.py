@@ -19,7 +19,7 @@ from quorate.cluster.kv_api.results import BranchOutcome
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.commands import Decision, Expire, Expiry, Finish, GetOutcome, Report
-from quorate.transactions.coordinator.driver import Driver, Order, Worker
+from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.encoding import Forgotten, stamped
 from quorate.transactions.records import AS_DECIDED, BranchState, State, began_ms
@@ -30,19 +30,19 @@ from quorate.transactions.topics.records import gid_of
 if TYPE_CHECKING:
     from quorate.cluster.replica.replica import Replica
 
-LOOK_S = 0.2
+SCAN_INTERVAL_S = 0.2
 """The interval at which a group's leader checks its prepared branches, while there are any."""
-LEFT_MS = 500
+ABANDONED_AFTER_MS = 500
 """The age at which a prepared branch is presumed abandoned, and the interval between later queries for its outcome. The caller usually
 finishes a branch within milliseconds.
 """
-ASKED_MAX = 100
+QUERIES_MAX = 100
 """The maximum number of branches whose outcome is queried at once."""
-UNKNOWN_S = 2.0
+UNKNOWN_TIMEOUT_S = 2.0
 """The time after which a prepared branch whose transaction is not in the log is presumed abandoned. A live caller requests the decision
 immediately, and again after a leader change.
 """
-CALL_S = 5.0
+CALL_TIMEOUT_S = 5.0
 
 STATES = {
     BranchOutcome.COMMITTED: BranchState.COMMITTED,
@@ -63,10 +63,10 @@ async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyVal
             if not machine.store.locks.branches:
                 prepared.clear()
                 await prepared.wait()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(SCAN_INTERVAL_S)
             now_ms = node.clock.now_ms()
             since = {id: since.get(id, now_ms) for id in machine.store.locks.branches}
-            left = [id for id, since_ms in since.items() if now_ms - since_ms >= LEFT_MS][:ASKED_MAX]
+            left = [id for id, since_ms in since.items() if now_ms - since_ms >= ABANDONED_AFTER_MS][:QUERIES_MAX]
             since.update(dict.fromkeys(left, now_ms))
             branches = [branch for id in left if (branch := BranchId.parse(id)) is not None]
             with suppress(BadRequest):  # An engine that can lose decisions does not host the coordinator.
@@ -80,7 +80,7 @@ async def _finish_as_decided(log: "Replica", replica: "Replica", branch: BranchI
     """Applies the decision to a branch. Does nothing if the transaction is undecided or belongs to another coordinator."""
     with suppress(QuorateError):  # The query is retried later.
         query = GetOutcome(branch.gid)
-        result = query.result(unpackb(await log.query(packb(query.row), timeout=CALL_S)))
+        result = query.result(unpackb(await log.query(packb(query.row), timeout=CALL_TIMEOUT_S)))
         assert isinstance(log.machine, CoordinatorMachine), log.machine
         if log.machine.id != branch.coordinator:
             return
@@ -88,14 +88,14 @@ async def _finish_as_decided(log: "Replica", replica: "Replica", branch: BranchI
             logs.logger().warning("the outcome of a prepared branch is no longer known", group=replica.group, branch=str(branch))
         elif isinstance(result, Decision) and result.state != State.ACTIVE:
             finish = commands.finish(str(branch), began_ms(branch.gid), commit=result.state == State.COMMITTED)
-            await replica.propose(commands.encode(finish), timeout=CALL_S)
+            await replica.propose(commands.encode(finish), timeout=CALL_TIMEOUT_S)
 
 
 async def roll_back_unknown(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> None:
     """Rolls back transactions that have prepared branches but are not in the log, while this node leads the coordinator."""
     seen: set[str] = set()
     while True:
-        await asyncio.sleep(UNKNOWN_S)
+        await asyncio.sleep(UNKNOWN_TIMEOUT_S)
         stores = [replica.machine.store for replica in node.replicas if isinstance(replica.machine, KeyValueMachine)]
         prepared = [branch for store in stores for id in store.locks.branches if (branch := BranchId.parse(id)) is not None]
         waiting = {branch.gid for branch in prepared if branch.coordinator == machine.id}
@@ -103,7 +103,7 @@ async def roll_back_unknown(node: HostingNode, log: "Replica", machine: Coordina
             if isinstance(replica.machine, TopicsMachine):
                 waiting |= {gid_of(held.id) for held in replica.machine.held.values() if not held.decider}
         unknown = {gid for gid in waiting if not machine.knows(gid)}
-        rows = [Expiry(gid) for gid in sorted(unknown & seen)[:ASKED_MAX]]
+        rows = [Expiry(gid) for gid in sorted(unknown & seen)[:QUERIES_MAX]]
         seen = unknown
         await expire(node, log, rows)
 
@@ -111,10 +111,10 @@ async def roll_back_unknown(node: HostingNode, log: "Replica", machine: Coordina
 async def expire(node: HostingNode, log: "Replica", expired: list[Expiry]) -> None:
     if expired:
         with suppress(QuorateError):  # They are due again at the next scan, on this leader or the next one.
-            await log.propose(stamped(node.unix_ms(), packb(Expire(expired).row)), timeout=CALL_S)
+            await log.propose(stamped(node.unix_ms(), packb(Expire(expired).row)), timeout=CALL_TIMEOUT_S)
 
 
-def _published(machine: TopicsMachine, id: str, *, commit: bool) -> BranchState | None:
+def _messages_state(machine: TopicsMachine, id: str, *, commit: bool) -> BranchState | None:
     """Returns the outcome of a transaction's messages, or None if they are still held."""
     if id in machine.held:
         return None
@@ -135,25 +135,25 @@ class GroupWorker:
         groups = [replica.group for replica in node.replicas if isinstance(replica.machine, KeyValueMachine)]
         capabilities = frozenset((f"database:{TOPICS}", *(f"database:{name_of_group(group)}" for group in groups)))
 
-        def send(order: Order) -> None:
+        def send(order: BranchOrder) -> None:
             node.start(self._note(order))
 
-        self._worker = Worker(f"node {node.name}", capabilities, send, node.clock.now_ms())
+        self._worker = ConnectedWorker(f"node {node.name}", capabilities, send, node.clock.now_ms())
 
     def offer(self) -> None:
         """Registers this worker with the driver, or renews its heartbeat."""
         self._worker.heard_ms = self._node.clock.now_ms()
         self._driver.workers[self._worker.id] = self._worker
 
-    async def _note(self, order: Order) -> None:
+    async def _note(self, order: BranchOrder) -> None:
         """Records the outcome of a branch in the log, once its group has finished it."""
         gid, branch = order.transaction.gid, order.branch
         try:
             group = TOPICS if branch.resource == TOPICS else str(unpackb(branch.details)["group"])
             replica = self._node.replica(group)
-            await replica.barrier(timeout=CALL_S)
+            await replica.barrier(timeout=CALL_TIMEOUT_S)
             if isinstance(replica.machine, TopicsMachine):
-                state = _published(replica.machine, gid + branch.id.removeprefix(TOPICS), commit=order.commit)
+                state = _messages_state(replica.machine, gid + branch.id.removeprefix(TOPICS), commit=order.commit)
             else:
                 assert isinstance(replica.machine, KeyValueMachine), replica.machine
                 store, id = replica.machine.store, str(BranchId(self._machine.id, gid, branch.id))
@@ -161,6 +161,6 @@ class GroupWorker:
             if state is None:
                 return  # The group's leader has not finished the branch yet, so the driver will retry.
             command = packb(Finish([Report(gid, branch.id, state, "")]).row)
-            await self._log.propose(stamped(self._node.unix_ms(), command), timeout=CALL_S)
+            await self._log.propose(stamped(self._node.unix_ms(), command), timeout=CALL_TIMEOUT_S)
         except QuorateError as error:
             self._driver.on_failed(gid, branch.id, f"{type(error).__name__}: {error}")

@@ -24,31 +24,31 @@ from quorate.cluster.http.application import error_response
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
-from quorate.transactions.administration import Known
-from quorate.transactions.coordinator.callbacks import ACTION, LEADER, Connections, Steps, Votes
+from quorate.transactions.administration import OutcomeLookup
+from quorate.transactions.coordinator.callbacks import ACTION, LEADER, CallbackOptions, NodeClients, Votes
 from quorate.transactions.coordinator.settings import TransactionsSettings
-from quorate.transactions.coordinator.unfinished import SHOWN_MAX, local_machine, survey
-from quorate.transactions.encoding import Answer
+from quorate.transactions.coordinator.unfinished import SHOWN_MAX, build_report, local_machine
+from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Closed, Outcome
-from quorate.transactions.records import Branch, Mode, State, Transaction, is_gid
+from quorate.transactions.records import Branch, Mode, State, TransactionRecord, is_gid
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
-from quorate.transactions.survey import Survey
+from quorate.transactions.status_report import StatusReport
 from quorate.units import parse_duration
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 B = TypeVar("B", bound=BaseModel)
 
-REQUEST_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 """The timeout of a request to the log."""
-SURVEY_S = 2.0
+REPORT_TIMEOUT_S = 2.0
 """The timeout of a status report from the leader. It is shorter because this node can fall back to its own replica."""
 SHOWN_ON_PAGE = 200
 """The maximum number of rows on the HTML page."""
-DECIDE_S = 10.0
+DECIDE_TIMEOUT_S = 10.0
 """How long the decision is requested, even past the transaction's deadline, because the caller needs to know the outcome."""
 
 
-class Begin(BaseModel):
+class BeginBody(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     timeout: float = Field(default=30.0, gt=0, le=30 * 86_400, allow_inf_nan=False)
@@ -60,7 +60,7 @@ class Begin(BaseModel):
         return parse_duration(value)
 
 
-class Register(BaseModel):
+class RegisterBody(BaseModel):
     model_config = ConfigDict(extra="forbid", populate_by_name=True)
 
     service: str
@@ -73,14 +73,14 @@ class Register(BaseModel):
     is_cancelled: bool = Field(default=True, alias="cancel")
 
 
-class Commit(BaseModel):
+class CommitBody(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     voted: list[str] = Field(default=[], max_length=100)
     """The branches that services have registered themselves, as named in their response headers."""
 
 
-class RollBack(BaseModel):
+class RollbackBody(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     reason: str = Field(default="rolled back by the caller", max_length=1_000)
@@ -89,7 +89,7 @@ class RollBack(BaseModel):
 class HttpApi:
     """The HTTP handlers of one node."""
 
-    def __init__(self, node: HostingNode, settings: TransactionsSettings, connections: Connections) -> None:
+    def __init__(self, node: HostingNode, settings: TransactionsSettings, connections: NodeClients) -> None:
         self._node = node
         self._settings = settings
         self._connections = connections
@@ -119,29 +119,29 @@ class HttpApi:
             )
         return web.json_response(found.as_json() | {"stale": stale or None}, headers=headers)
 
-    async def _survey(self, *, limit: int) -> tuple[Survey, str]:
+    async def _survey(self, *, limit: int) -> tuple[StatusReport, str]:
         """Returns the leader's report. If the leader is unavailable, it returns this node's own report and the reason."""
         try:
-            async with asyncio.timeout(SURVEY_S):
-                return await self._connections.log().survey(limit=limit, timeout=SURVEY_S), ""
+            async with asyncio.timeout(REPORT_TIMEOUT_S):
+                return await self._connections.log().survey(limit=limit, timeout=REPORT_TIMEOUT_S), ""
         except (QuorateError, TimeoutError) as error:
-            here = survey(local_machine(self._node), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())
+            here = build_report(local_machine(self._node), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())
             return here, str(error) or "the request to the leader timed out"
 
     async def _show(self, request: web.Request) -> web.Response:
         gid = _gid(request)
         known = await self._known(gid)
-        told = {"gid": gid, "outcome": known.outcome.value, "reason": known.reason, "finished": known.answer != Answer.OK}
-        if known.answer == Answer.OK:
-            found = await self._connections.log().survey(gid=gid, limit=1, timeout=REQUEST_S)
+        told = {"gid": gid, "outcome": known.outcome.value, "reason": known.reason, "finished": known.answer != ResultTag.OK}
+        if known.answer == ResultTag.OK:
+            found = await self._connections.log().survey(gid=gid, limit=1, timeout=REQUEST_TIMEOUT_S)
             for each in found.shown:
                 told |= {name: value for name, value in each.as_json().items() if name in ("deadline_ms", "branches", "awaited")}
         return web.json_response(told, headers={"Cache-Control": "no-store"})
 
-    async def _known(self, gid: str) -> Known:
+    async def _known(self, gid: str) -> OutcomeLookup:
         """Looks up a transaction. Raises BadRequest if its outcome is no longer retained."""
-        known = await self._connections.log().known(gid, timeout=REQUEST_S)
-        if known.answer == Answer.FORGOTTEN:
+        known = await self._connections.log().known(gid, timeout=REQUEST_TIMEOUT_S)
+        if known.answer == ResultTag.FORGOTTEN:
             raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
         return known
 
@@ -159,12 +159,12 @@ class HttpApi:
         return handle
 
     async def _begin(self, request: web.Request) -> web.Response:
-        asked = await _body(request, Begin)
+        asked = await _body(request, BeginBody)
         gid = await self._connections.log().begin_without_caller(lasts=asked.timeout)
         return web.json_response({"gid": gid, "timeout": asked.timeout}, status=201, headers={"Location": f"/transactions/{gid}"})
 
     async def _register(self, request: web.Request) -> web.Response:
-        gid, asked = _gid(request), await _body(request, Register)
+        gid, asked = _gid(request), await _body(request, RegisterBody)
         if asked.service not in self._settings.services:
             known = ", ".join(sorted(self._settings.services)) or "none"
             raise BadRequest(
@@ -175,41 +175,41 @@ class HttpApi:
                 "a branch with `try` must also have `cancel`, or its effect could not be compensated when another branch votes no"
             )
         id = asked.branch or f"{asked.service}.{token_hex(4)}"
-        steps = Steps(asked.is_tried, asked.is_confirmed, asked.is_cancelled)
+        steps = CallbackOptions(asked.is_tried, asked.is_confirmed, asked.is_cancelled)
         try:
             arguments = json.dumps(asked.arguments, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
         except ValueError:
             raise BadRequest("arguments must not contain infinity or NaN, which JSON does not support") from None
         trace = request.headers.get("traceparent", "")[:100]
         branch = Branch(id, Mode.SERVICE, asked.service, asked.action, arguments, steps.packed(), LEADER, trace)
-        await self._connections.log().register(gid, [branch], timeout=REQUEST_S)
+        await self._connections.log().register(gid, [branch], timeout=REQUEST_TIMEOUT_S)
         return web.json_response({"branch": id}, status=201)
 
     async def _commit(self, request: web.Request) -> web.Response:
-        gid, asked = _gid(request), await _body(request, Commit)
+        gid, asked = _gid(request), await _body(request, CommitBody)
         log = self._connections.log()
         await self._known(gid)
-        transaction = await log.show(gid, timeout=REQUEST_S)
+        transaction = await log.show(gid, timeout=REQUEST_TIMEOUT_S)
         votes = Votes()
         if transaction is not None and transaction.state == State.ACTIVE:
             if transaction.worker:
                 return error_response(409, "Refused", f"transaction {gid} can be committed only by the process that began it")
             votes = await self._ask(transaction)
         outcome, reason = await log.decide(
-            gid, commit=not votes.why, ready=[*votes.ready, *asked.voted], refused=votes.refused, reason=votes.why, timeout=DECIDE_S
+            gid, commit=not votes.why, ready=[*votes.ready, *asked.voted], refused=votes.refused, reason=votes.why, timeout=DECIDE_TIMEOUT_S
         )
         return _outcome(gid, outcome, reason, wanted=Outcome.COMMITTED)
 
-    async def _ask(self, transaction: Transaction) -> Votes:
+    async def _ask(self, transaction: TransactionRecord) -> Votes:
         left = (transaction.deadline_ms - self._node.unix_ms()) / 1000
         if left <= 0:
             return Votes(why="its deadline has passed")
         return await self._connections.callbacks().ask(transaction, left=left)
 
     async def _roll_back(self, request: web.Request) -> web.Response:
-        gid, asked = _gid(request), await _body(request, RollBack)
+        gid, asked = _gid(request), await _body(request, RollbackBody)
         await self._known(gid)
-        outcome, reason = await self._connections.log().decide(gid, commit=False, reason=asked.reason, timeout=DECIDE_S)
+        outcome, reason = await self._connections.log().decide(gid, commit=False, reason=asked.reason, timeout=DECIDE_TIMEOUT_S)
         return _outcome(gid, outcome, reason, wanted=Outcome.ROLLED_BACK)
 
 

@@ -12,12 +12,12 @@ from msgpack import Packer, Unpacker, packb, unpackb
 
 from quorate.protocols.core import Entry, MemoryUse, StateMachine
 from quorate.transactions import commands
-from quorate.transactions.commands import AnyCommand, AnyQuery, Command, Decision, Listed, ListedLocks, LockedRows, Shown
+from quorate.transactions.commands import AnyCommand, AnyQuery, Command, Decision, ListLocksResult, ListResult, LockedRows, ShowResult
 from quorate.transactions.coordinator.decisions import Decisions, memory_bytes
 from quorate.transactions.coordinator.outcomes import Outcomes
 from quorate.transactions.coordinator.row_locks import RowLocks
 from quorate.transactions.encoding import MALFORMED, STAMP, Done, Refusal, Rejected, Unknown, by_tag, read_query
-from quorate.transactions.records import Transaction, pack
+from quorate.transactions.records import TransactionRecord, pack
 
 LIST_ITEMS_MAX = 1_000
 """The maximum number of items in one response."""
@@ -126,16 +126,16 @@ class CoordinatorMachine(Decisions, StateMachine):
                 return query.reply(Decision(found.state, found.reason) if found else self._ended(query.gid) or Unknown())
             case commands.Show():
                 found = self.unfinished.get(query.gid)
-                return query.reply(Shown(found) if found else self._ended(query.gid) or Unknown())
-            case commands.FindTaken():
+                return query.reply(ShowResult(found) if found else self._ended(query.gid) or Unknown())
+            case commands.FindLockConflict():
                 return query.reply(self.taken(query.gid, query.keys) or Done())
             case commands.ListUnfinished():
                 later = nsmallest(min(query.limit, LIST_ITEMS_MAX), (gid for gid in self.unfinished if gid > query.after))
-                return query.reply(Listed([self.unfinished[gid] for gid in later]))
+                return query.reply(ListResult([self.unfinished[gid] for gid in later]))
             case commands.ListLocks():
                 after = ((gid, branch, keys) for (gid, branch), keys in self.locks.branches.items() if gid > query.after)
                 held = nsmallest(min(query.limit, LIST_ITEMS_MAX), after)
-                return query.reply(ListedLocks([LockedRows(gid, branch, len(keys), keys[:KEYS_SHOWN]) for gid, branch, keys in held]))
+                return query.reply(ListLocksResult([LockedRows(gid, branch, len(keys), keys[:KEYS_SHOWN]) for gid, branch, keys in held]))
             case None:
                 return Rejected("not a query of the coordinator").row
 
@@ -161,11 +161,11 @@ class CoordinatorMachine(Decisions, StateMachine):
             raise ValueError(
                 f"cannot read a coordinator snapshot in format {header.version}; this release reads formats up to {SNAPSHOT_VERSION}"
             )
-        unfinished: dict[str, Transaction] = {}
+        unfinished: dict[str, TransactionRecord] = {}
         unfinished_bytes = 0
         while len(unfinished) < header.transaction_count:
             for row in next(stream):
-                transaction = Transaction.from_row(row)
+                transaction = TransactionRecord.from_row(row)
                 unfinished[transaction.gid] = transaction
                 unfinished_bytes += memory_bytes(transaction)
             yield
@@ -182,7 +182,7 @@ class CoordinatorMachine(Decisions, StateMachine):
         self._unfinished_bytes = unfinished_bytes
 
 
-def _packed_in_chunks(transactions: list[Transaction]) -> Iterator[bytes]:
+def _packed_in_chunks(transactions: list[TransactionRecord]) -> Iterator[bytes]:
     """Yields the bytes of `packb(transactions)`, which the digests of existing backups depend on."""
     chunk = bytearray(Packer().pack_array_header(len(transactions)))
     for transaction in transactions:

@@ -12,9 +12,9 @@ from msgpack import packb
 
 from quorate.transactions.records import COMMITTED, ROLLED_BACK, State, began_ms
 
-REMEMBERED_MS = 3_600_000
+RETENTION_MS = 3_600_000
 """How long an outcome is retained. Retries arrive within seconds, and a client that is in doubt queries within minutes."""
-REMEMBERED_MAX = 200_000
+RETAINED_MAX = 200_000
 """The maximum number of retained outcomes, which take about 40 MB."""
 OLDEST_COUNT = 1_000
 """The number of eviction candidates that are looked up at once."""
@@ -50,7 +50,7 @@ class Outcomes:
         for _ in 0, 1:
             if not self._oldest:
                 self._oldest.extend(islice(self._ended, OLDEST_COUNT))
-            if len(self._ended) <= REMEMBERED_MAX and self._ended[self._oldest[0]] >> 1 > now_ms - REMEMBERED_MS:
+            if len(self._ended) <= RETAINED_MAX and self._ended[self._oldest[0]] >> 1 > now_ms - RETENTION_MS:
                 return
             old = self._oldest.popleft()
             del self._ended[old]

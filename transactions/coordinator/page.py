@@ -9,11 +9,11 @@ from markupsafe import Markup
 
 from quorate.cluster.http import templating
 from quorate.transactions.records import State
-from quorate.transactions.survey import STATES, Survey, Unfinished
+from quorate.transactions.status_report import STATES, StatusReport, UnfinishedTransaction
 from quorate.units import format_duration
 
 PACKAGE = "quorate.transactions.coordinator"
-WHY_LENGTH_MAX = 300
+REASON_LENGTH_MAX = 300
 """The maximum length of the reason in one row. `quorate transactions show` prints the full text."""
 
 
@@ -30,7 +30,7 @@ class Row(NamedTuple):
     why: str
 
 
-def render(survey: Survey, *, node: str, stale: str = "") -> str:
+def render(survey: StatusReport, *, node: str, stale: str = "") -> str:
     """Returns the page as HTML. If `stale` is set, it explains why the report comes from this node instead of the leader."""
     style = templating.source("style.css") + templating.source("transactions.css", PACKAGE)
     return (
@@ -48,18 +48,18 @@ def render(survey: Survey, *, node: str, stale: str = "") -> str:
     )
 
 
-def _row(each: Unfinished, now_ms: int) -> Row:
+def _row(each: UnfinishedTransaction, now_ms: int) -> Row:
     transaction = each.transaction
     next_ms = min((awaited.next_ms for awaited in each.awaited if awaited.next_ms), default=0)
     if transaction.state == State.ACTIVE:
-        kind, planned = "undecided", f"rollback {_in(transaction.deadline_ms, now_ms)}"
+        kind, planned = "undecided", f"rollback {_relative_time(transaction.deadline_ms, now_ms)}"
     else:
         kind = "heuristic" if any(awaited.is_heuristic for awaited in each.awaited) else "awaited"
-        planned = f"retry {_in(next_ms, now_ms)}" if next_ms else ""
+        planned = f"retry {_relative_time(next_ms, now_ms)}" if next_ms else ""
     since = format_duration(max(0, now_ms - each.since_ms))
-    why = each.why if len(each.why) <= WHY_LENGTH_MAX else f"{each.why[:WHY_LENGTH_MAX]}..."
+    why = each.why if len(each.why) <= REASON_LENGTH_MAX else f"{each.why[:REASON_LENGTH_MAX]}..."
     return Row(transaction.gid, STATES[transaction.state], kind, each.waits_for, since, planned, why)
 
 
-def _in(at_ms: int, now_ms: int) -> str:
+def _relative_time(at_ms: int, now_ms: int) -> str:
     return f"in {format_duration(at_ms - now_ms)}" if at_ms > now_ms else "now"

@@ -19,11 +19,11 @@ from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import Unavailable
 from quorate.protocols.shared import sessions
-from quorate.transactions.coordinator.driver import Driver, Order, Worker
+from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction
 from quorate.transactions.coordinator.settings import TransactionsSettings
-from quorate.transactions.coordinator.unfinished import fact, local_machine, samples, survey
+from quorate.transactions.coordinator.unfinished import build_report, local_machine, samples, status_line
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP, State
 from quorate.transactions.tasks import wait_until_set
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from quorate.cluster.replica.replica import Replica
-    from quorate.transactions.coordinator.callbacks import Connections
+    from quorate.transactions.coordinator.callbacks import NodeClients
 
-TAKES_PART, LOOKS = (Permission(Verb.WRITE, GROUP),), (Permission(Verb.READ, GROUP),)
+PARTICIPANT, READER = (Permission(Verb.WRITE, GROUP),), (Permission(Verb.READ, GROUP),)
 """The permissions cover all transactions, because any process may finish the branches of another."""
 WAITING_MAX = 10_000
 """The maximum number of requests that wait for decisions. Further requests get an immediate response, and their clients retry."""
@@ -62,7 +62,7 @@ class TransactionsService(Service):
             import_module("quorate.transactions.coordinator.callbacks")
         self.driver: Driver | None = None
         """The driver, which exists only while this node is the leader."""
-        self._connections: Connections | None = None
+        self._connections: NodeClients | None = None
         self._waiting: dict[str, list[Callable[[], None]]] = {}
         """For each gid, the callbacks that respond to the requests that are waiting for its decision."""
         self._waiting_count = 0
@@ -70,24 +70,24 @@ class TransactionsService(Service):
     may_use_quota_reserve = staticmethod(extends_transaction)
 
     @property
-    def connections(self) -> "Connections":
+    def connections(self) -> "NodeClients":
         """The node's clients of the leader and of the configured services."""
         if self._connections is None:
-            from quorate.transactions.coordinator.callbacks import Connections  # Imported lazily, because few nodes need it.
+            from quorate.transactions.coordinator.callbacks import NodeClients  # Imported lazily, because few nodes need it.
 
-            self._connections = Connections(self.node, self.settings.services)
+            self._connections = NodeClients(self.node, self.settings.services)
         return self._connections
 
     def methods(self) -> Mapping[str, Method]:
         return {
-            "transactions_write": Method(self._write, (bytes,), TAKES_PART),
-            "transactions_work": Method(self._work, (int, str, list), TAKES_PART),
-            "transactions_leave": Method(self._leave, (int,), TAKES_PART),
-            "transactions_alive": Method(self._alive, (str,), TAKES_PART),
-            "transactions_failed": Method(self._failed, (str, str, str), TAKES_PART),
-            "transactions_unfinished": Method(self._unfinished, (str, int), LOOKS),
-            "transactions_retry": Method(self._retry, (str, str), TAKES_PART),
-            "transactions_settled": Method(self._settled, (str, int), TAKES_PART),
+            "transactions_write": Method(self._write, (bytes,), PARTICIPANT),
+            "transactions_work": Method(self._work, (int, str, list), PARTICIPANT),
+            "transactions_leave": Method(self._leave, (int,), PARTICIPANT),
+            "transactions_alive": Method(self._alive, (str,), PARTICIPANT),
+            "transactions_failed": Method(self._failed, (str, str, str), PARTICIPANT),
+            "transactions_unfinished": Method(self._unfinished, (str, int), READER),
+            "transactions_retry": Method(self._retry, (str, str), PARTICIPANT),
+            "transactions_settled": Method(self._settled, (str, int), PARTICIPANT),
         }
 
     def routes(self) -> "Iterable[RouteDef]":
@@ -101,8 +101,8 @@ class TransactionsService(Service):
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
         """Returns the permissions for a route. A participant does not need `operate`, which would also let it back up all data."""
         if method == "POST":
-            return TAKES_PART
-        return OPERATOR if path == "/transactions" else LOOKS
+            return PARTICIPANT
+        return OPERATOR if path == "/transactions" else READER
 
     def samples(self) -> Iterable[Sample]:
         for replica in self.node.replicas:
@@ -111,7 +111,7 @@ class TransactionsService(Service):
 
     def facts(self) -> Iterable[StatusLine]:
         if any(replica.group == GROUP for replica in self.node.replicas):
-            yield fact(local_machine(self.node), self.node.unix_ms())
+            yield status_line(local_machine(self.node), self.node.unix_ms())
 
     # Client requests
 
@@ -123,10 +123,10 @@ class TransactionsService(Service):
         """Registers a process as a worker. It receives its orders as notifications."""
         driver = self._leading()
 
-        def send(order: Order) -> None:
+        def send(order: BranchOrder) -> None:
             connection.notify("transactions_work", [number, order.transaction.gid, order.commit, packb(order.branch)])
 
-        worker = Worker(worker_id, frozenset(map(str, capabilities)), send, self.node.clock.now_ms())
+        worker = ConnectedWorker(worker_id, frozenset(map(str, capabilities)), send, self.node.clock.now_ms())
         driver.on_worker(worker)
 
         def on_lost() -> None:
@@ -150,7 +150,7 @@ class TransactionsService(Service):
         """Responds with a status report on one transaction, or on the most urgent transactions."""
         driver = self._leading()
         now_ms, unix_ms = self.node.clock.now_ms(), self.node.unix_ms()
-        connection.reply(id, survey(driver.machine, driver, gid=gid, limit=limit, now_ms=now_ms, unix_ms=unix_ms))
+        connection.reply(id, build_report(driver.machine, driver, gid=gid, limit=limit, now_ms=now_ms, unix_ms=unix_ms))
 
     def _retry(self, connection: ServerConnection, id: int, gid: str, database: str) -> None:
         connection.reply(id, self._leading().retry(self.node.clock.now_ms(), gid=gid, database=database))
@@ -232,9 +232,9 @@ class TransactionsService(Service):
         if not self.settings.services:
             yield
             return
-        from quorate.transactions.coordinator.callbacks import Finishing
+        from quorate.transactions.coordinator.callbacks import ServiceFinisher
 
-        finishing = Finishing(self.settings.services, self.connections.callbacks(), driver, self.connections.log)
+        finishing = ServiceFinisher(self.settings.services, self.connections.callbacks(), driver, self.connections.log)
         driver.on_worker(finishing.worker)
         try:
             yield

@@ -1,4 +1,4 @@
-"""Reports on unfinished transactions: the status report of transactions/survey.py, the metrics, and the dashboard's summary.
+"""Reports on unfinished transactions: the status report of transactions/status_report.py, the metrics, and the dashboard's summary.
 
 The log contains the decisions, but only the leader knows the attempt count and the next retry time of a branch. Every node reports the same
 metrics, except for its own count of decisions.
@@ -14,8 +14,8 @@ from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.transactions.coordinator.driver import Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import GROUP, Branch, BranchState, State, Transaction
-from quorate.transactions.survey import Awaited, Survey, Unfinished, participant
+from quorate.transactions.records import GROUP, Branch, BranchState, State, TransactionRecord
+from quorate.transactions.status_report import PendingBranch, StatusReport, UnfinishedTransaction, participant
 from quorate.units import format_duration
 
 SHOWN_MAX = 1_000
@@ -42,7 +42,9 @@ def local_machine(node: HostingNode) -> CoordinatorMachine:
     return machine
 
 
-def survey(machine: CoordinatorMachine, driver: Driver | None, *, gid: str = "", limit: int, now_ms: int, unix_ms: int) -> Survey:
+def build_report(
+    machine: CoordinatorMachine, driver: Driver | None, *, gid: str = "", limit: int, now_ms: int, unix_ms: int
+) -> StatusReport:
     """Returns a report on one transaction, or on the most urgent transactions.
 
     A node that is not the leader has no driver, so its report contains no attempts.
@@ -55,38 +57,38 @@ def survey(machine: CoordinatorMachine, driver: Driver | None, *, gid: str = "",
         found = nsmallest(count, decided(machine), key=_urgency)
         undecided = (each for each in machine.unfinished.values() if each.state == State.ACTIVE)  # Oldest first.
         found += islice(undecided, count - len(found))
-    return Survey(unix_ms, len(machine.unfinished), tuple(_unfinished(each, driver, clock_ms) for each in found))
+    return StatusReport(unix_ms, len(machine.unfinished), tuple(_unfinished(each, driver, clock_ms) for each in found))
 
 
-def decided(machine: CoordinatorMachine) -> Iterator[Transaction]:
+def decided(machine: CoordinatorMachine) -> Iterator[TransactionRecord]:
     """Returns up to EXAMINED_MAX decided transactions that are still unfinished, oldest first."""
     return islice((each for each in machine.unfinished.values() if each.state != State.ACTIVE), EXAMINED_MAX)
 
 
-def _urgency(transaction: Transaction) -> tuple[bool, int]:
+def _urgency(transaction: TransactionRecord) -> tuple[bool, int]:
     """Returns the sort key of a decided transaction. Heuristic outcomes come first, and then the oldest decisions."""
     return all(branch.state != BranchState.HEURISTIC for branch in transaction.branches), transaction.decided_ms
 
 
-def _unfinished(transaction: Transaction, driver: Driver | None, clock_ms: int) -> Unfinished:
+def _unfinished(transaction: TransactionRecord, driver: Driver | None, clock_ms: int) -> UnfinishedTransaction:
     awaited = []
     if transaction.state != State.ACTIVE:
         for branch in transaction.branches:
             if branch.state in (BranchState.OPEN, BranchState.HEURISTIC):
-                awaited.append(_awaited(transaction.gid, branch, driver, clock_ms))
+                awaited.append(_pending_branch(transaction.gid, branch, driver, clock_ms))
     bare = tuple(branch._replace(arguments=b"", details=b"") for branch in transaction.branches)
-    return Unfinished(transaction._replace(branches=bare), tuple(awaited))
+    return UnfinishedTransaction(transaction._replace(branches=bare), tuple(awaited))
 
 
-def _awaited(gid: str, branch: Branch, driver: Driver | None, clock_ms: int) -> Awaited:
+def _pending_branch(gid: str, branch: Branch, driver: Driver | None, clock_ms: int) -> PendingBranch:
     if branch.state == BranchState.HEURISTIC:
-        return Awaited(branch.id, participant(branch), True, 0, 0, 0, branch.note)
+        return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, branch.note)
     attempts = driver.attempts(gid, branch.id) if driver is not None else None
     worker_count = len(driver.able(branch)) if driver is not None else None
     if attempts is None:
-        return Awaited(branch.id, participant(branch), False, worker_count, 0, 0, "")
+        return PendingBranch(branch.id, participant(branch), False, worker_count, 0, 0, "")
     next_ms = attempts.next_ms + clock_ms if worker_count and attempts.next_ms else 0
-    return Awaited(branch.id, participant(branch), False, worker_count, attempts.count, next_ms, attempts.error)
+    return PendingBranch(branch.id, participant(branch), False, worker_count, attempts.count, next_ms, attempts.error)
 
 
 def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
@@ -106,7 +108,7 @@ def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
         yield Sample(DECISIONS, "counter", DECISIONS_HELP, {"decision": LABELS[state]}, count)
 
 
-def fact(machine: CoordinatorMachine, unix_ms: int) -> StatusLine:
+def status_line(machine: CoordinatorMachine, unix_ms: int) -> StatusLine:
     """Returns the dashboard's status line, which is flagged if a decided transaction has been unfinished for too long."""
     first = next(iter(machine.unfinished.values()), None)
     if first is None:

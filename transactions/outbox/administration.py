@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, delete, func, insert, literal, select, true
 
 from quorate.errors import Refused
-from quorate.transactions.outbox.store import Store
+from quorate.transactions.outbox.store import OutboxStore
 from quorate.transactions.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
 from quorate.transactions.sql.connections import Connections
 
@@ -29,7 +29,7 @@ class DeadLetter:
 
 
 @dataclass(frozen=True)
-class Survey:
+class OutboxStatus:
     """The backlog and the dead letters of an outbox."""
 
     database: str
@@ -51,14 +51,14 @@ class Survey:
         return asdict(self)
 
 
-class Administration:
+class OutboxAdministration:
     def __init__(self, connections: Connections) -> None:
         self._name = connections.name
         self._connections = connections
-        self._store = Store(connections)
+        self._store = OutboxStore(connections)
         self._now = now_ms(connections.dialect)
 
-    async def survey(self) -> Survey:
+    async def survey(self) -> OutboxStatus:
         try:
             return await self._survey()
         except Refused as error:
@@ -66,7 +66,7 @@ class Administration:
                 raise
             raise Refused(f"database {self._name} has no outbox table; no application has declared an outbox in it") from None
 
-    async def _survey(self) -> Survey:
+    async def _survey(self) -> OutboxStatus:
         age = self._now - func.min(OUTBOX.c.created_at)
         leases = select(OUTBOX.c.lease_token, func.count()).where(OUTBOX.c.lease_token.is_not(None), OUTBOX.c.due_at > self._now)
         letters = DEAD_LETTERS.c
@@ -80,7 +80,9 @@ class Administration:
             error = await connection.scalar(failed)
             dead = await connection.scalar(select(func.count()).select_from(DEAD_LETTERS))
             rows = await connection.execute(shown.order_by(letters.died_at.desc(), letters.seq.desc()).limit(SHOWN_MAX))
-            return Survey(self._name, waiting, int(oldest_ms or 0), dict(claimed), error, dead or 0, [DeadLetter(*row) for row in rows])
+            return OutboxStatus(
+                self._name, waiting, int(oldest_ms or 0), dict(claimed), error, dead or 0, [DeadLetter(*row) for row in rows]
+            )
 
     async def retry(self, ids: Collection[str]) -> int:
         """Moves the given dead letters, or all of them if `ids` is empty, to the end of the outbox. Returns their number."""

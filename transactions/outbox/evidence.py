@@ -61,7 +61,7 @@ class Batch:
     """The index of each failed attempt, and its message."""
 
 
-class Evidence:
+class FailureClassifier:
     """Tracks the recent successes and failures of one relay. A message becomes a dead letter after `attempts` attempts."""
 
     def __init__(self, attempts: int) -> None:

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from quorate.errors import BadRequest
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
-from quorate.transactions.outbox.privileges import advising
+from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, delete_by_key, is_mysql, now_ms
 from quorate.transactions.sql.connections import Connections
 
@@ -43,13 +43,13 @@ class Inbox:
             await self._create()
             connection = await own_connection(self._connections, session)
         insert = f"INSERT INTO {INBOX.name} (consumer, message_id, seen_at) VALUES (:consumer, :id, {now_ms(dialect)})"
-        async with advising(self._connections, [INBOX]):
+        async with with_privilege_advice(self._connections, [INBOX]):
             return await dialect.insert(connection, insert, {"consumer": consumer, "id": message_id})
 
     async def _create(self) -> None:
         async with self._creating:
             if not self._is_created:
-                async with self._connections.control() as connection, advising(self._connections, [INBOX], connection):
+                async with self._connections.control() as connection, with_privilege_advice(self._connections, [INBOX], connection):
                     await create(connection, self._connections.dialect, INBOX)
                 self._is_created = True
 

@@ -8,7 +8,7 @@ from functools import cache
 from prometheus_client import CollectorRegistry, Gauge
 
 from quorate.errors import QuorateError
-from quorate.transactions.outbox.administration import Survey
+from quorate.transactions.outbox.administration import OutboxStatus
 
 PERIOD_S = 10.0
 """The interval between updates. Each update counts the rows of the table."""
@@ -24,7 +24,7 @@ def gauges(registry: CollectorRegistry) -> tuple[Gauge, Gauge, Gauge]:
     )
 
 
-async def measure(registry: CollectorRegistry, survey: Callable[[], Awaitable[Survey]]) -> None:
+async def measure(registry: CollectorRegistry, survey: Callable[[], Awaitable[OutboxStatus]]) -> None:
     """Updates the gauges until it is cancelled. While the database is unreachable, the gauges keep their last values."""
     waiting, oldest, dead = gauges(registry)
     while True:

@@ -11,13 +11,13 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
-from quorate.transactions.client.participants import Service
-from quorate.transactions.outbox.administration import Administration, Survey
+from quorate.transactions.client.participants import BackgroundService
+from quorate.transactions.outbox.administration import OutboxAdministration, OutboxStatus
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, encode, encode_headers
-from quorate.transactions.outbox.notices import listen, notify
+from quorate.transactions.outbox.notifications import listen, notify
 from quorate.transactions.outbox.publisher import Destination, Publish, Publisher
 from quorate.transactions.outbox.relay import Relay, RelaySettings
-from quorate.transactions.outbox.store import Store
+from quorate.transactions.outbox.store import OutboxStore
 from quorate.transactions.sql.connections import Connections
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ transaction has ended.
 DELAY_S_MAX = 30 * 24 * 3600.0
 
 
-class Outbox(Service):
+class Outbox(BackgroundService):
     """A transactional outbox. Create it with `Database.outbox`.
 
     Messages are stored in a table as part of the caller's database transaction. After the commit, a relay publishes each message at least
@@ -49,7 +49,7 @@ class Outbox(Service):
 
     def __init__(self, connections: Connections, publisher: Publisher | Publish | None, settings: RelaySettings) -> None:
         self._connections = connections
-        self._store = Store(connections)
+        self._store = OutboxStore(connections)
         self._is_created = False
         self._creating = asyncio.Lock()
         self._publisher = publisher
@@ -111,7 +111,7 @@ class Outbox(Service):
         connection.info[HAS_SENT] = True
         return message.id
 
-    async def survey(self) -> Survey:
+    async def survey(self) -> OutboxStatus:
         """Returns the current state of the outbox, for health checks and custom metrics.
 
         Returns:
@@ -122,7 +122,7 @@ class Outbox(Service):
         Raises:
             Unavailable: If the database cannot be reached.
         """
-        return await Administration(self._connections).survey()
+        return await OutboxAdministration(self._connections).survey()
 
     def export(self, registry: "CollectorRegistry | None" = None) -> None:
         """Exports the outbox's metrics through `prometheus_client`.

@@ -28,7 +28,9 @@ POSTGRESQL_SCHEMA_OF = "SELECT CAST(CAST(relnamespace AS regnamespace) AS text) 
 
 
 @asynccontextmanager
-async def advising(connections: Connections, tables: Collection[Table], control: AsyncConnection | None = None) -> AsyncIterator[None]:
+async def with_privilege_advice(
+    connections: Connections, tables: Collection[Table], control: AsyncConnection | None = None
+) -> AsyncIterator[None]:
     """Raises BadRequest with the required statements if the block lacks a privilege. `control` is the caller's control
     connection, if any.
     """

@@ -18,7 +18,7 @@ C = TypeVar("C")
 
 Publish = Callable[[str, OutboxMessage], object]
 
-DISCONNECT_S = 2.0
+DISCONNECT_TIMEOUT_S = 2.0
 """The timeout for closing a connection. A broker that has stopped reading, as RabbitMQ does during an alarm, never confirms the close."""
 LATE_CALL_COUNT_MAX = 1_000
 """The maximum number of synchronous calls whose result is kept after a timeout. If another relay takes over the message, the result is
@@ -154,7 +154,7 @@ class Broker(Publisher, Generic[C]):
         connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(Exception):  # An error while disconnecting is irrelevant.
-                async with asyncio.timeout(DISCONNECT_S):
+                async with asyncio.timeout(DISCONNECT_TIMEOUT_S):
                     await self._disconnect(connection)
 
     @abstractmethod

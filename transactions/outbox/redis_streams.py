@@ -82,7 +82,7 @@ class RedisStreams(Broker["Redis"]):
             if any(part in str(error) for part in REJECTIONS):
                 raise MessageRejected(f"Redis rejected the message for stream {topic!r}: {error}") from None
             size = len(message.data) + len(headers)
-            if isinstance(error, ConnectionError) and size > ALWAYS_ACCEPTED_BYTES and await _answers(redis):
+            if isinstance(error, ConnectionError) and size > ALWAYS_ACCEPTED_BYTES and await _is_reachable(redis):
                 raise MessageRejected(
                     f"Redis is available, but closed the connection on a message of {size:,} bytes; raise its proto-max-bulk-len and "
                     f"client-query-buffer-limit"
@@ -101,7 +101,7 @@ class RedisStreams(Broker["Redis"]):
         await connection.aclose()
 
 
-async def _answers(redis: "Redis") -> bool:
+async def _is_reachable(redis: "Redis") -> bool:
     from redis.exceptions import RedisError
 
     try:

@@ -17,9 +17,9 @@ from random import Random
 from quorate.backoff import Backoff
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
-from quorate.transactions.outbox.evidence import Batch, Cause, Evidence, is_network_error
+from quorate.transactions.outbox.evidence import Batch, Cause, FailureClassifier, is_network_error
 from quorate.transactions.outbox.publisher import Destination, is_outage
-from quorate.transactions.outbox.store import Choice, Claimed, Returned, Store
+from quorate.transactions.outbox.store import ClaimedMessage, ClaimOrder, OutboxStore, ReturnedMessage
 from quorate.transactions.tasks import wait_until_set
 
 IN_FLIGHT_MAX = 512
@@ -28,11 +28,11 @@ BATCH_MAX = 256
 """The maximum number of messages in one claim."""
 PROBE_COUNT = 8
 """The number of messages in each probe during an outage. A single message might be the cause of its own failure."""
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """The polling interval. The relay must poll because other processes also send messages and because delays expire."""
-STOP_S = 5.0
+STOP_TIMEOUT_S = 5.0
 """How long the relay waits at shutdown for the messages that are being published."""
-PAUSE_S_MIN = 0.1
+BACKOFF_S_MIN = 0.1
 
 
 @dataclass(frozen=True)
@@ -51,23 +51,23 @@ class RelaySettings:
         return attempts <= max(1, self.attempts // 2)
 
     def pause_s(self, attempts: int, rng: Random) -> float:
-        backoff = Backoff(PAUSE_S_MIN, self.pause_s_max, jitter=0.5)
+        backoff = Backoff(BACKOFF_S_MIN, self.pause_s_max, jitter=0.5)
         return backoff.jittered(backoff.delay(attempts - 1), rng)
 
 
 @dataclass(frozen=True)
 class _Failure:
-    returned: Returned
+    returned: ReturnedMessage
     cause: Cause | None = None
     """The inferred cause, if the publisher's error is unclassified."""
 
 
 class Relay:
-    def __init__(self, name: str, store: Store, destination: Destination, settings: RelaySettings) -> None:
+    def __init__(self, name: str, store: OutboxStore, destination: Destination, settings: RelaySettings) -> None:
         self._name = name
         self._store = store
         self._destination = destination
-        self._evidence = Evidence(settings.attempts)
+        self._evidence = FailureClassifier(settings.attempts)
         self._settings = settings
         self._rng = Random()
         self._running: asyncio.Task[None] | None = None
@@ -79,8 +79,8 @@ class Relay:
         self._answer_count = 0
         self._in_flight = 0
         """The number of messages that are claimed but not settled yet."""
-        self._published: list[Claimed] = []
-        self._returned: list[Returned] = []
+        self._published: list[ClaimedMessage] = []
+        self._returned: list[ReturnedMessage] = []
         self._has_results = asyncio.Event()
         self._has_settled = asyncio.Event()
 
@@ -97,7 +97,7 @@ class Relay:
         self._stopping.set()
         self._woken.set()
         self._has_settled.set()
-        _, late = await asyncio.wait([self._running], timeout=STOP_S)
+        _, late = await asyncio.wait([self._running], timeout=STOP_TIMEOUT_S)
         if late:
             self._running.cancel()
         with suppress(asyncio.CancelledError):
@@ -124,8 +124,8 @@ class Relay:
 
     # Claim
 
-    async def _claim(self, count: int) -> Collection[Claimed]:
-        choice = Choice.OLDEST if not self._silent else Choice.OLDEST_OF_EACH_TOPIC if self._silent % 2 else Choice.LEAST_TRIED
+    async def _claim(self, count: int) -> Collection[ClaimedMessage]:
+        choice = ClaimOrder.OLDEST if not self._silent else ClaimOrder.OLDEST_OF_EACH_TOPIC if self._silent % 2 else ClaimOrder.LEAST_TRIED
         try:
             claimed = await self._store.claim(count, self._settings.lease_s, choice=choice)
         except QuorateError as error:
@@ -142,7 +142,7 @@ class Relay:
             await wait_until_set(self._stopping, self._settings.pause_s(self._failed_claims, self._rng))
             return
         if not is_more and not self._silent:
-            await wait_until_set(self._woken, LOOK_S)
+            await wait_until_set(self._woken, POLL_INTERVAL_S)
         while self._in_flight > (0 if self._silent else IN_FLIGHT_MAX - BATCH_MAX) and not self._stopping.is_set():
             self._has_settled.clear()
             await self._has_settled.wait()
@@ -151,9 +151,9 @@ class Relay:
 
     # Publish
 
-    async def _publish_in_order(self, chain: Iterable[Claimed], batch: Batch, begin_until: float) -> None:
+    async def _publish_in_order(self, chain: Iterable[ClaimedMessage], batch: Batch, begin_until: float) -> None:
         waiting = deque(chain)
-        passed: list[Returned] = []  # These failed messages become dead letters if a message behind them is published now.
+        passed: list[ReturnedMessage] = []  # These failed messages become dead letters if a message behind them is published now.
         lookahead_count = 0
         try:
             while waiting and asyncio.get_running_loop().time() < begin_until and not self._stopping.is_set():
@@ -173,7 +173,7 @@ class Relay:
                 if passed or not failure.returned.is_dead:
                     break
         finally:
-            self._return(*passed, *(Returned(each, is_tried=False) for each in waiting))
+            self._return(*passed, *(ReturnedMessage(each, is_tried=False) for each in waiting))
 
     def _lookahead_count(self, failure: _Failure) -> int:
         """Returns how many messages behind a failed one should be tried to find out whether the failure is an outage."""
@@ -181,18 +181,20 @@ class Relay:
             return self._evidence.take_lookahead(failure.returned.claimed.message.id)
         return 1 if failure.cause is Cause.ONLY_FAILURE and failure.returned.is_dead else 0
 
-    async def _attempt(self, claimed: Claimed, batch: Batch) -> _Failure | None:
+    async def _attempt(self, claimed: ClaimedMessage, batch: Batch) -> _Failure | None:
         """Makes one attempt to publish a message. Returns None on success."""
         if claimed.is_abandoned and claimed.attempts > self._settings.attempts:
-            return _Failure(Returned(claimed, "every process that tried to publish the message exited during the attempt", is_dead=True))
+            return _Failure(
+                ReturnedMessage(claimed, "every process that tried to publish the message exited during the attempt", is_dead=True)
+            )
         if not claimed.has_valid_headers:
-            return _Failure(Returned(claimed, "the stored headers are not a JSON object", is_dead=True))
+            return _Failure(ReturnedMessage(claimed, "the stored headers are not a JSON object", is_dead=True))
         silent, answer_count, attempt_index = self._silent, self._answer_count, self._evidence.begin()
         try:
             await self._destination.publish(claimed.message, timeout_s=self._settings.lease_s / 2)
         except (Exception, asyncio.CancelledError) as error:
             if _is_cancelled():  # Otherwise the CancelledError comes from something that the publisher awaited.
-                self._return(Returned(claimed))
+                self._return(ReturnedMessage(claimed))
                 raise
             is_classified = is_outage(error) or self._destination.is_rejection(error)
             cause = None if is_classified else self._evidence.on_failed(claimed.message.id, batch, attempt_index)
@@ -213,8 +215,8 @@ class Relay:
         self._has_results.set()
         return None
 
-    def _returned_after(self, claimed: Claimed, error: BaseException, *, is_blamed: bool) -> Returned:
-        return Returned(
+    def _returned_after(self, claimed: ClaimedMessage, error: BaseException, *, is_blamed: bool) -> ReturnedMessage:
+        return ReturnedMessage(
             claimed,
             f"{type(error).__name__}: {error}",
             self._settings.pause_s(claimed.attempts, self._rng),
@@ -226,7 +228,7 @@ class Relay:
         self._silent = 0
         self._answer_count += 1
 
-    def _return(self, *returned: Returned) -> None:
+    def _return(self, *returned: ReturnedMessage) -> None:
         for each in returned:
             if each.is_dead:
                 application_logger().warning(
@@ -268,7 +270,7 @@ class Relay:
         if any(each.message.key is not None for each in published) or returned:
             self.wake()  # The messages behind them can now be published.
         for each in returned:
-            if 0 < each.pause_s < LOOK_S:
+            if 0 < each.pause_s < POLL_INTERVAL_S:
                 asyncio.get_running_loop().call_later(each.pause_s, self.wake)
         return True
 
@@ -276,9 +278,9 @@ class Relay:
         application_logger().warning(what, database=self._name, reason=f"{type(error).__name__}: {error}", **details)
 
 
-def _chains(claimed: Collection[Claimed]) -> Collection[list[Claimed]]:
+def _chains(claimed: Collection[ClaimedMessage]) -> Collection[list[ClaimedMessage]]:
     """Groups messages into chains that must be published in order."""
-    chains: dict[tuple[str, str | int], list[Claimed]] = {}
+    chains: dict[tuple[str, str | int], list[ClaimedMessage]] = {}
     for each in claimed:
         chains.setdefault((each.message.topic, each.seq if each.message.key is None else each.message.key), []).append(each)
     return chains.values()

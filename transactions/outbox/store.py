@@ -22,7 +22,7 @@ from sqlalchemy import ColumnElement, Row, Select, and_, bindparam, func, insert
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.transactions.outbox.message import OutboxMessage, decode_headers, encode_headers
-from quorate.transactions.outbox.privileges import advising
+from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import (
     CLAIMS,
     DEAD_LETTERS,
@@ -37,7 +37,7 @@ from quorate.transactions.outbox.tables import (
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.open_transaction import Stage
 
-TRANSACTION_S = 5.0
+TRANSACTION_TIMEOUT_S = 5.0
 """The timeout of a relay's transaction, which normally takes milliseconds. If a relay is paused for longer, the database ends its
 transaction so that other relays can continue.
 """
@@ -53,7 +53,7 @@ may be lost, and a message may be published again.
 """
 
 
-class Choice(Enum):
+class ClaimOrder(Enum):
     """The order in which a claim prefers due messages."""
 
     OLDEST = "the oldest"
@@ -62,7 +62,7 @@ class Choice(Enum):
 
 
 @dataclass(frozen=True)
-class Claimed:
+class ClaimedMessage:
     """A message that this relay may publish until its lease expires."""
 
     seq: int
@@ -76,10 +76,10 @@ class Claimed:
 
 
 @dataclass(frozen=True)
-class Returned:
+class ReturnedMessage:
     """A claimed message that was not published and is returned to the table."""
 
-    claimed: Claimed
+    claimed: ClaimedMessage
     error: str | None = None
     pause_s: float = 0.0
     """The delay before the message may be claimed again."""
@@ -87,17 +87,17 @@ class Returned:
     is_dead: bool = False
 
 
-class Store:
+class OutboxStore:
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
         self._dialect = connections.dialect
         self._now = now_ms(connections.dialect)
         # The statements are built once, because building one takes as long as running it.
         self._insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
-        self._select_due = {choice: self._due(choice) for choice in Choice}
+        self._select_due = {choice: self._due(choice) for choice in ClaimOrder}
 
     async def create(self) -> None:
-        async with self._connections.control() as connection, advising(self._connections, OUTBOX_TABLES, connection):
+        async with self._connections.control() as connection, with_privilege_advice(self._connections, OUTBOX_TABLES, connection):
             await create(connection, self._dialect, *OUTBOX_TABLES)
             await self._dialect.insert(connection, f"INSERT INTO {CLAIMS.name} (singleton) VALUES (:one)", {"one": 1})
 
@@ -116,10 +116,10 @@ class Store:
             "attempts": 0,
             "delay_ms": round(delay_s * 1000),
         }
-        async with advising(self._connections, OUTBOX_TABLES):
+        async with with_privilege_advice(self._connections, OUTBOX_TABLES):
             await connection.execute(self._insert, row)
 
-    async def claim(self, count: int, lease_s: float, *, choice: Choice = Choice.OLDEST) -> list[Claimed]:
+    async def claim(self, count: int, lease_s: float, *, choice: ClaimOrder = ClaimOrder.OLDEST) -> list[ClaimedMessage]:
         """Leases up to `count` messages that are due."""
         async with self.transaction() as connection:
             if (await connection.execute(select(OUTBOX.c.seq).limit(1))).first() is None:
@@ -137,18 +137,18 @@ class Store:
         """Locks out the claims of other relays until the end of the transaction."""
         await connection.execute(select(CLAIMS.c.singleton).with_for_update())
 
-    def _due(self, choice: Choice) -> Select[tuple[object, ...]]:
+    def _due(self, choice: ClaimOrder) -> Select[tuple[object, ...]]:
         # `+ 0` disables the index on due_at. Most messages are due, but planners would use the index and then sort the whole backlog.
         is_due = OUTBOX.c.due_at + 0 <= self._now
         first = select(OUTBOX.c.seq, OUTBOX.c.topic, OUTBOX.c.ordering_key, OUTBOX.c.attempts).where(is_due).order_by(OUTBOX.c.seq)
         examined = first.limit(EXAMINED_MAX).subquery("examined").c
-        if choice is Choice.LEAST_TRIED:
+        if choice is ClaimOrder.LEAST_TRIED:
             place = func.row_number().over(partition_by=(examined.topic, examined.ordering_key), order_by=examined.seq)
             examined = select(*examined, place.label("place")).subquery("placed").c
         free = select(examined.seq).where(~self._is_held_back(examined.topic, examined.ordering_key))
-        if choice is Choice.LEAST_TRIED:
+        if choice is ClaimOrder.LEAST_TRIED:
             free = free.where(or_(examined.ordering_key.is_(None), examined.place == 1)).order_by(examined.attempts, examined.seq.desc())
-        elif choice is Choice.OLDEST_OF_EACH_TOPIC:  # Each topic stays in order, because of ordering keys.
+        elif choice is ClaimOrder.OLDEST_OF_EACH_TOPIC:  # Each topic stays in order, because of ordering keys.
             place = func.row_number().over(partition_by=examined.topic, order_by=examined.seq)
             free = free.order_by(place, literal_column("rand()" if is_mysql(self._dialect) else "random()"))
         chosen = free.order_by(examined.seq).limit(bindparam("count")).subquery("chosen")
@@ -169,7 +169,7 @@ class Store:
     def _has_lease(self, token: str) -> ColumnElement[bool]:
         return OUTBOX.c.lease_token == token
 
-    async def settle(self, published: Iterable[Claimed], returned: Iterable[Returned]) -> None:
+    async def settle(self, published: Iterable[ClaimedMessage], returned: Iterable[ReturnedMessage]) -> None:
         """Deletes the published messages and reschedules the others. Messages that another relay has since claimed are left unchanged."""
         by_token: dict[str, list[int]] = {}
         for claimed in published:
@@ -183,7 +183,7 @@ class Store:
                 if each.is_dead and changed.rowcount:
                     await self._bury(connection, OUTBOX.c.seq == each.claimed.seq)
 
-    def _after(self, returned: Returned) -> dict[str, object]:
+    def _after(self, returned: ReturnedMessage) -> dict[str, object]:
         after: dict[str, object] = {"lease_token": None, "due_at": self._now + round(returned.pause_s * 1000)}
         if not returned.is_tried:
             after["attempts"] = returned.claimed.attempts - 1
@@ -201,9 +201,9 @@ class Store:
     async def transaction(self) -> AsyncIterator[AsyncConnection]:
         """Opens a transaction for the relay's own statements, and translates database errors into QuorateErrors."""
         # Each statement must see everything that was committed before the statement, not just before the transaction.
-        transaction = await self._connections.begin(None, isolation="READ COMMITTED", timeout=TRANSACTION_S)
+        transaction = await self._connections.begin(None, isolation="READ COMMITTED", timeout=TRANSACTION_TIMEOUT_S)
         try:
-            async with advising(self._connections, OUTBOX_TABLES), asyncio.timeout(TRANSACTION_S):
+            async with with_privilege_advice(self._connections, OUTBOX_TABLES), asyncio.timeout(TRANSACTION_TIMEOUT_S):
                 if statement := WITHOUT_SYNC.get(self._dialect.label):
                     await transaction.send(statement)
                 yield await transaction.session.connection()
@@ -217,10 +217,10 @@ class Store:
         await transaction.release()
 
 
-def _claimed(row: Row[Any], token: str) -> Claimed:
+def _claimed(row: Row[Any], token: str) -> ClaimedMessage:
     headers = decode_headers(row.headers)
     message = OutboxMessage(row.id, row.topic, bytes(row.body), row.content_type, row.ordering_key, headers or {})
-    return Claimed(row.seq, token, message, row.attempts + 1, row.lease_token is not None, headers is not None)
+    return ClaimedMessage(row.seq, token, message, row.attempts + 1, row.lease_token is not None, headers is not None)
 
 
 def _storable(text: str) -> str:

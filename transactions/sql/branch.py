@@ -8,13 +8,13 @@ from typing import Protocol
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Refused, Uncertain
-from quorate.transactions.resources import BranchId, Finished, Work
+from quorate.transactions.resources import BranchId, BranchResult, Work
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage, discard
 from quorate.transactions.sql.tables import Mark, Tables, is_tombstone
 
-HELD_S = 5.0
+CONNECTION_HOLD_S = 5.0
 """How long a prepared branch keeps its connection, so that phase two needs no new one. After that, the connection is released for other
 work.
 """
@@ -34,7 +34,7 @@ class Owner(Protocol):
     def spawn(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]": ...
     async def prepare(self, transaction: OpenTransaction, branch: BranchId) -> None: ...
     async def prepared(self) -> list[BranchId]: ...
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished: ...
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult: ...
     async def settle(self, branch: BranchId) -> bool: ...
     async def commit(self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]]) -> None: ...
 
@@ -101,7 +101,7 @@ class SqlWork(_BranchWork):
 
     def _hold(self) -> None:
         if self._branch in self._database.works and self._transaction.stage is Stage.PREPARED:
-            self._held = asyncio.get_running_loop().call_later(HELD_S, lambda: self._database.spawn(self.leave()))
+            self._held = asyncio.get_running_loop().call_later(CONNECTION_HOLD_S, lambda: self._database.spawn(self.leave()))
 
     async def _ask(self) -> None:
         """Checks whether a PREPARE whose response was lost succeeded. If it did not, this ensures that it never will."""

@@ -21,14 +21,14 @@ from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.urls import make_engine, supported
 
-CONNECT_S = 5.0
+CONNECT_TIMEOUT_S = 5.0
 """The connect timeout when no transaction deadline applies."""
-CONTROL_S = 30.0
+CONTROL_TIMEOUT_S = 30.0
 """The timeout for all work on a control connection. Without it, a paused database would hold the connection forever."""
 OWNER = "quorate_owner"
 """The key in a connection's `info` for the process id and the event loop that opened it."""
 
-_of_parent: list[object] = []
+_inherited: list[object] = []
 """The connections inherited from the parent process, at most one pool for each engine. Finalizing one would close it for the parent too."""
 _watched: WeakSet[Engine] = WeakSet()
 
@@ -84,7 +84,7 @@ class Connections:
 
     async def isolation(self) -> str | None:
         """Returns the engine's default isolation level, if the dialect has to name it when it begins a transaction."""
-        connection = await self.connect(timeout=CONNECT_S)
+        connection = await self.connect(timeout=CONNECT_TIMEOUT_S)
         try:
             return await self.dialect.isolation(connection)
         except Exception as error:
@@ -95,9 +95,9 @@ class Connections:
     @asynccontextmanager
     async def control(self) -> AsyncIterator[AsyncConnection]:
         """Yields a connection for statements outside any application transaction, and translates errors into QuorateErrors."""
-        connection = await self.connect(timeout=CONNECT_S)
+        connection = await self.connect(timeout=CONNECT_TIMEOUT_S)
         try:
-            async with asyncio.timeout(CONTROL_S):
+            async with asyncio.timeout(CONTROL_TIMEOUT_S):
                 await connection.execution_options(**self.dialect.control_options)
                 with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice and reconnect.
                     await connection.exec_driver_sql("SELECT 1")
@@ -164,7 +164,7 @@ def replace_inherited_connections(engine: AsyncEngine) -> None:
     def on_checkout(connection: object, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
         pid, loop = entry.info.get(OWNER, declared_by)
         if pid != os.getpid():
-            _of_parent.append(connection)
+            _inherited.append(connection)
         elif loop is not None and not loop.is_closed():
             return
         entry.dbapi_connection = proxy.dbapi_connection = None  # type: ignore[misc]  # The pool must not try to close it.

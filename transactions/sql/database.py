@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, Uncertain
 from quorate.transactions.records import began_ms
-from quorate.transactions.resources import BranchId, DecidingResource, Finished, LocalResource, Operation, Work
+from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, LocalResource, Operation, Work
 from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
@@ -26,23 +26,23 @@ from quorate.transactions.tasks import TaskOwner, wait_until_set
 Mode = Literal["xa", "local", "at"]
 T = TypeVar("T")
 
-FINISH_S = 10.0
+FINISH_TIMEOUT_S = 10.0
 """The timeout of one attempt to commit or roll back a branch. The coordinator retries failed attempts."""
 FINISH_ATTEMPTS = 5
 """The maximum number of times that `_finish` checks a branch, because another connection may prepare or finish it between two steps."""
-RUN_S = 30.0
+ACTION_TIMEOUT_S = 30.0
 """The lock timeout and the idle timeout of a TCC action's transaction."""
 ABANDONED_MAX = 10_000
 """The maximum number of abandoned branches that are remembered, which take about 3 MB. The decision normally follows immediately."""
-CLEANING_S = 600.0
+CLEANUP_INTERVAL_S = 600.0
 """The interval between cleanups of old rows."""
 MARGIN_MS = 24 * 3_600_000
 """The period before a row may be deleted during which it is no longer relied on. It allows for clock skew, including skew between the nodes
 of a database cluster.
 """
-CLEANED_S = 5.0
+CLEANUP_WAIT_S = 5.0
 """How long `close` waits for a cleanup that is in progress."""
-TOMBSTONE_S = 0.5
+TOMBSTONE_TIMEOUT_S = 0.5
 """How long a rollback waits for a concurrent PREPARE."""
 
 
@@ -119,12 +119,12 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                     for remove in self.removers:
                         found = max(found, await remove(connection))
             if found < REMOVED_MAX:
-                await wait_until_set(closing, CLEANING_S)
+                await wait_until_set(closing, CLEANUP_INTERVAL_S)
 
     async def close(self) -> None:
         if self._cleaning is not None:
             self._closing.set()
-            await asyncio.wait([self._cleaning], timeout=CLEANED_S)  # SQLAlchemy logs an error if a statement is cancelled.
+            await asyncio.wait([self._cleaning], timeout=CLEANUP_WAIT_S)  # SQLAlchemy logs an error if a statement is cancelled.
             self._cleaning.cancel()
             await asyncio.wait([self._cleaning])
             self._cleaning = None
@@ -156,29 +156,29 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     async def prepare(self, transaction: OpenTransaction, branch: BranchId) -> None:
         await self.dialect.prepare(transaction.send, branch, self.in_own_role(self.tables.marker(branch)))
 
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         row(branch, Mark.PREPARE)
         try:
-            async with asyncio.timeout(FINISH_S):
+            async with asyncio.timeout(FINISH_TIMEOUT_S):
                 if self._abandoned.pop(branch, False) and not commit:
-                    return Finished.ROLLED_BACK
+                    return BranchResult.ROLLED_BACK
                 work = self.works.pop(branch, None)
                 # A rollback that is not durable also needs a tombstone, because the coordinator is about to forget the branch.
                 if work is not None and await work.finish(commit=commit) and (commit or self.dialect.is_rollback_durable):
-                    return Finished.COMMITTED if commit else Finished.ROLLED_BACK
+                    return BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK
                 async with self.connections.control() as connection:
                     return await self._finish(connection, branch, commit, details)
         except TimeoutError as error:
             raise self.connections.explained(error) from None
 
-    async def _finish(self, connection: AsyncConnection, branch: BranchId, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def _finish(self, connection: AsyncConnection, branch: BranchId, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         """Commits or rolls back a branch from a connection other than its own."""
         send = await self.dialect.sender_of(connection)
         for _ in range(FINISH_ATTEMPTS):
             try:
                 await self.dialect.finish(send, branch, commit=commit, is_own=False)
                 if commit:
-                    return Finished.COMMITTED
+                    return BranchResult.COMMITTED
             except Exception as error:
                 if self.dialect.failure(error) not in (Failure.UNKNOWN_BRANCH, Failure.BLOCKED):
                     raise
@@ -187,7 +187,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 continue
             try:
                 if not commit:
-                    await self.dialect.begin(send, None, isolation=None, timeout=TOMBSTONE_S)
+                    await self.dialect.begin(send, None, isolation=None, timeout=TOMBSTONE_TIMEOUT_S)
                     await self.tables.insert(connection, row(branch, Mark.ROLLBACK))
                     await self.dialect.commit(send)
                 written_by = await self.tables.written_by(connection, row(branch, Mark.PREPARE))
@@ -197,8 +197,8 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 await self.dialect.rollback(send, None)  # The branch's own row is being written, so it is prepared or about to be.
                 continue
             if written_by == Mark.PREPARE:
-                return Finished.COMMITTED if commit else Finished.HEURISTIC
-            return Finished.HEURISTIC if commit else Finished.ROLLED_BACK
+                return BranchResult.COMMITTED if commit else BranchResult.HEURISTIC
+            return BranchResult.HEURISTIC if commit else BranchResult.ROLLED_BACK
         raise Unavailable(f"{self.connections}: another connection holds branch {branch}; retry later")
 
     async def prepared(self) -> list[BranchId]:
@@ -210,7 +210,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         tombstone = row(branch, Mark.ROLLBACK)
         if began_ms(branch.gid) < unix_ms() - RETENTION_MS + MARGIN_MS:
             raise self.connections.bad(f"branch {branch} is too old; the row that would prove its commit may have been deleted")
-        transaction = await self.connections.begin(None, isolation=self._isolation, timeout=FINISH_S)
+        transaction = await self.connections.begin(None, isolation=self._isolation, timeout=FINISH_TIMEOUT_S)
         try:
             connection = await transaction.session.connection()
             if not await self.tables.insert(connection, tombstone):
@@ -227,7 +227,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     # TCC actions
 
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[AsyncSession], Awaitable[T]]) -> T | None:
-        transaction = await self.begin_for_application(None, RUN_S)
+        transaction = await self.begin_for_application(None, ACTION_TIMEOUT_S)
         result = None
         try:
             try:
@@ -266,7 +266,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         Inserting the operation's row again fails if it committed, and blocks while its transaction is still open.
         """
         try:
-            transaction = await self.connections.begin(None, isolation=self._isolation, timeout=RUN_S)
+            transaction = await self.connections.begin(None, isolation=self._isolation, timeout=ACTION_TIMEOUT_S)
             try:
                 connection = await transaction.session.connection()
                 return not await self.tables.insert(connection, row(branch, Mark(operation.value)))

@@ -49,7 +49,7 @@ XA_VERSIONS_MIN = {"MariaDB": (10, 5, 2), "MySQL": (5, 7, 7)}
 """The minimum versions for XA. Older servers roll a prepared branch back when its connection closes."""
 TIMEOUT_S_MAX = 31_536_000
 """The largest value of lock_wait_timeout and of the idle timeouts."""
-CLOSING_S = 0.005
+KILL_WAIT_S = 0.005
 """The wait after killing a connection, which releases its branch about 3 ms later."""
 
 SAVE = (
@@ -255,7 +255,7 @@ class MariaDB(Dialect):
             if client is not None and client == details.get("client"):
                 with suppress(DBAPIError):  # The connection has closed, or it belongs to another user and its process will release it.
                     await connection.exec_driver_sql(f"KILL {number}")
-        await asyncio.sleep(CLOSING_S)
+        await asyncio.sleep(KILL_WAIT_S)
 
     async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
         """Inserts a row and catches the duplicate key error, which undoes only this statement. INSERT IGNORE would make drivers print a

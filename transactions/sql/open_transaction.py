@@ -31,7 +31,7 @@ cycle would leave each session and connection to the garbage collector.
 """
 
 
-ANSWER_S = 1.0
+RESPONSE_TIMEOUT_S = 1.0
 """The timeout for statements that need no locks. If the database takes longer, the connection is closed, and the database rolls back its
 open transaction.
 """
@@ -117,7 +117,7 @@ class OpenTransaction:
             return
         was_open, self.stage = self.stage is Stage.OPEN, Stage.ENDED
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 if was_open:
                     await self._roll_back(self.send)
                 await self.release()
@@ -249,7 +249,7 @@ def _flush(session: Session, closes: bool) -> None:
 async def _notice_loss(connection: AsyncConnection) -> None:
     """Makes SQLAlchemy notice the lost connection, so that it also invalidates the pool's other connections of the same age."""
     with suppress(Exception):
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             await connection.exec_driver_sql("SELECT 1")
 
 

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Self
 
-from quorate.transactions.encoding import Answer, Done, Forgotten, Item, Record, Request, Unknown
+from quorate.transactions.encoding import Done, Forgotten, Item, Record, Request, ResultTag, Unknown
 from quorate.transactions.records import STATES_BY_NUMBER, State
-from quorate.transactions.topics.records import Failed, Failure, GroupState, NewMessage, TopicState, Waiting
+from quorate.transactions.topics.records import FailedMessage, Failure, GroupState, HeldSummary, NewMessage, TopicState
 
 
 class Operation(IntEnum):
@@ -45,7 +45,7 @@ class Query(IntEnum):
 # Results
 
 
-class Decision(Record, tag=Answer.OK):
+class Decision(Record, tag=ResultTag.OK):
     """The state of a transaction's messages: published (COMMITTED), dropped (ROLLED_BACK) or held (ACTIVE)."""
 
     state: State
@@ -56,46 +56,46 @@ class Decision(Record, tag=Answer.OK):
         return cls(STATES_BY_NUMBER[state])
 
 
-class AlreadyDecided(Decision, tag=Answer.CLOSED):
+class AlreadyDecided(Decision, tag=ResultTag.CLOSED):
     """The result for messages that arrived after their transaction was decided, and were therefore not stored."""
 
 
-class Position(Record, tag=Answer.OK):
+class Position(Record, tag=ResultTag.OK):
     """A position in a topic."""
 
     sequence: int
 
 
-class Changed(Record, tag=Answer.OK):
+class Changed(Record, tag=ResultTag.OK):
     """The number of dead letters that were revived or dropped."""
 
     letter_count: int
 
 
-class Overview(Record, tag=Answer.OK):
+class Overview(Record, tag=ResultTag.OK):
     """All topics, the oldest transactions whose messages are held, and the total memory in use."""
 
     topics: list[TopicState]
     held_count: int
-    held: list[Waiting]
+    held: list[HeldSummary]
     size: int
 
     @classmethod
     def from_row(cls, row: list[Any]) -> Self:
         _, topics, held_count, held, size = row
         found = [TopicState._make((*fields, tuple(GroupState(*group) for group in groups))) for *fields, groups in topics]
-        return cls(found, held_count, [Waiting(*each) for each in held], size)
+        return cls(found, held_count, [HeldSummary(*each) for each in held], size)
 
 
-class DeadLetters(Record, tag=Answer.OK):
+class DeadLetters(Record, tag=ResultTag.OK):
     """Dead letters with their bodies, ordered by sequence number."""
 
-    letters: list[Failed]
+    letters: list[FailedMessage]
 
     @classmethod
     def from_row(cls, row: list[Any]) -> Self:
         _, letters = row
-        return cls([Failed.from_row(each) for each in letters])
+        return cls([FailedMessage.from_row(each) for each in letters])
 
 
 # Operations. All of them are idempotent.

@@ -46,7 +46,7 @@ class Failure(NamedTuple):
     error: str
 
 
-class Failed(NamedTuple):
+class FailedMessage(NamedTuple):
     """A message that a group has failed to handle."""
 
     message: Message
@@ -56,12 +56,12 @@ class Failed(NamedTuple):
     error: str
 
     @classmethod
-    def from_row(cls, row: Sequence[Any]) -> "Failed":
+    def from_row(cls, row: Sequence[Any]) -> "FailedMessage":
         message, *others = row
         return cls(Message(*message), *others)
 
 
-class Held(NamedTuple):
+class HeldMessages(NamedTuple):
     """The half messages of an undecided transaction."""
 
     id: str
@@ -98,7 +98,7 @@ class TopicState(NamedTuple):
     groups: tuple[GroupState, ...]
 
 
-class Waiting(NamedTuple):
+class HeldSummary(NamedTuple):
     """A summary of the held messages of one undecided transaction."""
 
     id: str

@@ -12,7 +12,7 @@ from typing import ClassVar, Literal
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
-from quorate.transactions.actions.actions import PreparedAction, Reservation
+from quorate.transactions.actions.actions import TccAction, XaAction
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.api.declared_database import Database
 from quorate.transactions.errors import Refused
@@ -127,7 +127,7 @@ class ThreePhaseTransfers(Transfers):
 
     def _legs(self) -> tuple[Leg, Leg]:
         debit = self.bank.action(withdraw)
-        assert isinstance(debit, PreparedAction)
+        assert isinstance(debit, XaAction)
         debit.check(is_covered)
         return debit, self.shop.action(deposit)
 
@@ -142,8 +142,8 @@ class TccTransfers(Transfers):
 
     def _legs(self) -> tuple[Leg, Leg]:
         debit, credit = self.bank.action(hold), self.shop.action(expect)
-        assert isinstance(debit, Reservation)
-        assert isinstance(credit, Reservation)
+        assert isinstance(debit, TccAction)
+        assert isinstance(credit, TccAction)
         debit.confirm(spend)
         debit.cancel(release)
         credit.confirm(deposit)
@@ -158,8 +158,8 @@ class SagaTransfers(Transfers):
 
     def _legs(self) -> tuple[Leg, Leg]:
         debit, credit = self.bank.action(withdraw), self.shop.action(deposit)
-        assert isinstance(debit, Reservation)
-        assert isinstance(credit, Reservation)
+        assert isinstance(debit, TccAction)
+        assert isinstance(credit, TccAction)
         debit.cancel(deposit)
         credit.cancel(withdraw)
         return debit, credit

@@ -15,12 +15,12 @@ from quorate.protocols.shared.sessions import Status
 from quorate.transactions.administration import Administration
 from quorate.transactions.commands import Expire, Expiry, ListUnfinished, Register, Registered
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import Answer, stamped
+from quorate.transactions.encoding import ResultTag, stamped
 from quorate.transactions.errors import Closed
 from quorate.transactions.records import Branch, BranchState, Mode, row_key
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.client.topics import Consuming
+from quorate.transactions.topics.client.topics import ConsumerLoop
 from quorate.transactions.topics.operations import Hold, Join, Publish, Send
 from quorate.transactions.topics.records import FAILURES_MAX, Failure
 
@@ -96,7 +96,7 @@ async def topics() -> list[str]:
     await log.write(Send([log.row("t", 1, "k", "")]))
     await log.write(Hold(FIRST, "w", "shop", 9, [log.row("t", 2, "", "n")]))
     await log.write(Publish(SECOND, [log.row("t", 3, "", "o")]))
-    consuming = Consuming(log, "t", "g", 1, 60)
+    consuming = ConsumerLoop(log, "t", "g", 1, 60)
     for earlier_count in range(FAILURES_MAX):
         await log.answer(consuming, Failure(1, earlier_count, -1, "no"))
     await log.answer(consuming, 2)
@@ -126,6 +126,6 @@ async def test_requests_results_and_snapshots_have_the_bytes_of_earlier_releases
 
 
 def test_a_field_that_a_later_release_appends_to_a_plain_result_is_ignored() -> None:
-    result = Register(FIRST, []).result([Answer.OK, 20, 10, "later"])
+    result = Register(FIRST, []).result([ResultTag.OK, 20, 10, "later"])
 
     assert (Registered, 20, 10) == (type(result), result.deadline_ms, result.began_ms)

@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from quorate.transactions.log import OPEN_MIN, TURNS, WAIT_S_MAX, Gathering
-from quorate.transactions.tasks import together
+from quorate.transactions.log import LOOP_ITERATIONS, OPEN_MIN, WAIT_S_MAX, GroupCommit
+from quorate.transactions.tasks import gather_all
 
 
 async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, turn_s: float) -> list[int]:
     """Of three commands that come in three turns running."""
-    gathering, turn = Gathering(), 0
+    gathering, turn = GroupCommit(), 0
     gathering.open_count = open_count
 
     async def command() -> int:
@@ -20,7 +20,7 @@ async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, tur
     commands = []
     with monkeypatch.context() as patched:
         patched.setattr(asyncio.get_running_loop(), "time", lambda: turn * turn_s)
-        for turn in range(2 * TURNS):
+        for turn in range(2 * LOOP_ITERATIONS):
             if turn < 3:
                 commands.append(asyncio.create_task(command()))
             await asyncio.sleep(0)
@@ -32,7 +32,7 @@ async def test_commands_of_few_transactions_leave_at_once(monkeypatch: pytest.Mo
 
 
 async def test_commands_of_many_transactions_leave_in_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert [TURNS + 1] * 3 == await leaving_turns(monkeypatch, open_count=OPEN_MIN, turn_s=0)
+    assert [LOOP_ITERATIONS + 1] * 3 == await leaving_turns(monkeypatch, open_count=OPEN_MIN, turn_s=0)
 
 
 async def test_long_turns_end_the_wait_early(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,7 +40,7 @@ async def test_long_turns_end_the_wait_early(monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def test_a_decision_takes_along_what_waits() -> None:
-    gathering = Gathering()
+    gathering = GroupCommit()
     gathering.open_count = OPEN_MIN
     waiting = asyncio.create_task(gathering.wait())
     await asyncio.sleep(0)
@@ -59,7 +59,7 @@ async def test_the_first_error_is_raised_once_all_have_ended() -> None:
         raise ValueError(name)
 
     with pytest.raises(ValueError, match="first"):
-        await together([fail("first"), fail("second")])
+        await gather_all([fail("first"), fail("second")])
     assert {"first", "second"} == set(ended)
 
 
@@ -77,7 +77,7 @@ async def test_a_cancellation_reaches_all_and_goes_before_their_errors() -> None
         finally:
             cancelled.append(name)
 
-    task = asyncio.create_task(together([fail(), wait("second"), wait("third")]))
+    task = asyncio.create_task(gather_all([fail(), wait("second"), wait("third")]))
     await all_began.wait()
     task.cancel()
     await asyncio.wait([task], timeout=5)
@@ -95,7 +95,7 @@ async def test_a_cancellation_reaches_all_also_if_the_first_hides_it(error: type
             if error is not None:
                 raise error from None
 
-    task = asyncio.create_task(together([hide(), asyncio.Event().wait()]))
+    task = asyncio.create_task(gather_all([hide(), asyncio.Event().wait()]))
     await asyncio.sleep(0)
     task.cancel()
     await asyncio.wait([task], timeout=5)

@@ -9,8 +9,8 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
 from quorate.transactions import Coordinator
-from quorate.transactions.client.answering import Answering
-from quorate.transactions.client.participation import Participation
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.status_checks import StatusCheckResponder
 from quorate.transactions.coordinator import groups
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.resources import BranchId, DecidingResource
@@ -160,10 +160,10 @@ def test_the_message_of_a_dead_process_is_published_exactly_if_its_database_has_
 
 
 def test_without_asking_the_database_the_message_of_a_committed_transaction_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def presume_abort(answering: Answering, id: str, database: DecidingResource) -> None:
+    async def presume_abort(answering: StatusCheckResponder, id: str, database: DecidingResource) -> None:
         await answering._topics.write(Decide(id, False))
 
-    monkeypatch.setattr(Answering, "_answer", presume_abort)
+    monkeypatch.setattr(StatusCheckResponder, "_answer", presume_abort)
 
     assert 0 == published_count_after_death(commits=True)
 
@@ -203,6 +203,6 @@ def test_a_step_during_which_its_process_dies_is_compensated_by_another_process(
 
 
 def test_a_step_that_is_not_logged_before_it_runs_is_never_compensated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Participation, "_register", nothing)
+    monkeypatch.setattr(TransactionContext, "_register", nothing)
 
     assert {"12A"} == seats_booked_after_death()

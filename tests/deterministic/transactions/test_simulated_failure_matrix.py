@@ -19,12 +19,12 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.client.participation import Part, Participation, PartStatus
+from quorate.transactions.client.context import OpenBranch, OpenBranchStatus, TransactionContext
 from quorate.transactions.coordinator.driver import Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP
-from quorate.transactions.resources import BranchId, Finished
+from quorate.transactions.resources import BranchId, BranchResult
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 BALANCE, AMOUNT = 100, 7
@@ -62,7 +62,7 @@ class FaultyDatabase(MemoryDatabase):
         self.works.append(FaultyWork(self, branch))
         return self.works[-1]
 
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         await self.reach("before finish")
         finished = await super().finish(branch, commit=commit, details=details)
         await self.reach("after finish")
@@ -383,34 +383,34 @@ def no_expiry(patch: pytest.MonkeyPatch) -> None:
 def prepares_before_logging(patch: pytest.MonkeyPatch) -> None:
     """Branches are prepared although the log does not know them."""
 
-    async def register_locally(participation: Participation, branches: list) -> None:
+    async def register_locally(participation: TransactionContext, branches: list) -> None:
         participation.branches.update((branch.id, branch) for branch in branches)
 
-    patch.setattr(Participation, "_register", register_locally)
+    patch.setattr(TransactionContext, "_register", register_locally)
 
 
 def error_counts_as_yes(patch: pytest.MonkeyPatch) -> None:
-    prepare = Part.prepare
+    prepare = OpenBranch.prepare
 
-    async def prepare_and_ignore_errors(part: Part, ended_by: object) -> None:
+    async def prepare_and_ignore_errors(part: OpenBranch, ended_by: object) -> None:
         with suppress(Unavailable):
             await prepare(part, ended_by)
 
-    patch.setattr(Part, "prepare", prepare_and_ignore_errors)
+    patch.setattr(OpenBranch, "prepare", prepare_and_ignore_errors)
 
 
 def error_counts_as_not_prepared(patch: pytest.MonkeyPatch) -> None:
     """A branch whose PREPARE raised is not sent the rollback."""
-    prepare = Part.prepare
+    prepare = OpenBranch.prepare
 
-    async def prepare_or_forget(part: Part, ended_by: object) -> None:
+    async def prepare_or_forget(part: OpenBranch, ended_by: object) -> None:
         try:
             await prepare(part, ended_by)
         except Unavailable:
-            part.status = PartStatus.WORKING
+            part.status = OpenBranchStatus.WORKING
             raise
 
-    patch.setattr(Part, "prepare", prepare_or_forget)
+    patch.setattr(OpenBranch, "prepare", prepare_or_forget)
 
 
 class Row(NamedTuple):

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from quorate.transactions.coordinator.page import render
-from quorate.transactions.survey import Survey
+from quorate.transactions.status_report import StatusReport
 from tests.full.browser.chromium import missing, opened
 from tests.full.transactions.made_survey import NOW_MS, survey
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")
 
 LONG = "a_database_whose_name_never_ends_" * 8
 SURVEYS = {
-    "none": Survey(NOW_MS, 0, ()),
+    "none": StatusReport(NOW_MS, 0, ()),
     "a few": survey(3, error="OperationalError: the server closed the connection"),
     "a hundred with long names": survey(100, database=LONG, error="<script>alert(1)</script>" + "x" * 900),
     "more than there is room for": survey(12_345),

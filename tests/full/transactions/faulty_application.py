@@ -8,17 +8,17 @@ import uvloop
 
 from quorate.testkit.chaos.workloads.transactions.application import Application, main
 from quorate.transactions.api.declared_database import Database
-from quorate.transactions.resources import BranchId, Finished
+from quorate.transactions.resources import BranchId, BranchResult
 from quorate.transactions.sql.database import SqlDatabase
 
 
 class FaultyDatabase(SqlDatabase):
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         if not commit:
             return await super().finish(branch, commit=False, details=details)
         if os.environ["FAULT"] == "rolls back":
             await super().finish(branch, commit=False, details=details)
-        return Finished.COMMITTED
+        return BranchResult.COMMITTED
 
 
 class FaultyApplication(Application):

@@ -40,7 +40,9 @@ async def test_a_decision_that_only_the_dead_leader_had_is_what_the_next_leader_
     bank: Bank, survives: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody is told of it before. If the next leader does not have it, the caller asks again."""
-    monkeypatch.setattr("quorate.transactions.client.transaction.DECIDE_S", LASTS_S)  # two nodes may take longer to start than it would ask
+    monkeypatch.setattr(
+        "quorate.transactions.client.transaction.DECIDE_TIMEOUT_S", LASTS_S
+    )  # two nodes may take longer to start than it would ask
     leader = await bank.leader()
     others = [name for name in bank.cluster.names if name != leader]
 

@@ -15,7 +15,7 @@ from quorate.testkit.chaos.workloads.transactions.databases import DatabaseAccou
 from quorate.testkit.checkers.histories import history
 from quorate.transactions import Coordinator, InDoubt, Outcome
 from quorate.transactions.records import GROUP
-from quorate.transactions.resources import BranchId, Finished
+from quorate.transactions.resources import BranchId, BranchResult
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.open_transaction import OpenTransaction
 from tests.support.cluster.processes import running_cluster
@@ -43,7 +43,7 @@ class WatchedDatabase(SqlDatabase):
         await self._at("votes")
         await super().prepare(transaction, branch)
 
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         await self._at("is told")
         finished = await super().finish(branch, commit=commit, details=details)
         await self._at("is done")

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 
 from quorate.errors import BadRequest, Refused, Unavailable
-from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work
+from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, Work
 
 DELAY_S = 0.002
 
@@ -51,7 +51,7 @@ class MemoryDatabase(ResourceManager):
         self.works.append(MemoryWork(self, branch))
         return self.works[-1]
 
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         await self._trip()
         server = self.server
         writes = server.prepared_branches.pop(branch, None)
@@ -60,10 +60,10 @@ class MemoryDatabase(ResourceManager):
             server.committed.add(branch)
         if branch in server.committed:
             self._unlock(branch)
-            return Finished.COMMITTED
+            return BranchResult.COMMITTED
         server.rolled_back.add(branch)
         self._unlock(branch)
-        return Finished.ROLLED_BACK
+        return BranchResult.ROLLED_BACK
 
     def _unlock(self, branch: BranchId) -> None:
         self.server.locks = {key: holder for key, holder in self.server.locks.items() if holder != branch}

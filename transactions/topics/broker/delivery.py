@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 
 from quorate.backoff import Backoff
-from quorate.transactions.coordinator.driver import LOST_MS, SILENT_MS
+from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, RECONNECT_TIMEOUT_MS
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.broker.topic import Group, Topic
 from quorate.transactions.topics.operations import Fail
-from quorate.transactions.topics.records import GONE, Failure, Held, Message
+from quorate.transactions.topics.records import GONE, Failure, HeldMessages, Message
 
 AHEAD_MAX = 50_000
 """The maximum number of messages by which delivery may run ahead of a group's oldest unacknowledged message."""
@@ -28,13 +28,13 @@ FAILED_MAX = 10_000
 BATCH_BYTES = 262_144
 """The approximate maximum size of the bodies in one notification."""
 BATCH_MAX = 100
-ASK_BACKOFF_MS = Backoff(500, 30_000)
+STATUS_CHECK_BACKOFF_MS = Backoff(500, 30_000)
 """The backoff between status checks for one transaction. The checks are retried indefinitely."""
-ASKED_MAX = 200
+QUERIES_MAX = 200
 """The maximum number of coordinator queries that one scan starts."""
-LEFT_MS = 500
+FIRST_CHECK_AFTER_MS = 500
 """How long messages are held before the first status check. Their process usually reports the decision within milliseconds."""
-LOOK_MS = 200
+SCAN_INTERVAL_MS = 200
 """The interval between scans for timeouts and due retries, while any may be pending."""
 
 
@@ -67,20 +67,22 @@ class Process:
     connection: object = None
     """The most recent connection of the process."""
     databases: frozenset[str] = frozenset()
-    ask: Callable[[Held], None] | None = None
+    ask: Callable[[HeldMessages], None] | None = None
     consumers: list[Consumer] = field(default_factory=list)
 
     def is_gone(self, now_ms: int) -> bool:
-        return now_ms - self.heard_ms >= SILENT_MS or (self.lost_ms is not None and now_ms - self.lost_ms >= LOST_MS)
+        return now_ms - self.heard_ms >= HEARTBEAT_TIMEOUT_MS or (
+            self.lost_ms is not None and now_ms - self.lost_ms >= RECONNECT_TIMEOUT_MS
+        )
 
 
 @dataclass(slots=True)
-class Due:
+class DeliveryWork:
     """The work that the service must do after a scan."""
 
     charged: list[Fail] = field(default_factory=list)
     """One Fail operation for each message that a process was handling when it died."""
-    undecided: list[Held] = field(default_factory=list)
+    undecided: list[HeldMessages] = field(default_factory=list)
     """The held messages whose outcome must be queried from the coordinator."""
 
 
@@ -288,7 +290,7 @@ class Delivery:
     # Processes
 
     def on_process(
-        self, id: str, now_ms: int, databases: frozenset[str] = frozenset(), ask: Callable[[Held], None] | None = None
+        self, id: str, now_ms: int, databases: frozenset[str] = frozenset(), ask: Callable[[HeldMessages], None] | None = None
     ) -> Process:
         """Registers a process that has connected or reconnected."""
         process = self.processes.setdefault(id, Process(id, now_ms))
@@ -352,12 +354,12 @@ class Delivery:
     def wait_ms(self) -> int | None:
         """Returns the time until the next scan if no event occurs first, or None if nothing is pending."""
         is_waiting = self.machine.held or self._charged or any(feed.is_waiting for feeds in self._feeds.values() for feed in feeds.values())
-        return LOOK_MS if is_waiting or any(process.lost_ms is not None for process in self.processes.values()) else None
+        return SCAN_INTERVAL_MS if is_waiting or any(process.lost_ms is not None for process in self.processes.values()) else None
 
-    def look(self, now_ms: int, unix_ms: int) -> Due:
-        due = Due()
+    def look(self, now_ms: int, unix_ms: int) -> DeliveryWork:
+        due = DeliveryWork()
         changed, self._changed = self._changed, {}
-        if now_ms - self._looked_ms >= LOOK_MS:
+        if now_ms - self._looked_ms >= SCAN_INTERVAL_MS:
             self._looked_ms = now_ms
             for process in [process for process in self.processes.values() if process.is_gone(now_ms)]:
                 self._bury(process)
@@ -388,21 +390,21 @@ class Delivery:
             self._remove(process, consumer)
             consumer.send(GONE, [])  # A process that only missed its heartbeats will resubscribe.
 
-    def _ask(self, now_ms: int, unix_ms: int) -> list[Held]:
+    def _ask(self, now_ms: int, unix_ms: int) -> list[HeldMessages]:
         """Sends the status checks that are due to processes that have the deciding database.
 
         Returns the held messages that the coordinator decides, so that the caller can query it.
         """
         held_by_id = self.machine.held
         self._asked = {id: asked for id, asked in self._asked.items() if id in held_by_id}
-        undecided: list[Held] = []
+        undecided: list[HeldMessages] = []
         for held in held_by_id.values():
-            if len(undecided) >= ASKED_MAX:
+            if len(undecided) >= QUERIES_MAX:
                 break
             count, next_ms = self._asked.get(held.id, (0, now_ms))
             if next_ms > now_ms or not self._is_left(held, now_ms, unix_ms):
                 continue
-            self._asked[held.id] = count + 1, now_ms + ASK_BACKOFF_MS.delay(count)
+            self._asked[held.id] = count + 1, now_ms + STATUS_CHECK_BACKOFF_MS.delay(count)
             if not held.decider:
                 undecided.append(held)
                 continue
@@ -413,11 +415,11 @@ class Delivery:
                 ask(held)
         return undecided
 
-    def _is_left(self, held: Held, now_ms: int, unix_ms: int) -> bool:
+    def _is_left(self, held: HeldMessages, now_ms: int, unix_ms: int) -> bool:
         """Returns True if the sending process is unlikely to report the decision."""
         if held.due_ms <= unix_ms:
             return True
         if not held.decider:  # Querying the coordinator has no side effects.
-            return unix_ms - held.held_ms >= LEFT_MS
-        had_time = now_ms - self._began_ms >= SILENT_MS and unix_ms - held.held_ms >= LEFT_MS
+            return unix_ms - held.held_ms >= FIRST_CHECK_AFTER_MS
+        had_time = now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and unix_ms - held.held_ms >= FIRST_CHECK_AFTER_MS
         return had_time and held.worker not in self.processes

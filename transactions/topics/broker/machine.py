@@ -41,7 +41,16 @@ from quorate.transactions.topics import operations
 from quorate.transactions.topics.broker import snapshot
 from quorate.transactions.topics.broker.topic import Group, Topic, cost
 from quorate.transactions.topics.operations import ADDING, AlreadyDecided, AnyOperation, AnyQuery, Changed, Decision, Keep, Position
-from quorate.transactions.topics.records import BODY_BYTES_MAX, Failure, GroupState, Held, NewMessage, TopicState, Waiting, gid_of
+from quorate.transactions.topics.records import (
+    BODY_BYTES_MAX,
+    Failure,
+    GroupState,
+    HeldMessages,
+    HeldSummary,
+    NewMessage,
+    TopicState,
+    gid_of,
+)
 
 BYTES_MAX = 256 << 20
 """The memory limit for all topics on each node. It covers published messages, held messages and dead letters."""
@@ -49,12 +58,12 @@ HELD_MAX = 100_000
 """The maximum number of transactions whose messages are waiting for a decision."""
 HELD_ROWS_MAX = 1_000
 """The maximum number of messages in one transaction."""
-LASTS_MS_MAX = 40 * 24 * 3_600_000
+HOLD_MS_MAX = 40 * 24 * 3_600_000
 """The maximum delay before the first status check, which is longer than any transaction can last."""
 TOPICS_MAX, GROUPS_MAX = 1_000, 100
 """The maximum number of topics, and of consumer groups per topic."""
 NAME_LENGTH_MAX = 100
-IDS_MS, IDS_MAX = 3_600_000, 200_000
+ID_RETENTION_MS, IDS_MAX = 3_600_000, 200_000
 """How long message ids are retained for deduplication, and their maximum number, at which they take about 40 MB."""
 TRIMMED_MAX = 4
 """The maximum number of old messages that one new message evicts. This shrinks a topic gradually, without any long step."""
@@ -89,7 +98,7 @@ class TopicsMachine(StateMachine):
 
     def __init__(self) -> None:
         self.topics: dict[str, Topic] = {}
-        self.held: dict[str, Held] = {}
+        self.held: dict[str, HeldMessages] = {}
         """The messages of undecided transactions, by id."""
         self.outcomes = Outcomes()
         """The outcomes of the transactions whose messages were published or dropped."""
@@ -191,13 +200,15 @@ class TopicsMachine(StateMachine):
                 f"the limit of {HELD_MAX} undecided transactions with messages has been reached; `quorate transactions messages` "
                 "shows what they are waiting for"
             )
-        due_ms = now_ms + min(max(0, operation.lasts_ms), LASTS_MS_MAX)
-        self._hide(Held(operation.id, operation.worker, operation.decider, now_ms, due_ms, self._checked_messages(operation.messages)))
+        due_ms = now_ms + min(max(0, operation.lasts_ms), HOLD_MS_MAX)
+        self._hide(
+            HeldMessages(operation.id, operation.worker, operation.decider, now_ms, due_ms, self._checked_messages(operation.messages))
+        )
         if self.listener is not None:
             self.listener.on_held()
         return Done()
 
-    def _hide(self, held: Held) -> None:
+    def _hide(self, held: HeldMessages) -> None:
         self.held[held.id] = held
         self.bytes += sum(map(cost, held.messages))
 
@@ -255,7 +266,7 @@ class TopicsMachine(StateMachine):
         """Evicts up to two old ids for each publication, so that the table shrinks after a busy hour."""
         expired: list[tuple[str, str]] = []
         for known, published_ms in self.ids.items():
-            if len(expired) == 2 or (len(self.ids) - len(expired) <= IDS_MAX and published_ms > now_ms - IDS_MS):
+            if len(expired) == 2 or (len(self.ids) - len(expired) <= IDS_MAX and published_ms > now_ms - ID_RETENTION_MS):
                 break
             expired.append(known)
         for known in expired:
@@ -429,8 +440,8 @@ class TopicsMachine(StateMachine):
         self.topics, self.held, self.outcomes, self.ids = read.topics, read.held, read.outcomes, read.ids
 
 
-def _waiting(held: Held) -> Waiting:
-    return Waiting(held.id, held.worker, held.decider, held.held_ms, held.due_ms, [message.topic for message in held.messages[:10]])
+def _waiting(held: HeldMessages) -> HeldSummary:
+    return HeldSummary(held.id, held.worker, held.decider, held.held_ms, held.due_ms, [message.topic for message in held.messages[:10]])
 
 
 def _summary(topic: Topic) -> TopicState:

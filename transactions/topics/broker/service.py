@@ -19,17 +19,17 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared import sessions
 from quorate.transactions.commands import Decision, GetOutcome
-from quorate.transactions.coordinator.service import TAKES_PART
+from quorate.transactions.coordinator.service import PARTICIPANT
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP as COORDINATOR
 from quorate.transactions.records import State
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.tasks import wait_until_set
-from quorate.transactions.topics.broker import needs
+from quorate.transactions.topics.broker import permissions
 from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.operations import AnyOperation, Decide
-from quorate.transactions.topics.records import Held, Message, gid_of
+from quorate.transactions.topics.records import HeldMessages, Message, gid_of
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from quorate.cluster.replica.replica import Replica
 
 GROUP = TOPICS
-CALL_S = 5.0
+CALL_TIMEOUT_S = 5.0
 WINDOW_MAX = 10_000
 """The upper limit for a consumer's window of unacknowledged messages."""
 SHOWN_MAX = 200
@@ -72,18 +72,18 @@ class TopicsService(Service):
 
     def methods(self) -> Mapping[str, Method]:
         return {
-            "topics_write": Method(self._write, (bytes,), needs.of_command),
+            "topics_write": Method(self._write, (bytes,), permissions.of_command),
             "topics_consume": Method(
-                self._consume, (int, str, int, str, str, int, int, bytes), lambda *params: (needs.of_topic(Verb.READ, params[3]),)
+                self._consume, (int, str, int, str, str, int, int, bytes), lambda *params: (permissions.of_topic(Verb.READ, params[3]),)
             ),
-            "topics_answer": Method(self._answer, (int, str, list), TAKES_PART),
+            "topics_answer": Method(self._answer, (int, str, list), PARTICIPANT),
             "topics_leave": Method(self._leave, (int,), ANY_USER),
-            "topics_alive": Method(self._alive, (str,), TAKES_PART),
-            "topics_databases": Method(self._databases, (), (needs.READS_ALL,)),
+            "topics_alive": Method(self._alive, (str,), PARTICIPANT),
+            "topics_databases": Method(self._databases, (), (permissions.READS_ALL,)),
         }
 
     def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
-        return needs.of_query(query)
+        return permissions.of_query(query)
 
     def samples(self) -> Iterable[Sample]:
         for replica in self.node.replicas:
@@ -126,7 +126,7 @@ class TopicsService(Service):
     def _answer(self, connection: ServerConnection, id: int, number: int, worker: str, databases: list[str]) -> None:
         """Subscribes a process to status checks for its databases, which it then receives as notifications."""
 
-        def ask(held: Held) -> None:
+        def ask(held: HeldMessages) -> None:
             connection.notify("topics_answer", [number, held.id, held.decider])
 
         process = self._leading().on_process(worker, self.node.clock.now_ms(), frozenset(map(str, databases)), ask)
@@ -207,12 +207,12 @@ class TopicsService(Service):
     async def _propose(self, replica: "Replica", operations: Sequence[AnyOperation]) -> None:
         if operations:
             with suppress(QuorateError):  # They are due again at the next scan, on this leader or the next one.
-                await replica.propose(stamped(self.node.unix_ms(), packb([each.row for each in operations])), timeout=CALL_S)
+                await replica.propose(stamped(self.node.unix_ms(), packb([each.row for each in operations])), timeout=CALL_TIMEOUT_S)
 
-    async def _decide(self, replica: "Replica", undecided: list[Held]) -> None:
+    async def _decide(self, replica: "Replica", undecided: list[HeldMessages]) -> None:
         await self._propose(replica, await self._decisions(undecided))
 
-    async def _decisions(self, undecided: list[Held]) -> list[Decide]:
+    async def _decisions(self, undecided: list[HeldMessages]) -> list[Decide]:
         """Returns the coordinator's decisions for held messages. `groups.roll_back_unknown` rolls back the transactions that it does not
         know.
         """
@@ -220,7 +220,7 @@ class TopicsService(Service):
         with suppress(QuorateError):  # The queries are retried later.
             for held in undecided:
                 query = GetOutcome(gid_of(held.id))
-                result = query.result(unpackb(await self.node.replica(COORDINATOR).query(packb(query.row), timeout=CALL_S)))
+                result = query.result(unpackb(await self.node.replica(COORDINATOR).query(packb(query.row), timeout=CALL_TIMEOUT_S)))
                 if isinstance(result, Decision) and result.state != State.ACTIVE:
                     found.append(Decide(held.id, result.state == State.COMMITTED))
         return found

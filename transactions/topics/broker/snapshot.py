@@ -9,7 +9,7 @@ from msgpack import packb
 from quorate.transactions.coordinator.machine import snapshot_values
 from quorate.transactions.coordinator.outcomes import Outcomes
 from quorate.transactions.topics.broker.topic import Group, Topic, cost
-from quorate.transactions.topics.records import Failed, Held, Message, NewMessage
+from quorate.transactions.topics.records import FailedMessage, HeldMessages, Message, NewMessage
 
 SLICE_ITEMS, SLICE_BYTES = 500, 65_536
 """The maximum number of rows that one step of a snapshot writes or reads, and the approximate number of bytes that it writes."""
@@ -54,7 +54,7 @@ class Snapshot(NamedTuple):
     """The replicated state of a TopicsMachine."""
 
     topics: dict[str, Topic]
-    held: dict[str, Held]
+    held: dict[str, HeldMessages]
     outcomes: Outcomes
     ids: dict[tuple[str, str], int]
 
@@ -94,11 +94,11 @@ def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int
             group = topic.groups[counts.name] = Group(counts.position, counts.generation)
             group.settled.update((yield from _rows(stream, counts.settled_count)))
             for letters, count in ((group.failed, counts.failed_count), (group.dead, counts.dead_count)):
-                for letter in map(Failed.from_row, (yield from _rows(stream, count))):
+                for letter in map(FailedMessage.from_row, (yield from _rows(stream, count))):
                     letters[letter.message.sequence] = letter
             size += group.letter_bytes
     for id, worker, decider, held_ms, due_ms, messages in (yield from _rows(stream, header.held_count)):
-        held[id] = Held(id, worker, decider, held_ms, due_ms, tuple(map(NewMessage._make, messages)))
+        held[id] = HeldMessages(id, worker, decider, held_ms, due_ms, tuple(map(NewMessage._make, messages)))
         size += sum(map(cost, held[id].messages))
     outcomes = Outcomes(header.forgotten_ms)
     while len(outcomes) < header.outcome_count:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from copy import copy
 
 from quorate.backoff import Backoff
-from quorate.transactions.topics.records import FAILURES_MAX, Failed, Failure, Message, NewMessage
+from quorate.transactions.topics.records import FAILURES_MAX, FailedMessage, Failure, Message, NewMessage
 
 MESSAGE_BYTES = 500
 """The memory overhead of a message, excluding its id, key and body."""
@@ -39,8 +39,8 @@ class Group:
         """The sequence number before which every message is settled: acknowledged, or moved to `failed` or `dead`."""
         self.settled: set[int] = set()
         """The settled messages after `position`."""
-        self.failed: dict[int, Failed] = {}
-        self.dead: dict[int, Failed] = {}
+        self.failed: dict[int, FailedMessage] = {}
+        self.dead: dict[int, FailedMessage] = {}
         self.generation = generation
         """A counter that each replay increments. Acknowledgements and failures from an earlier generation are ignored."""
 
@@ -153,10 +153,10 @@ class Topic:
         count = before + 1
         if count >= FAILURES_MAX and len(group.dead) < DEAD_MAX:
             group.failed.pop(sequence, None)
-            group.dead[sequence] = Failed(message, count, now_ms, error[:ERROR_LENGTH_MAX])
+            group.dead[sequence] = FailedMessage(message, count, now_ms, error[:ERROR_LENGTH_MAX])
         else:
             delay_ms = delay_ms if delay_ms >= 0 else REDELIVERY_BACKOFF_MS.delay(before)
-            group.failed[sequence] = Failed(message, count, now_ms + delay_ms, error[:ERROR_LENGTH_MAX])
+            group.failed[sequence] = FailedMessage(message, count, now_ms + delay_ms, error[:ERROR_LENGTH_MAX])
         if known is not None:
             return 0
         group.settle(sequence)
@@ -187,5 +187,5 @@ class Topic:
         return self.first + bisect_left(range(self.first, self.next), published_ms, key=lambda each: self.messages[each].published_ms)
 
 
-def _removed(letters: dict[int, Failed], sequences: Iterable[int]) -> int:
+def _removed(letters: dict[int, FailedMessage], sequences: Iterable[int]) -> int:
     return sum(cost(letters.pop(sequence).message) for sequence in sequences)

@@ -6,24 +6,24 @@ from typing import NamedTuple
 from quorate.errors import BadRequest
 from quorate.transactions.records import State
 from quorate.transactions.topics import operations
-from quorate.transactions.topics.client.topics import CALL_S, Topics
-from quorate.transactions.topics.records import Failed, TopicState, Waiting
+from quorate.transactions.topics.client.topics import CALL_TIMEOUT_S, Topics
+from quorate.transactions.topics.records import FailedMessage, HeldSummary, TopicState
 
 LISTED_MAX = 1_000
 DEAD_MAX = 100
 """The maximum number of dead letters in one response, which includes their bodies."""
 
 
-class Survey(NamedTuple):
+class TopicsStatus(NamedTuple):
     topics: list[TopicState]
     held_count: int
-    held: list[Waiting]
+    held: list[HeldSummary]
     """The oldest transactions whose messages are held."""
     size: int
     databases: list[str]
     """The identities of the databases for which a connected process can handle status checks."""
 
-    def why(self, waiting: Waiting) -> str:
+    def why(self, waiting: HeldSummary) -> str:
         """Describes what the held messages are waiting for."""
         if not waiting.decider:
             return "the coordinator's decision"
@@ -36,13 +36,13 @@ class Survey(NamedTuple):
 class TopicsAdministration(Topics):
     """Extends the client of topics with administrative operations."""
 
-    async def survey(self, *, limit: int = LISTED_MAX) -> Survey:
+    async def survey(self, *, limit: int = LISTED_MAX) -> TopicsStatus:
         found = await self._ask(operations.GetOverview(limit))
-        databases = await self._client.call("topics_databases", timeout=CALL_S, repeatable=True)
+        databases = await self._client.call("topics_databases", timeout=CALL_TIMEOUT_S, repeatable=True)
         assert isinstance(databases, list), databases
-        return Survey(found.topics, found.held_count, found.held, found.size, databases)
+        return TopicsStatus(found.topics, found.held_count, found.held, found.size, databases)
 
-    async def dead_letters(self, topic: str, group: str, *, after: int = 0, limit: int = DEAD_MAX) -> list[Failed]:
+    async def dead_letters(self, topic: str, group: str, *, after: int = 0, limit: int = DEAD_MAX) -> list[FailedMessage]:
         """Returns the first dead letters after the sequence number `after`."""
         return (await self._ask(operations.ListDead(topic, group, after, limit))).letters
 

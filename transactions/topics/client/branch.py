@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from quorate.errors import Refused, Unavailable, Uncertain
 from quorate.transactions.encoding import Done
 from quorate.transactions.records import COMMITTED, ROLLED_BACK
-from quorate.transactions.resources import TOPICS, BranchId, Finished, ResourceManager, Work
+from quorate.transactions.resources import TOPICS, BranchId, BranchResult, ResourceManager, Work
 from quorate.transactions.topics.client.topics import Topics
 from quorate.transactions.topics.operations import Decide, Decision, Hold, Publish
 from quorate.transactions.topics.records import NewMessage
 
-FINISHED = {COMMITTED: Finished.COMMITTED, ROLLED_BACK: Finished.ROLLED_BACK}
+FINISHED = {COMMITTED: BranchResult.COMMITTED, ROLLED_BACK: BranchResult.ROLLED_BACK}
 
 
 class TopicsResource(ResourceManager):
@@ -35,9 +35,9 @@ class TopicsResource(ResourceManager):
     async def begin(self, branch: BranchId, *, timeout: float) -> "MessagesWork":
         return MessagesWork(self.opened(), branch, timeout)
 
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         result = await self.opened().write(Decide(held_id(branch), commit))
-        return FINISHED[result.state] if isinstance(result, Decision) else Finished.HEURISTIC
+        return FINISHED[result.state] if isinstance(result, Decision) else BranchResult.HEURISTIC
 
     async def prepared(self) -> list[BranchId]:
         """Returns no branches, because the leader of the topics recovers held messages itself."""

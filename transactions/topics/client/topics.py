@@ -25,10 +25,10 @@ from quorate.transactions.tasks import TaskOwner
 from quorate.transactions.topics.operations import ADDING, Acknowledge, Decide, Decision, Fail, GetOutcome, Join
 from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, GONE, Failure, NewMessage
 
-CALL_S = 5.0
-PAUSE_S = 0.2
+CALL_TIMEOUT_S = 5.0
+RETRY_DELAY_S = 0.2
 """The delay before resubscribing."""
-ALIVE_S = 1.0
+HEARTBEAT_INTERVAL_S = 1.0
 """The heartbeat interval. Several heartbeats fit into the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
 COMMAND_BYTES = 1 << 20
 """The maximum total size of the operations that share a log entry. A single operation may be larger."""
@@ -37,10 +37,10 @@ COMMANDS_MAX = 4
 """The maximum number of log entries in flight. Further operations are batched for the next entry."""
 WINDOW = 100
 """The default number of unacknowledged messages that a consumer may hold. Most of them are prefetched and wait in memory."""
-ANSWERS_MAX = 10_000
+PENDING_ACKS_MAX = 10_000
 """The maximum number of acknowledgements and failures that are not in the log yet. At this limit, the consumer waits."""
 LEASE_S = 60.0
-LEAVE_S = 1.0
+LEAVE_TIMEOUT_S = 1.0
 """How long a consumer that leaves its loop waits for its acknowledgements to be written, before its messages are redelivered."""
 DELAY_S_MAX = 365 * 24 * 3600.0
 _array_header = Packer().pack_array_header
@@ -70,7 +70,7 @@ class TopicMessage:
         attempt: The number of this delivery attempt, starting at 1.
     """
 
-    def __init__(self, consuming: "Consuming", row: list[Any], failure_count: int) -> None:
+    def __init__(self, consuming: "ConsumerLoop", row: list[Any], failure_count: int) -> None:
         self.sequence: int
         self.sequence, self._published_ms, self.id, self.key, body = row
         self.body: Any = decode_body(body)
@@ -119,7 +119,7 @@ class TopicMessage:
         self._consuming.forget(self)  # This comes last, because a caller that is cancelled while waiting has not settled the message.
 
 
-class Consuming:
+class ConsumerLoop:
     """The state of one `async for` loop over a group's messages."""
 
     def __init__(self, topics: "Topics", topic: str, group: str, number: int, lease: float) -> None:
@@ -205,7 +205,7 @@ class Topics(TaskOwner):
         return operation.result(await done)
 
     async def _ask(self, query: Request[R]) -> R:
-        return query.result(unpackb(await self._client.query(packb(query.row), timeout=CALL_S)))
+        return query.result(unpackb(await self._client.query(packb(query.row), timeout=CALL_TIMEOUT_S)))
 
     async def _write(self) -> None:
         try:
@@ -262,7 +262,7 @@ class Topics(TaskOwner):
 
     async def _send(self, operations: list[bytes]) -> list[Any]:
         command = _array_header(len(operations)) + b"".join(operations)
-        reply = await self._client.call("topics_write", command, timeout=CALL_S, repeatable=True)
+        reply = await self._client.call("topics_write", command, timeout=CALL_TIMEOUT_S, repeatable=True)
         if type(reply) is not bytes or reply[:1] != bytes((Status.DONE,)):
             raise BadRequest(f"invalid response from the topics service: {reply!r:.100}")
         answers: list[Any] = unpackb(reply[1:])
@@ -299,9 +299,9 @@ class Topics(TaskOwner):
 
     # Acknowledgements
 
-    async def answer(self, consuming: Consuming, what: int | Failure) -> None:
+    async def answer(self, consuming: ConsumerLoop, what: int | Failure) -> None:
         """Queues an acknowledgement or a failure for writing in the background. It waits only while the queue is full."""
-        while self._answer_count >= ANSWERS_MAX and self._answering is not None:
+        while self._answer_count >= PENDING_ACKS_MAX and self._answering is not None:
             await asyncio.wait([self._answering])
         self._answers.setdefault((consuming.topic, consuming.group, consuming.generation, type(what)), []).append(what)
         self._answer_count += 1
@@ -317,14 +317,14 @@ class Topics(TaskOwner):
                 answers, self._answers, self._answer_count = self._answers, {}, 0
                 works = [self.write(_report(topic, group, generation, rows)) for (topic, group, generation, _), rows in answers.items()]
                 results = await asyncio.gather(*works, return_exceptions=True)
-                left = {key: rows for (key, rows), result in zip(answers.items(), results) if _may_be_repeated(result)}
+                left = {key: rows for (key, rows), result in zip(answers.items(), results) if _is_retryable(result)}
                 if left and self.is_closed:
                     return  # These messages will be redelivered to another process.
                 for key, rows in left.items():
                     self._answers.setdefault(key, []).extend(rows)
                     self._answer_count += len(rows)
                 if left:
-                    await asyncio.sleep(PAUSE_S)
+                    await asyncio.sleep(RETRY_DELAY_S)
         finally:
             self._answering = None
 
@@ -335,7 +335,7 @@ class Topics(TaskOwner):
     # Consuming
 
     async def messages(self, topic: str, group: str, *, window: int, lease: float) -> AsyncGenerator[TopicMessage, None]:
-        consuming = Consuming(self, topic, group, next(self._numbers), lease)
+        consuming = ConsumerLoop(self, topic, group, next(self._numbers), lease)
         self._alive = self._alive or asyncio.create_task(self._keep_alive())
         try:
             while not self.is_closed:
@@ -344,12 +344,12 @@ class Topics(TaskOwner):
                         async for message in messages:
                             yield message
                 except (Overloaded, Unavailable, Uncertain):  # The leader has changed, or there is none.
-                    await asyncio.sleep(PAUSE_S)
+                    await asyncio.sleep(RETRY_DELAY_S)
             raise Unavailable(f"cannot consume topic {topic!r} any further because the Coordinator is closed")
         finally:
             await consuming.leave()
 
-    async def _subscribed(self, consuming: Consuming, window: int) -> AsyncGenerator[TopicMessage, None]:
+    async def _subscribed(self, consuming: ConsumerLoop, window: int) -> AsyncGenerator[TopicMessage, None]:
         """Yields messages until the subscription ends."""
         await self._flush()
         await self.write(Join(consuming.topic, consuming.group))
@@ -363,7 +363,7 @@ class Topics(TaskOwner):
             consuming.generation,
             packb(list(consuming.unanswered)),
             end="topics_leave",
-            timeout=CALL_S,
+            timeout=CALL_TIMEOUT_S,
         )
         async with subscription as deliveries:
             try:
@@ -385,22 +385,22 @@ class Topics(TaskOwner):
                 # consumers would handle them concurrently.
                 await consuming.leave()
                 if self._answering is not None:
-                    await asyncio.wait([self._answering], timeout=LEAVE_S)
+                    await asyncio.wait([self._answering], timeout=LEAVE_TIMEOUT_S)
                 raise
 
     async def _keep_alive(self) -> None:
         while True:
-            await asyncio.sleep(ALIVE_S)
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
             with suppress(QuorateError):
                 await self.is_known()
 
     async def is_known(self) -> bool:
         """Sends a heartbeat to the leader. Returns False if this process must subscribe again."""
-        return bool(await self._client.call("topics_alive", self.worker, timeout=CALL_S, repeatable=True))
+        return bool(await self._client.call("topics_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True))
 
     def questions(self, databases: Iterable[str]) -> Subscription:
         """Subscribes to status checks for transactions in these databases. Each notification is [id, database]."""
-        return self._client.subscribe("topics_answer", self.worker, sorted(databases), end="topics_leave", timeout=CALL_S)
+        return self._client.subscribe("topics_answer", self.worker, sorted(databases), end="topics_leave", timeout=CALL_TIMEOUT_S)
 
     # Shutdown
 
@@ -421,6 +421,6 @@ def _report(topic: str, group: str, generation: int, answers: list[int | Failure
     return Acknowledge(topic, group, generation, cast("list[int]", answers))
 
 
-def _may_be_repeated(result: object) -> bool:
+def _is_retryable(result: object) -> bool:
     """Returns True for a transient error. A rejection because the group was removed or a permission was revoked is permanent."""
     return isinstance(result, QuorateError) and not isinstance(result, BadRequest | Forbidden)

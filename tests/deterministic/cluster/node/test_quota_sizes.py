@@ -13,7 +13,7 @@ from quorate.cluster.node.capacity.quota import MIB, QuotaLimit, fair_share, own
 from quorate.protocols.core import Entry
 from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import Answer, stamped
+from quorate.transactions.encoding import ResultTag, stamped
 from quorate.transactions.records import BranchState, Mode
 
 V2 = "30 24 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n"
@@ -102,7 +102,7 @@ def test_unfinished_transactions_count_with_their_arguments_until_they_end() -> 
         [Command.DECIDE, gid, True, ["a", "b"], [], ""],
         [Command.FINISH, [[gid, name, BranchState.COMMITTED, ""] for name in "ab"]],
     ):
-        assert Answer.OK == unpackb(machine.apply(Entry(1, 1, 0, 0, stamped(1, packb(command)))))[0]
+        assert ResultTag.OK == unpackb(machine.apply(Entry(1, 1, 0, 0, stamped(1, packb(command)))))[0]
         assert machine.memory_use() == copy_of(machine).memory_use()
         sizes.append(machine.memory_use().data_bytes // 5_000)
 

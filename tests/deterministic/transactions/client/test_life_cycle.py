@@ -11,9 +11,9 @@ import pytest
 from quorate.errors import BadRequest, Unavailable
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions import Closed, Coordinator, InDoubt, Mixed, RolledBack
-from quorate.transactions.client.joining import invite, take_answer
+from quorate.transactions.client.context import TRANSITIONS, Status, TransactionContext
+from quorate.transactions.client.joining import record_vote, request_header
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.participation import TRANSITIONS, Participation, Status
 from quorate.transactions.client.transaction import Transaction
 from tests.support.transactions.memory_database import MemoryDatabase, Server
 
@@ -27,11 +27,11 @@ class Application:
         self.tx, self.email, self.database = tx, tx.action(email), MemoryDatabase("one", Server({}))
         tx._participants.add_resource(self.database)
 
-    async def write(self, transaction: Participation) -> None:
+    async def write(self, transaction: TransactionContext) -> None:
         async with transaction.work_on(self.database) as work:
             await work.write(transaction.gid, 1)
 
-    async def commit(self) -> Participation:
+    async def commit(self) -> TransactionContext:
         async with self.tx.begin() as transaction:
             await self.write(transaction)
         with pytest.raises(Closed):
@@ -41,58 +41,58 @@ class Application:
         await transaction.abandon()
         return transaction
 
-    async def empty(self) -> Participation:
+    async def empty(self) -> TransactionContext:
         async with self.tx.begin() as transaction:
             return transaction
 
-    async def nested(self) -> Participation:
+    async def nested(self) -> TransactionContext:
         async with self.tx.begin(), (inner := self.tx.begin()):
             return inner
 
-    async def timeout(self) -> Participation:
+    async def timeout(self) -> TransactionContext:
         with pytest.raises(RolledBack):
             async with self.tx.begin(timeout=0.1) as transaction:
                 await self.write(transaction)
                 await asyncio.Event().wait()
         return transaction
 
-    async def last_step(self) -> Participation:
+    async def last_step(self) -> TransactionContext:
         async with self.tx.begin() as transaction:
             await asyncio.gather(self.email(), self.email())
             with pytest.raises(BadRequest, match="last step"):
                 await self.write(transaction)
         return transaction
 
-    async def failure_after_the_last_step(self) -> Participation:
+    async def failure_after_the_last_step(self) -> TransactionContext:
         with pytest.raises(Mixed):
             async with self.tx.begin() as transaction:
                 await self.email()
                 transaction.fail(LookupError())
         return transaction
 
-    async def refused_commit(self) -> Participation:
+    async def refused_commit(self) -> TransactionContext:
         with pytest.raises(RolledBack):
             async with self.tx.begin() as transaction:
                 await transaction.announce()
                 await transaction.log.decide(transaction.gid, commit=False, timeout=1)
         return transaction
 
-    async def lost_decision(self) -> Participation:
+    async def lost_decision(self) -> TransactionContext:
         with pytest.raises(InDoubt), patch.object(self.tx._opened(), "decide", side_effect=Unavailable("no leader")):
             async with self.tx.begin() as transaction:
                 await self.write(transaction)
         return transaction
 
-    async def concurrent_votes(self) -> Participation:
+    async def concurrent_votes(self) -> TransactionContext:
         async with self.tx.begin() as transaction:
             await transaction.announce()
-            async with self.tx.join(invite(transaction)) as joined:
+            async with self.tx.join(request_header(transaction)) as joined:
                 await self.write(joined)
                 assert 1 == len(set(await asyncio.gather(joined.vote(), joined.vote())))
-            take_answer(transaction, await joined.vote(), "service", 200)
+            record_vote(transaction, await joined.vote(), "service", 200)
         return joined
 
-    async def vote_after_the_request(self) -> Participation:
+    async def vote_after_the_request(self) -> TransactionContext:
         with suppress(LookupError):
             async with self.tx.join("0" * 32) as joined:
                 raise LookupError
@@ -116,12 +116,15 @@ TAKEN = {(Status[old], Status[new]) for path in PATHS.values() for old, new in p
 
 
 @pytest.mark.parametrize("scenario", PATHS, ids=lambda scenario: scenario.__name__)
-def test_a_scenario_takes_its_path(scenario: Callable[[Application], Awaitable[Participation]]) -> None:
-    with quiet_cluster(1) as cluster, patch.object(Participation, "_become", autospec=True, side_effect=Participation._become) as become:
+def test_a_scenario_takes_its_path(scenario: Callable[[Application], Awaitable[TransactionContext]]) -> None:
+    with (
+        quiet_cluster(1) as cluster,
+        patch.object(TransactionContext, "_become", autospec=True, side_effect=TransactionContext._become) as become,
+    ):
         client, process = cluster.client("application")
         application = Application(Coordinator(client))
 
-        async def run() -> Participation:
+        async def run() -> TransactionContext:
             async with application.tx:
                 return await scenario(application)
 

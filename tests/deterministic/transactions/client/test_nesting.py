@@ -10,7 +10,7 @@ import pytest
 from quorate.errors import BadRequest
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions import Coordinator, Outcome, RolledBack
-from quorate.transactions.client.joining import invite, take_answer
+from quorate.transactions.client.joining import record_vote, request_header
 from tests.support.transactions.memory_database import MemoryDatabase, Server
 
 Block = Callable[[Coordinator], Awaitable[None]]
@@ -29,7 +29,7 @@ async def in_a_joined_request(tx: Coordinator, block: Block) -> None:
 
     async with tx.begin() as caller:
         await caller.announce()
-        take_answer(caller, await asyncio.create_task(serve(invite(caller)), context=Context()), "the service", 200)
+        record_vote(caller, await asyncio.create_task(serve(request_header(caller)), context=Context()), "the service", 200)
 
 
 @pytest.fixture(params=[in_a_block, in_a_joined_request])

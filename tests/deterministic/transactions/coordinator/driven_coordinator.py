@@ -4,7 +4,7 @@ from msgpack import packb
 
 from quorate.protocols.core import Entry, Kind
 from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.driver import Driver, Due, Order, Worker
+from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver, DriverWork
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import Mode
@@ -30,16 +30,16 @@ class World:
     def write(self, at_ms: int, *command: object) -> None:
         self.machine.apply(Entry(1, 1, 1, Kind.COMMAND, stamped(NOW_MS + at_ms, packb(command))))
 
-    def connect(self, name: str, at_ms: int, *capabilities: str) -> Worker:
-        worker = Worker(name, frozenset(capabilities or ("database:a", "database:b", "action:book")), _send, at_ms)
+    def connect(self, name: str, at_ms: int, *capabilities: str) -> ConnectedWorker:
+        worker = ConnectedWorker(name, frozenset(capabilities or ("database:a", "database:b", "action:book")), _send, at_ms)
         self.driver.on_worker(worker)
         return worker
 
-    def look(self, at_ms: int) -> Due:
+    def look(self, at_ms: int) -> DriverWork:
         return self.driver.look(at_ms, NOW_MS + at_ms)
 
     def orders(self, at_ms: int) -> list[tuple[str, str, bool]]:
         return [(worker.id, order.branch.id, order.commit) for worker, order in self.look(at_ms).orders]
 
 
-def _send(order: Order) -> None: ...
+def _send(order: BranchOrder) -> None: ...

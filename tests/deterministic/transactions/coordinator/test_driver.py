@@ -1,7 +1,14 @@
 """What the coordinator's leader does about transactions that nobody finishes, at chosen times and without I/O."""
 
 from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.driver import BACKOFF_MS, EXPIRED_MAX, GRACE_MS, LOOKED_AT_MAX, LOST_MS, SILENT_MS
+from quorate.transactions.coordinator.driver import (
+    BACKOFF_MS,
+    EXPIRED_MAX,
+    GRACE_MS,
+    HEARTBEAT_TIMEOUT_MS,
+    RECONNECT_TIMEOUT_MS,
+    SCANNED_MAX,
+)
 from quorate.transactions.records import BranchState, Mode
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
 
@@ -64,19 +71,19 @@ def test_steps_are_taken_back_one_by_one_the_latest_first() -> None:
 def test_what_a_dead_process_has_not_decided_is_rolled_back_long_before_its_deadline() -> None:
     world = World(branch("a"))
     caller = world.driver.workers["caller"]
-    world.driver.on_heard("caller", SILENT_MS)
-    assert [] == world.look(SILENT_MS + 1).expired
-    caller.lost_ms = SILENT_MS + 1
+    world.driver.on_heard("caller", HEARTBEAT_TIMEOUT_MS)
+    assert [] == world.look(HEARTBEAT_TIMEOUT_MS + 1).expired
+    caller.lost_ms = HEARTBEAT_TIMEOUT_MS + 1
 
-    assert [] == world.look(SILENT_MS + LOST_MS).expired
-    assert [(GID, "caller")] == world.look(SILENT_MS + 1 + LOST_MS).expired
+    assert [] == world.look(HEARTBEAT_TIMEOUT_MS + RECONNECT_TIMEOUT_MS).expired
+    assert [(GID, "caller")] == world.look(HEARTBEAT_TIMEOUT_MS + 1 + RECONNECT_TIMEOUT_MS).expired
 
 
 def test_a_new_leader_gives_callers_time_to_connect() -> None:
     world = World(branch("a"), workers=())
 
-    assert [] == world.look(SILENT_MS - 1).expired
-    assert [(GID, "caller")] == world.look(SILENT_MS).expired
+    assert [] == world.look(HEARTBEAT_TIMEOUT_MS - 1).expired
+    assert [(GID, "caller")] == world.look(HEARTBEAT_TIMEOUT_MS).expired
 
 
 def test_a_transaction_past_its_deadline_is_rolled_back() -> None:
@@ -88,7 +95,7 @@ def test_a_transaction_past_its_deadline_is_rolled_back() -> None:
 
 def test_of_very_many_each_look_goes_through_some_and_those_just_decided_come_first() -> None:
     world = World(branch("a"), workers=("other",))
-    others = [f"{NOW_MS:012x}{number:020x}" for number in range(2, 2 * LOOKED_AT_MAX)]
+    others = [f"{NOW_MS:012x}{number:020x}" for number in range(2, 2 * SCANNED_MAX)]
     for gid in others:
         world.write(0, Command.BEGIN, gid, "", 1_000, 2, [branch("a", "other")])
 

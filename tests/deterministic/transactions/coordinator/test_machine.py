@@ -9,11 +9,11 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.commands import Command, Query, Taken
+from quorate.transactions.commands import Command, LockConflict, Query
 from quorate.transactions.coordinator.decisions import BRANCHES_MAX
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.coordinator.outcomes import REMEMBERED_MAX, REMEMBERED_MS
-from quorate.transactions.encoding import Answer, stamped
+from quorate.transactions.coordinator.outcomes import RETAINED_MAX, RETENTION_MS
+from quorate.transactions.encoding import ResultTag, stamped
 from quorate.transactions.records import KEYS_MAX, BranchState, Mode, State
 
 NOW_MS = 1_700_000_000_000
@@ -120,12 +120,12 @@ class World:
 
     def deliver(self, command: tuple[object, ...]) -> None:
         answer = self.log.write(*command)
-        assert answer[0] != Answer.REFUSED, answer
-        if command[0] in (Command.BEGIN, Command.REGISTER) and answer[0] == Answer.OK:
+        assert answer[0] != ResultTag.REFUSED, answer
+        if command[0] in (Command.BEGIN, Command.REGISTER) and answer[0] == ResultTag.OK:
             rows = command[-1]
             assert isinstance(rows, list)
             self.registered.setdefault(str(command[1]), set()).update(row[0] for row in rows)
-        if command[0] == Command.LOCK and answer[0] == Answer.OK:
+        if command[0] == Command.LOCK and answer[0] == ResultTag.OK:
             self.registered.setdefault(str(command[1]), set()).add(str(command[5][0]))
         if command[0] == Command.DECIDE and command[2] and command[1] not in self.outcomes:
             votes = command[3]
@@ -133,7 +133,7 @@ class World:
             self.voted[str(command[1])] = set(votes)
         if command[0] == Command.COMMIT:
             self.voted[str(command[1])] = {"b1", "b2"}
-        if command[0] == Command.DECIDE and answer[0] == Answer.UNKNOWN:
+        if command[0] == Command.DECIDE and answer[0] == ResultTag.UNKNOWN:
             self.outcomes[str(command[1])] = State.ROLLED_BACK
         for number in range(ALL):
             self.check(gid(number))
@@ -142,7 +142,7 @@ class World:
     def check(self, gid: str) -> None:
         """Whoever asks is told the same for ever, and a commit has the votes of all that may have been done."""
         answer = self.log.ask(Query.OUTCOME, gid)
-        state = State(int(str(answer[1]))) if answer[0] in (Answer.OK, Answer.CLOSED) else State.ACTIVE
+        state = State(int(str(answer[1]))) if answer[0] in (ResultTag.OK, ResultTag.CLOSED) else State.ACTIVE
         told = self.outcomes.get(gid)
         assert told is None or told == state, f"{gid} was {told!r}, and is {state!r}"
         if state != State.ACTIVE:
@@ -165,7 +165,7 @@ def test_a_transaction_has_one_outcome_and_commits_only_with_every_vote(seed: in
     World(seed).run()
 
 
-def lock_the_free_rows(machine: CoordinatorMachine, gid: str, branch: str, keys: list[bytes]) -> Taken | None:
+def lock_the_free_rows(machine: CoordinatorMachine, gid: str, branch: str, keys: list[bytes]) -> LockConflict | None:
     machine.locks.take(gid, branch, keys)
     return machine.taken(gid, keys)
 
@@ -252,16 +252,16 @@ def test_a_row_is_free_again_with_the_commit_or_once_it_is_undone() -> None:
     def lock(number: int, name: str, *rows: bytes) -> list[object]:
         return log.write(Command.LOCK, gid(number), "w1", 5_000, 2, writing_branch(name), list(rows))
 
-    assert [Answer.OK, 0] == lock(1, "a", b"r1")
-    assert [Answer.OK, 1] == lock(1, "b", b"r1", b"r2")  # its own
-    assert [Answer.TAKEN, gid(1), State.ACTIVE, NOW_MS, b"r2"] == lock(2, "a", b"r2", b"r3")
-    assert [Answer.OK, 0] == lock(3, "a", b"r3")  # nobody has it
+    assert [ResultTag.OK, 0] == lock(1, "a", b"r1")
+    assert [ResultTag.OK, 1] == lock(1, "b", b"r1", b"r2")  # its own
+    assert [ResultTag.TAKEN, gid(1), State.ACTIVE, NOW_MS, b"r2"] == lock(2, "a", b"r2", b"r3")
+    assert [ResultTag.OK, 0] == lock(3, "a", b"r3")  # nobody has it
     log.write(Command.DECIDE, gid(3), True, ["a"], [], "")
     log.write(Command.DECIDE, gid(1), False, [], [], "")
-    assert [Answer.TAKEN, gid(1), State.ROLLED_BACK, NOW_MS, b"r2"] == lock(2, "a", b"r2", b"r3")
+    assert [ResultTag.TAKEN, gid(1), State.ROLLED_BACK, NOW_MS, b"r2"] == lock(2, "a", b"r2", b"r3")
     log.write(Command.FINISH, [(gid(1), "b", BranchState.ROLLED_BACK, "")])
-    assert [Answer.OK, 0] == lock(2, "a", b"r2", b"r3")
-    assert Answer.TAKEN == lock(2, "b", b"r1")[0]  # the first branch's, which is still to be undone
+    assert [ResultTag.OK, 0] == lock(2, "a", b"r2", b"r3")
+    assert ResultTag.TAKEN == lock(2, "b", b"r1")[0]  # the first branch's, which is still to be undone
 
 
 def test_what_was_forgotten_is_said_to_be_and_never_taken_for_rolled_back() -> None:
@@ -269,14 +269,14 @@ def test_what_was_forgotten_is_said_to_be_and_never_taken_for_rolled_back() -> N
     log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [branch("a")])
     log.write(Command.DECIDE, gid(1), True, ["a"], [], "")
     log.write(Command.FINISH, [(gid(1), "a", BranchState.COMMITTED, "")])
-    log.now_ms += REMEMBERED_MS
+    log.now_ms += RETENTION_MS
     log.write(Command.BEGIN, gid(2, log.now_ms), "w1", 5_000, 2, [])
     log.write(Command.DECIDE, gid(2, log.now_ms), False, [], [], "")
 
-    assert [Answer.FORGOTTEN] == log.ask(Query.OUTCOME, gid(1))
-    assert [Answer.FORGOTTEN] == log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [])
-    assert [Answer.UNKNOWN] == log.ask(Query.OUTCOME, gid(3, log.now_ms))
-    assert len(log.machine.outcomes) <= REMEMBERED_MAX
+    assert [ResultTag.FORGOTTEN] == log.ask(Query.OUTCOME, gid(1))
+    assert [ResultTag.FORGOTTEN] == log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [])
+    assert [ResultTag.UNKNOWN] == log.ask(Query.OUTCOME, gid(3, log.now_ms))
+    assert len(log.machine.outcomes) <= RETAINED_MAX
 
 
 def test_a_branch_that_did_otherwise_is_kept_until_somebody_has_looked_at_it() -> None:
@@ -325,6 +325,6 @@ def test_a_command_that_makes_no_sense_is_refused_in_a_sentence_and_changes_noth
 
     answer = log.write(*command)
 
-    assert Answer.REFUSED == answer[0]
+    assert ResultTag.REFUSED == answer[0]
     assert len(str(answer[1])) > 10
     assert {} == log.machine.unfinished

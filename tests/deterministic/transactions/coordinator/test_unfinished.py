@@ -9,17 +9,17 @@ from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions.administration import Administration
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, samples, survey
+from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, build_report, samples
 from quorate.transactions.records import Branch, BranchState, Mode, State
-from quorate.transactions.survey import Survey
+from quorate.transactions.status_report import StatusReport
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
 from tests.support.transactions.memory_database import MemoryDatabase, Server
 
 
-def told(world: World, at_ms: int) -> Survey:
+def told(world: World, at_ms: int) -> StatusReport:
     """As it arrives at a client."""
-    found = survey(world.machine, world.driver, limit=10, now_ms=at_ms, unix_ms=NOW_MS + at_ms)
-    return Survey.from_row(unpackb(packb(found)))
+    found = build_report(world.machine, world.driver, limit=10, now_ms=at_ms, unix_ms=NOW_MS + at_ms)
+    return StatusReport.from_row(unpackb(packb(found)))
 
 
 def test_who_is_awaited_is_told_with_the_attempts_the_next_one_and_the_last_error() -> None:
@@ -76,7 +76,7 @@ def test_of_very_many_the_oldest_are_looked_at_and_long_ones_that_are_undecided_
 def test_a_node_that_does_not_lead_tells_what_its_log_has_and_claims_nothing_about_workers() -> None:
     world = World(branch("a"), workers=("other",))
     world.write(0, Command.DECIDE, GID, True, ["a"], [], "")
-    found = survey(world.machine, None, limit=10, now_ms=0, unix_ms=NOW_MS)
+    found = build_report(world.machine, None, limit=10, now_ms=0, unix_ms=NOW_MS)
 
     assert ["database a"] == [each.waits_for for each in found.shown]
     assert None is found.shown[0].awaited[0].worker_count
@@ -99,7 +99,7 @@ def test_a_database_that_is_away_is_named_until_it_is_back() -> None:
             await log.decide(gid, commit=False, timeout=5)
             return gid
 
-        async def ask(gid: str) -> Survey:
+        async def ask(gid: str) -> StatusReport:
             return await log.survey(gid=gid, limit=1)
 
         gid = cluster.run(operator.spawn(leave()))

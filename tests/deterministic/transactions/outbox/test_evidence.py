@@ -1,19 +1,19 @@
 """Which orders of successes and failures make the relay blame a message for an unclassified error."""
 
-from quorate.transactions.outbox.evidence import SUSPECT_COUNT_MAX, Batch, Cause, Evidence
+from quorate.transactions.outbox.evidence import SUSPECT_COUNT_MAX, Batch, Cause, FailureClassifier
 
 
-def fail(evidence: Evidence, *ids: str) -> list[Cause]:
+def fail(evidence: FailureClassifier, *ids: str) -> list[Cause]:
     batch = Batch(len(ids))
     return [evidence.on_failed(id, batch, evidence.begin()) for id in ids]
 
 
-def publish(evidence: Evidence, id: str) -> None:
+def publish(evidence: FailureClassifier, id: str) -> None:
     evidence.on_published(id, Batch(1), evidence.begin())
 
 
 def test_a_late_answer_to_an_earlier_attempt_singles_out_no_message() -> None:
-    evidence, batch = Evidence(attempts=3), Batch(3)
+    evidence, batch = FailureClassifier(attempts=3), Batch(3)
     slow = evidence.begin()
     for id in "ab":
         evidence.on_failed(id, batch, evidence.begin())
@@ -24,7 +24,7 @@ def test_a_late_answer_to_an_earlier_attempt_singles_out_no_message() -> None:
 
 
 def test_a_short_recovery_costs_each_message_one_attempt() -> None:
-    evidence = Evidence(attempts=3)
+    evidence = FailureClassifier(attempts=3)
     fail(evidence, "a", "b")
     publish(evidence, "c")
 
@@ -32,7 +32,7 @@ def test_a_short_recovery_costs_each_message_one_attempt() -> None:
 
 
 def test_a_message_that_was_singled_out_is_not_blamed_while_others_fail_too() -> None:
-    evidence, batch = Evidence(attempts=3), Batch(2)
+    evidence, batch = FailureClassifier(attempts=3), Batch(2)
     evidence.on_failed("a", batch, evidence.begin())
     evidence.on_published("b", batch, evidence.begin())
     assert [[Cause.MESSAGE]] * 2 == [fail(evidence, "a") for _ in range(2)]
@@ -42,7 +42,7 @@ def test_a_message_that_was_singled_out_is_not_blamed_while_others_fail_too() ->
 
 
 def test_lookaheads_become_rarer_and_deeper() -> None:
-    evidence, depths = Evidence(attempts=3), {}
+    evidence, depths = FailureClassifier(attempts=3), {}
     for failure_count in range(1, 25):
         fail(evidence, "a", "b")
         if depth := evidence.take_lookahead("a"):
@@ -52,7 +52,7 @@ def test_lookaheads_become_rarer_and_deeper() -> None:
 
 
 def test_the_number_of_remembered_messages_is_bounded() -> None:
-    evidence = Evidence(attempts=3)
+    evidence = FailureClassifier(attempts=3)
     causes = fail(evidence, *map(str, range(SUSPECT_COUNT_MAX + 10)))
 
     assert (SUSPECT_COUNT_MAX, {Cause.OUTAGE}) == (evidence.failing_count, set(causes))

@@ -9,7 +9,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.errors import QuorateError, Unavailable
-from quorate.transactions.resources import Finished
+from quorate.transactions.resources import BranchResult
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
@@ -68,8 +68,8 @@ async def test_a_branch_is_finished_whatever_xa_detach_on_prepare_is(ledger: Led
     await spend(work.session)
     await work.prepare()
 
-    assert Finished.COMMITTED is await (first if is_own else second).finish(branch, commit=True, details=work.details)
-    assert Finished.COMMITTED is await first.finish(branch, commit=True, details=work.details)
+    assert BranchResult.COMMITTED is await (first if is_own else second).finish(branch, commit=True, details=work.details)
+    assert BranchResult.COMMITTED is await first.finish(branch, commit=True, details=work.details)
     assert 90 == await ledger.balance()
     for database in (first, second):
         await database.close()

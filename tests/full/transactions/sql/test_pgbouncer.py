@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from quorate.transactions import Outbox, OutboxMessage
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.resources import Finished
+from quorate.transactions.resources import BranchResult
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
@@ -104,7 +104,9 @@ async def test_another_process_finishes_a_prepared_branch(ledger: Ledger, pooled
 
         assert [branch] == await second.prepared()
         for _ in range(2):
-            assert (Finished.COMMITTED if commit else Finished.ROLLED_BACK) is await second.finish(branch, commit=commit, details={})
+            assert (BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK) is await second.finish(
+                branch, commit=commit, details={}
+            )
     await first.close()
     await second.close()
 
@@ -122,8 +124,10 @@ async def test_a_direct_connection_keeps_its_prepared_statements(ledger: Ledger)
 
 @pytest.mark.parametrize("ledger", ["postgresql"], indirect=True)
 async def test_a_relay_notices_the_messages_of_other_processes_and_the_inbox_works(pooled: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.outbox.relay.LOOK_S", 3_600)  # Only being woken makes the relay look.
-    monkeypatch.setattr("quorate.transactions.outbox.notices.PAUSE_S", 3_600)  # An error while polling would end it for good.
+    monkeypatch.setattr("quorate.transactions.outbox.relay.POLL_INTERVAL_S", 3_600)  # Only being woken makes the relay look.
+    monkeypatch.setattr(
+        "quorate.transactions.outbox.notifications.RECONNECT_DELAY_S", 3_600
+    )  # An error while polling would end it for good.
     relaying, billed = Connections("bank", pooled), []
     sending, inbox = Connections("bank", relaying.engine.url), Inbox(relaying)
 

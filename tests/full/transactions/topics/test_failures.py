@@ -12,7 +12,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError, Unavailable
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.administration import Administration
-from quorate.transactions.resources import TOPICS, BranchId, Finished
+from quorate.transactions.resources import TOPICS, BranchId, BranchResult
 from quorate.transactions.topics.broker.service import GROUP
 from quorate.transactions.topics.client.administration import TopicsAdministration
 from quorate.transactions.topics.client.branch import TopicsResource
@@ -33,7 +33,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 class Forgetful(TopicsResource):
     """Of a process that dies after its local commit: it tells nobody."""
 
-    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         raise Unavailable("this process is dead")
 
 

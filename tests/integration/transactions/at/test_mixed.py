@@ -6,7 +6,7 @@ from contextvars import Context
 import pytest
 
 from quorate.transactions import Outcome
-from quorate.transactions.client.joining import invite
+from quorate.transactions.client.joining import request_header
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 from tests.support.waiting import PATIENCE_S, until
 
@@ -74,7 +74,7 @@ async def test_rows_that_a_called_service_has_left_as_its_caller_found_them_stay
             async with shop.tx.begin(timeout=PATIENCE_S) as deal:
                 async with shop.database.session() as session:
                     await run(session, "UPDATE item SET n = n + 1")
-                await asyncio.get_running_loop().create_task(serve(invite(deal)), context=Context())
+                await asyncio.get_running_loop().create_task(serve(request_header(deal)), context=Context())
                 raise Stop
         await until(lambda: has_rows(shop, "SELECT gid FROM quorate_undo WHERE length(changes) > 0", []), "no undo record is left")
     assert START == await shop.rows(ALL)
@@ -96,7 +96,7 @@ async def test_rows_that_a_called_service_has_changed_after_its_caller_are_undon
             async with shop.tx.begin(timeout=PATIENCE_S) as deal:
                 async with shop.database.session() as session:
                     await run(session, "UPDATE item SET n = n + 1")
-                answer = await asyncio.get_running_loop().create_task(serve(invite(deal)), context=Context())
+                answer = await asyncio.get_running_loop().create_task(serve(request_header(deal)), context=Context())
                 deal.votes.extend(answer.partition("voted=")[2].split(","))
                 if not commit:
                     raise Stop

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.transactions.client.participation import Participation
+from quorate.transactions.client.context import TransactionContext
 from tests.support.databases import as_administrator
 from tests.support.transactions.at.shop import Shop, Stop, run
 
@@ -21,7 +21,7 @@ async def test_a_record_of_format_1_is_undone_and_its_rows_have_the_same_locks(k
         await as_administrator(server, "CREATE DATABASE format_1")  # The record names its database.
         url = server.url("format_1", server.drivers[0])
     shop = Shop(kind, url, tmp_path / "log")
-    locks, lock = [], Participation.lock
+    locks, lock = [], TransactionContext.lock
 
     async def noting_lock(self, branch, resource, keys, **options):
         locks.extend(key.hex() for key in keys)
@@ -30,7 +30,7 @@ async def test_a_record_of_format_1_is_undone_and_its_rows_have_the_same_locks(k
     async def dump() -> list[object]:
         return [await shop.rows(f"SELECT * FROM {table} ORDER BY 1") for table in ("item", "rate")]
 
-    monkeypatch.setattr(Participation, "lock", noting_lock)
+    monkeypatch.setattr(TransactionContext, "lock", noting_lock)
     await shop.execute(*recorded["schema"])
     before = await dump()
     async with shop.tx:

@@ -18,7 +18,7 @@ from starlette.routing import Route
 from quorate.cluster.embedded import embedded
 from quorate.errors import QuorateError
 from quorate.transactions import Coordinator, NotJoined, Outcome, RolledBack, TransactionMiddleware
-from quorate.transactions.client.joining import invite, take_answer
+from quorate.transactions.client.joining import record_vote, request_header
 from quorate.transactions.header import HEADER
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 from tests.support.waiting import PATIENCE_S, until
@@ -143,7 +143,7 @@ async def test_a_header_that_nobody_can_read_is_the_answer_of_a_service_that_did
         async with world.shop_tx.begin() as deal:
             await world.add(world.shop_tx, world.shop, 3)
             with suppress(QuorateError):  # as an application may do
-                take_answer(deal, "joined", "http://echo", 200)
+                record_vote(deal, "joined", "http://echo", 200)
 
     assert [10, 10] == world.values()
 
@@ -156,7 +156,7 @@ async def test_a_request_that_is_left_by_closing_its_generator_leaves_nothing_op
 
     async with world.shop_tx.begin(timeout=10 * PATIENCE_S) as deal:  # The rollback must not wait for the deadline.
         await deal.announce()
-        handling = handle(invite(deal))
+        handling = handle(request_header(deal))
         await anext(handling)
         await handling.aclose()
         await until(lambda: not world.stock_server.locks, "its branch is rolled back")

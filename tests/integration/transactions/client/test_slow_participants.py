@@ -9,11 +9,11 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 
 from quorate.transactions import Coordinator
-from quorate.transactions.client.answering import Answering
 from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.status_checks import StatusCheckResponder
 from quorate.transactions.client.worker import ORDERS_MAX, Worker
 from quorate.transactions.coordinator import callbacks
-from quorate.transactions.coordinator.callbacks import CALLS_MAX, Callbacks, Kind
+from quorate.transactions.coordinator.callbacks import CALLS_MAX, Callbacks, ResponseKind
 from quorate.transactions.records import Branch, Mode, pack
 from quorate.transactions.resources import DecidingResource
 from tests.support.transactions.memory_database import MemoryDatabase
@@ -43,7 +43,7 @@ async def test_two_hanging_services_do_not_delay_the_calls_to_a_third(monkeypatc
         slow = asyncio.gather(*(call(service) for service in "ab" for _ in range(CALLS_MAX + 1)))
         try:
             await until(lambda: len(hanging) >= 2 * CALLS_MAX, "both slow services have all their connections")
-            assert Kind.DONE == (await call("healthy")).kind
+            assert ResponseKind.DONE == (await call("healthy")).kind
             assert 2 * CALLS_MAX == len(hanging)
         finally:
             release.set()
@@ -51,7 +51,7 @@ async def test_two_hanging_services_do_not_delay_the_calls_to_a_third(monkeypatc
 
 
 async def test_hanging_compensations_do_not_delay_those_of_another_action(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("quorate.transactions.actions.actions.FINISH_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("quorate.transactions.actions.actions.HANDLER_TIMEOUT_S", 10 * PATIENCE_S)
     tx, release, refunded = Coordinator(data=tmp_path), asyncio.Event(), asyncio.Event()
 
     async def book() -> None: ...
@@ -102,7 +102,7 @@ async def test_a_database_that_hangs_does_not_delay_the_check_backs_to_another()
         database = Mock(DecidingResource, settles=True, identity=name, open=open)
         database.name = name
         participants.add_resource(database)
-    answering = asyncio.create_task(Answering(Topics(), participants, "c").run())
+    answering = asyncio.create_task(StatusCheckResponder(Topics(), participants, "c").run())
     try:
         await until(lambda: offers == [{"healthy"}], "the healthy database is offered")
     finally:

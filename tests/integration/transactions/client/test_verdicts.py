@@ -11,7 +11,7 @@ import pytest
 from quorate.errors import BadRequest, Unavailable
 from quorate.transactions import Mixed, Outcome, RollingBack
 from quorate.transactions.client import transaction
-from quorate.transactions.client.joining import invite
+from quorate.transactions.client.joining import request_header
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 from tests.support.waiting import PATIENCE_S
 
@@ -39,7 +39,7 @@ async def write_in_a_service(shop: Shop, deal: transaction.Transaction) -> None:
             await joined.vote()
 
     await deal.announce()
-    await asyncio.create_task(serve(invite(deal)), context=Context())
+    await asyncio.create_task(serve(request_header(deal)), context=Context())
 
 
 async def unreachable(branch: object) -> str:
@@ -118,5 +118,5 @@ async def test_a_step_without_a_compensation_is_named_in_the_error(shop: Shop) -
 async def test_a_vote_inside_an_at_session_is_refused_instead_of_waiting_for_the_deadline(shop: Shop) -> None:
     async with shop.tx:
         with pytest.raises(BadRequest, match="call it after that block"):
-            async with shop.tx.begin() as deal, shop.tx.join(invite(deal)) as joined, shop.database.session():
+            async with shop.tx.begin() as deal, shop.tx.join(request_header(deal)) as joined, shop.database.session():
                 await joined.vote()

@@ -8,14 +8,14 @@ from unittest.mock import patch
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.store import Returned, Store
+from quorate.transactions.outbox.store import OutboxStore, ReturnedMessage
 from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 from tests.support.transactions.sql.lock_waits import has_lock_wait
 from tests.support.waiting import PATIENCE_S, until
 
 
-async def overlapping_claims(shop: Connections, kind: type[Store]) -> list[list[object]]:
+async def overlapping_claims(shop: Connections, kind: type[OutboxStore]) -> list[list[object]]:
     """What two claims get if the first commits only when the second waits for one of its locks."""
     has_claimed, may_commit = asyncio.Event(), asyncio.Event()
 
@@ -29,7 +29,7 @@ async def overlapping_claims(shop: Connections, kind: type[Store]) -> list[list[
 
     store = await new_store(shop, kind)
     await send(shop, store, message(1, key="one"), message(2, key="one"))
-    with patch("quorate.transactions.outbox.store.TRANSACTION_S", PATIENCE_S):
+    with patch("quorate.transactions.outbox.store.TRANSACTION_TIMEOUT_S", PATIENCE_S):
         async with asyncio.TaskGroup() as claims:
             first = claims.create_task(SlowToCommit(shop).claim(1, LONG_S))
             await has_claimed.wait()
@@ -39,7 +39,7 @@ async def overlapping_claims(shop: Connections, kind: type[Store]) -> list[list[
     return [bodies(first.result()), bodies(second.result())]
 
 
-async def claims_after_late_marks(shop: Connections, kind: type[Store]) -> list[list[object]]:
+async def claims_after_late_marks(shop: Connections, kind: type[OutboxStore]) -> list[list[object]]:
     """What can be claimed after a relay without the lease has marked the first message of a key, and after the lease's owner has."""
     store = await new_store(shop, kind)
     await send(shop, store, message(1, key="one"), message(2, key="one"))
@@ -47,14 +47,14 @@ async def claims_after_late_marks(shop: Connections, kind: type[Store]) -> list[
     [owned] = await store.claim(1, LONG_S)
 
     await store.settle([late], [])
-    await store.settle([], [Returned(late, "refused")])
-    await store.settle([], [Returned(late, "refused", is_dead=True)])
+    await store.settle([], [ReturnedMessage(late, "refused")])
+    await store.settle([], [ReturnedMessage(late, "refused", is_dead=True)])
     after_late = await store.claim(10, LONG_S)
     await store.settle([owned], [])
     return [bodies(after_late), bodies(await store.claim(10, LONG_S))]
 
 
-async def claims_behind_a_message(shop: Connections, kind: type[Store]) -> list[list[object]]:
+async def claims_behind_a_message(shop: Connections, kind: type[OutboxStore]) -> list[list[object]]:
     """What can be claimed while message 1 is being published, and while it waits for a retry. Only message 2 has its topic and key."""
     store = await new_store(shop, kind)
     later = [message(2, key="one"), message(3, key="two"), message(4, key="one", topic="bills"), message(5)]
@@ -62,7 +62,7 @@ async def claims_behind_a_message(shop: Connections, kind: type[Store]) -> list[
 
     [first] = await store.claim(1, LONG_S)
     others = await store.claim(10, LONG_S)
-    await store.settle(others, [Returned(first, "refused", pause_s=LONG_S)])
+    await store.settle(others, [ReturnedMessage(first, "refused", pause_s=LONG_S)])
     return [bodies(others), bodies(await store.claim(10, LONG_S))]
 
 

@@ -3,14 +3,14 @@
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.transactions.outbox.message import OutboxMessage, encode
-from quorate.transactions.outbox.store import Claimed, Store
+from quorate.transactions.outbox.store import ClaimedMessage, OutboxStore
 from quorate.transactions.sql.connections import Connections
 
 LONG_S = 3_600.0
 """A lease or a delay that does not end during a test."""
 
 
-async def new_store(shop: Connections, kind: type[Store] = Store) -> Store:
+async def new_store(shop: Connections, kind: type[OutboxStore] = OutboxStore) -> OutboxStore:
     store = kind(shop)
     await store.create()
     return store
@@ -20,11 +20,11 @@ def message(body: object, *, key: str | None = None, topic: str = "orders") -> O
     return OutboxMessage(f"id of {body!r:.20}", topic, *encode(body), key, {"who": "Zoë"})
 
 
-async def send(shop: Connections, store: Store, *messages: OutboxMessage, delay_s: float = 0) -> None:
+async def send(shop: Connections, store: OutboxStore, *messages: OutboxMessage, delay_s: float = 0) -> None:
     async with AsyncSession(shop.engine) as session, session.begin():
         for each in messages:
             await store.add(await session.connection(), each, delay_s)
 
 
-def bodies(claimed: list[Claimed]) -> list[object]:
+def bodies(claimed: list[ClaimedMessage]) -> list[object]:
     return [each.message.body for each in claimed]

@@ -5,24 +5,24 @@ from sqlalchemy import ColumnElement, false, true
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.store import Store
+from quorate.transactions.outbox.store import OutboxStore
 from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox import scenarios
 
 on_sqlite = pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
 
 
-class WithoutLock(Store):
+class WithoutLock(OutboxStore):
     async def lock_claims(self, connection: AsyncConnection) -> None:
         pass
 
 
-class WithoutToken(Store):
+class WithoutToken(OutboxStore):
     def _has_lease(self, token: str) -> ColumnElement[bool]:
         return true()
 
 
-class WithoutOrder(Store):
+class WithoutOrder(OutboxStore):
     def _is_held_back(self, topic: ColumnElement[str], key: ColumnElement[str]) -> ColumnElement[bool]:
         return false()
 

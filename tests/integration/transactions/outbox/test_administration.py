@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from quorate.errors import Refused
-from quorate.transactions.outbox.administration import Administration
-from quorate.transactions.outbox.store import Returned
+from quorate.transactions.outbox.administration import OutboxAdministration
+from quorate.transactions.outbox.store import ReturnedMessage
 from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 from tests.support.cli.command import Command, quorate
@@ -21,12 +21,12 @@ async def new_backlog(shop: Connections) -> None:
     store = await new_store(shop)
     await send(shop, store, *(message(number) for number in range(4)))
     claimed = await store.claim(3, LONG_S)
-    await store.settle([], [Returned(each, "ValueError: no such customer", is_dead=True) for each in claimed[:2]])
+    await store.settle([], [ReturnedMessage(each, "ValueError: no such customer", is_dead=True) for each in claimed[:2]])
 
 
 async def test_an_operator_sees_what_waits_and_sends_dead_letters_again(shop: Connections) -> None:
     await new_backlog(shop)
-    administration = Administration(shop)
+    administration = OutboxAdministration(shop)
     before = await administration.survey()
     again = await administration.retry(["id of 0", "id of 7"])
     removed = await administration.drop([])
@@ -42,7 +42,7 @@ async def test_an_operator_sees_what_waits_and_sends_dead_letters_again(shop: Co
 
 async def test_a_database_without_the_table_says_so(shop: Connections) -> None:
     with pytest.raises(Refused, match="no local message table"):
-        await Administration(shop).survey()
+        await OutboxAdministration(shop).survey()
 
 
 def test_the_command_lists_retries_and_drops(quorate: Command, tmp_path: Path) -> None:

@@ -9,10 +9,10 @@ import pytest
 from sqlalchemy import func, insert, select
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.transactions.outbox.administration import Administration
+from quorate.transactions.outbox.administration import OutboxAdministration
 from quorate.transactions.outbox.inbox import REMOVED_MAX, Inbox
 from quorate.transactions.outbox.relay import BATCH_MAX, IN_FLIGHT_MAX
-from quorate.transactions.outbox.store import Choice, Returned, Store
+from quorate.transactions.outbox.store import ClaimOrder, OutboxStore, ReturnedMessage
 from quorate.transactions.outbox.tables import INBOX, OUTBOX
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
@@ -20,12 +20,12 @@ from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.integration.transactions.outbox.stores import LONG_S, message, new_store, send
 
 
-async def leave_open(shop: Connections, store: Store, closing: AsyncExitStack) -> None:
+async def leave_open(shop: Connections, store: OutboxStore, closing: AsyncExitStack) -> None:
     session = await closing.enter_async_context(AsyncSession(shop.engine))
     await store.add(await session.connection(), message("open"), 0)
 
 
-async def leave_prepared(shop: Connections, store: Store, closing: AsyncExitStack) -> None:
+async def leave_prepared(shop: Connections, store: OutboxStore, closing: AsyncExitStack) -> None:
     database, branch = SqlDatabase("shop", shop.engine), new_branch()
     await database.open(COORDINATOR)
     closing.push_async_callback(database.close)
@@ -37,16 +37,16 @@ async def leave_prepared(shop: Connections, store: Store, closing: AsyncExitStac
 
 @pytest.mark.parametrize("count", [30, pytest.param(10 * IN_FLIGHT_MAX, marks=pytest.mark.full)])
 async def test_the_backlog_is_worked_off_between_open_senders(server_shop: Connections, closing: AsyncExitStack, count: int) -> None:
-    store, administration = await new_store(server_shop), Administration(server_shop)
+    store, administration = await new_store(server_shop), OutboxAdministration(server_shop)
     for leave in leave_open, leave_prepared:
         await leave(server_shop, store, closing)
         await send(server_shop, store, *(message(number) for number in range(count // 2)))
     await leave_open(server_shop, store, closing)
 
-    for choice in Choice:
-        await store.settle([], [Returned(each, is_tried=False) for each in await store.claim(10, LONG_S, choice=choice)])
+    for choice in ClaimOrder:
+        await store.settle([], [ReturnedMessage(each, is_tried=False) for each in await store.claim(10, LONG_S, choice=choice)])
     first, second, *others = await store.claim(BATCH_MAX, LONG_S)
-    await store.settle(others, [Returned(first, "refused", is_dead=True), Returned(second, "refused", is_dead=True)])
+    await store.settle(others, [ReturnedMessage(first, "refused", is_dead=True), ReturnedMessage(second, "refused", is_dead=True)])
     moved = await administration.retry([first.message.id]), await administration.drop([])
     published_count = len(others)
     while claimed := await store.claim(BATCH_MAX, LONG_S):

@@ -11,10 +11,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, OutboxMessage
 from quorate.transactions.outbox.message import SIZE_MAX
-from quorate.transactions.outbox.notices import listen
+from quorate.transactions.outbox.notifications import listen
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.outbox.store import Store
+from quorate.transactions.outbox.store import OutboxStore
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
@@ -38,7 +38,7 @@ async def test_a_message_goes_with_the_decision_about_a_prepared_branch(
     database, branch = SqlDatabase("shop", server_shop.engine), new_branch()
     await database.open(COORDINATOR)
     closing.push_async_callback(database.close)
-    outbox, store = await sender(server_shop, closing), Store(server_shop)
+    outbox, store = await sender(server_shop, closing), OutboxStore(server_shop)
     work = await database.begin(branch, timeout=PATIENCE_S)
     await outbox.send(work.session, "orders", 1)
     await work.prepare()

@@ -8,10 +8,10 @@ import pytest
 from sqlalchemy import make_url
 
 from quorate.errors import BadRequest
-from quorate.transactions.outbox.administration import Administration
+from quorate.transactions.outbox.administration import OutboxAdministration
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.store import Returned, Store
+from quorate.transactions.outbox.store import OutboxStore, ReturnedMessage
 from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox.receivers import FAST
 from tests.integration.transactions.outbox.stores import LONG_S, bodies
@@ -62,11 +62,11 @@ async def user(request: pytest.FixtureRequest, closing: AsyncExitStack) -> User:
 
 async def test_one_piece_of_advice_is_enough_for_the_outbox_and_is_repeated_after_a_revoke(user: User) -> None:
     shop = user.connections
-    outbox, store, administration = Outbox(shop, None, FAST), Store(shop), Administration(shop)
+    outbox, store, administration = Outbox(shop, None, FAST), OutboxStore(shop), OutboxAdministration(shop)
     await user.follow_advice(outbox.start())
     await send(outbox, shop, 1, 2)
     first, second = await store.claim(10, LONG_S)
-    await store.settle([first], [Returned(second, "refused", is_dead=True)])
+    await store.settle([first], [ReturnedMessage(second, "refused", is_dead=True)])
     assert 1 == await administration.retry([])
 
     await user.revoke(*("USAGE", "quorate_outbox_seq_seq") if user.server.kind == "postgresql" else ("INSERT", "quorate_outbox"))
@@ -105,6 +105,6 @@ async def test_the_advice_does_not_hide_tables_further_down_the_search_path(user
     await user.administer(
         f'GRANT USAGE ON SCHEMA "My Shop" TO "{user.name}"', f'ALTER USER "{user.name}" SET search_path = "My Shop", public'
     )
-    await user.follow_advice(Store(user.connections).create())
+    await user.follow_advice(OutboxStore(user.connections).create())
 
-    assert [1] == bodies(await Store(user.connections).claim(10, LONG_S))
+    assert [1] == bodies(await OutboxStore(user.connections).claim(10, LONG_S))

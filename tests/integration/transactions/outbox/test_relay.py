@@ -10,7 +10,7 @@ from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import IN_FLIGHT_MAX, PROBE_COUNT, RelaySettings
-from quorate.transactions.outbox.store import Store
+from quorate.transactions.outbox.store import OutboxStore
 from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.receivers import FAST, Receiver, relaying
@@ -49,7 +49,7 @@ async def test_a_message_that_is_published_twice_takes_effect_once(shop: Connect
     receiver = Receiver(bill)
     async with relaying(shop, None) as outbox:
         await send(outbox, shop, 1)
-    [claimed] = await Store(shop).claim(1, lease_s=0)
+    [claimed] = await OutboxStore(shop).claim(1, lease_s=0)
     await receiver.publish("orders", claimed.message)
     async with relaying(shop, receiver):
         await until(lambda: [1, 1] == receiver.received)
@@ -165,7 +165,7 @@ async def test_a_message_is_not_given_up_because_nobody_was_there_for_long(shop:
         await send(outbox, shop, 2)
         await until(lambda: receiver.attempts[2] >= 10)
     is_away = False
-    await until(lambda: Store(shop).claim(1, lease_s=0), "the message is due again")
+    await until(lambda: OutboxStore(shop).claim(1, lease_s=0), "the message is due again")
     async with relaying(shop, receiver):
         await receiver.until_received(2)
 
@@ -243,7 +243,7 @@ async def test_a_message_that_kills_its_relay_each_time_is_given_up(shop: Connec
     async with relaying(shop, None) as outbox:
         await send(outbox, shop, "deadly", "behind it", key="one")
     for _ in range(FAST.attempts):
-        await Store(shop).claim(1, lease_s=0)
+        await OutboxStore(shop).claim(1, lease_s=0)
     receiver = Receiver()
     async with relaying(shop, receiver):
         await receiver.until_received("behind it")

@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest
 from quorate.transactions.outbox.message import JSON
-from quorate.transactions.outbox.store import EXAMINED_MAX, Choice, Returned, Store
+from quorate.transactions.outbox.store import EXAMINED_MAX, ClaimOrder, OutboxStore, ReturnedMessage
 from quorate.transactions.outbox.tables import OUTBOX, now_ms
 from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox import scenarios
@@ -37,7 +37,7 @@ async def test_a_spread_claim_takes_the_oldest_of_each_topic(shop: Connections) 
     store = await new_store(shop)
     await send(shop, store, *(message(number, key="one") for number in range(9)), message("new", topic="invoices"))
 
-    assert [0, "new"] == bodies(await store.claim(2, LONG_S, choice=Choice.OLDEST_OF_EACH_TOPIC))
+    assert [0, "new"] == bodies(await store.claim(2, LONG_S, choice=ClaimOrder.OLDEST_OF_EACH_TOPIC))
 
 
 async def test_a_claimed_message_is_nobody_elses_until_the_lease_ends(shop: Connections) -> None:
@@ -59,22 +59,24 @@ async def test_of_simultaneous_claims_one_gets_the_message(shop: Connections) ->
 
 
 async def test_a_claim_waits_for_one_that_has_not_committed(server_shop: Connections) -> None:
-    assert [[1], []] == await scenarios.overlapping_claims(server_shop, Store)
+    assert [[1], []] == await scenarios.overlapping_claims(server_shop, OutboxStore)
 
 
 async def test_a_mark_without_the_lease_has_no_effect(shop: Connections) -> None:
-    assert [[], [2]] == await scenarios.claims_after_late_marks(shop, Store)
+    assert [[], [2]] == await scenarios.claims_after_late_marks(shop, OutboxStore)
 
 
 async def test_a_message_holds_back_the_later_ones_of_its_topic_and_key_and_no_others(shop: Connections) -> None:
-    assert [[3, 4, 5], []] == await scenarios.claims_behind_a_message(shop, Store)
+    assert [[3, 4, 5], []] == await scenarios.claims_behind_a_message(shop, OutboxStore)
 
 
 async def test_what_is_returned_comes_again_with_its_attempts_and_a_dead_letter_does_not(shop: Connections) -> None:
     store = await new_store(shop)
     await send(shop, store, message(1), message(2), message(3))
     tried, untried, dead = await store.claim(10, LONG_S)
-    await store.settle([], [Returned(tried, "refused"), Returned(untried, is_tried=False), Returned(dead, "refused", is_dead=True)])
+    await store.settle(
+        [], [ReturnedMessage(tried, "refused"), ReturnedMessage(untried, is_tried=False), ReturnedMessage(dead, "refused", is_dead=True)]
+    )
 
     assert [(1, 2), (2, 1)] == [(each.message.body, each.attempts) for each in await store.claim(10, LONG_S)]
     async with shop.engine.connect() as connection:
@@ -104,9 +106,9 @@ async def test_a_message_that_commits_after_later_ones_is_not_skipped(server_sho
 
 
 async def test_relays_that_start_together_make_the_tables_once(shop: Connections) -> None:
-    await asyncio.gather(*(Store(shop).create() for _ in range(4)))
+    await asyncio.gather(*(OutboxStore(shop).create() for _ in range(4)))
 
-    assert [] == await Store(shop).claim(1, LONG_S)
+    assert [] == await OutboxStore(shop).claim(1, LONG_S)
 
 
 @pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
@@ -120,10 +122,10 @@ async def test_a_claim_is_in_the_order_of_sending(shop: Connections) -> None:
 async def test_a_claim_of_the_least_tried_takes_the_newest_but_only_the_first_of_a_key(shop: Connections) -> None:
     store = await new_store(shop)
     await send(shop, store, message("failed", key="one"), message("failed too"))
-    await store.settle([], [Returned(each, "refused") for each in await store.claim(10, LONG_S)])
+    await store.settle([], [ReturnedMessage(each, "refused") for each in await store.claim(10, LONG_S)])
     await send(shop, store, message("older"), message("newer"), message("behind the failed one", key="one"))
 
-    claims = [bodies(await store.claim(1, LONG_S, choice=Choice.LEAST_TRIED)) for _ in range(5)]
+    claims = [bodies(await store.claim(1, LONG_S, choice=ClaimOrder.LEAST_TRIED)) for _ in range(5)]
     assert [["newer"], ["older"], ["failed too"], ["failed"], []] == claims
 
 
@@ -169,5 +171,5 @@ async def test_every_kind_of_claim_copes_with_many_keys_that_are_held_back(serve
     async with server_shop.engine.begin() as connection:
         await connection.execute(insert(OUTBOX), failed + waiting)
 
-    for choice in Choice:
+    for choice in ClaimOrder:
         assert [True] * 10 == [int(str(each.message.key)) >= 2_000 for each in await store.claim(10, LONG_S, choice=choice)]

@@ -12,7 +12,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Refused, Unavailable
-from quorate.transactions.resources import BranchId, Finished, Operation
+from quorate.transactions.resources import BranchId, BranchResult, Operation
 from tests.contracts.resource_manager import COORDINATOR, new_branch, waiting
 from tests.support.databases import KINDS, MySQL, Server, running
 from tests.support.relay import Lost, Relay, relay
@@ -70,7 +70,7 @@ async def test_a_process_that_dies_before_prepare_has_done_nothing(account: Acco
     await account.add(work, 1)  # its lock is free
     await work.abandon()
 
-    assert (Finished.ROLLED_BACK, [], 0) == (finished, await waiting(manager, branch), await account.read())
+    assert (BranchResult.ROLLED_BACK, [], 0) == (finished, await waiting(manager, branch), await account.read())
 
 
 @pytest.mark.parametrize("commit", [True, False])
@@ -81,7 +81,7 @@ async def test_what_a_process_has_prepared_before_it_dies_is_finished_by_another
     await process.wait()
 
     assert [branch] == await waiting(manager, branch)
-    assert (Finished.COMMITTED if commit else Finished.ROLLED_BACK) is await manager.finish(branch, commit=commit, details=details)
+    assert (BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK) is await manager.finish(branch, commit=commit, details=details)
     assert (5 if commit else 0, []) == (await account.read(), await waiting(manager, branch))
 
 
@@ -94,11 +94,11 @@ async def test_what_a_process_has_prepared_before_it_stands_still_is_finished_by
     process.kill()
     await process.wait()
 
-    assert (Finished.COMMITTED, 5) == (finished, await account.read())
+    assert (BranchResult.COMMITTED, 5) == (finished, await account.read())
 
 
 async def test_only_the_connection_that_prepared_is_closed(mariadb: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.sql.branch.HELD_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("quorate.transactions.sql.branch.CONNECTION_HOLD_S", 10 * PATIENCE_S)
     account = Account(mariadb.url(await mariadb.new_database(), "asyncmy"))
     await account.create()
     first, second, branch = await account.manager(), await account.manager(), new_branch()
@@ -111,7 +111,7 @@ async def test_only_the_connection_that_prepared_is_closed(mariadb: Server, monk
             await second.finish(branch, commit=True, details={**work.details, "connection": number})
 
         assert number == (await innocent.execute(text("SELECT CONNECTION_ID()"))).scalar_one()
-    assert Finished.COMMITTED == await second.finish(branch, commit=True, details=work.details)
+    assert BranchResult.COMMITTED == await second.finish(branch, commit=True, details=work.details)
     await account.close()
 
 
@@ -124,7 +124,7 @@ async def test_a_prepare_whose_answer_is_lost_is_a_yes(lossy: tuple[Account, Rel
     await work.prepare()
 
     assert (True, [branch]) == (between.has_lost, await waiting(manager, branch))
-    assert Finished.COMMITTED == await manager.finish(branch, commit=True, details=work.details)
+    assert BranchResult.COMMITTED == await manager.finish(branch, commit=True, details=work.details)
     assert 5 == await account.read()
 
 
@@ -138,7 +138,7 @@ async def test_a_prepare_that_is_lost_is_a_definite_no(lossy: tuple[Account, Rel
         await work.prepare()
 
     assert (True, [], 0) == (refusal.value.definite, await waiting(manager, branch), await account.read())
-    assert Finished.ROLLED_BACK == await manager.finish(branch, commit=False, details=work.details)
+    assert BranchResult.ROLLED_BACK == await manager.finish(branch, commit=False, details=work.details)
 
 
 @pytest.mark.parametrize("lost", Lost)
@@ -152,14 +152,14 @@ async def test_a_decision_is_carried_out_though_a_connection_is_lost(lossy: tupl
     between.lose(lost, branch.gid)
     finished = await manager.finish(branch, commit=commit, details=work.details)
 
-    assert (Finished.COMMITTED if commit else Finished.ROLLED_BACK, True) == (finished, between.has_lost)
+    assert (BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK, True) == (finished, between.has_lost)
     assert (5 if commit else 0, []) == (await account.read(), await waiting(manager, branch))
 
 
 @pytest.fixture
 def gives_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shortens the wait for a server that will never answer."""
-    monkeypatch.setattr("quorate.transactions.sql.open_transaction.ANSWER_S", 0.1)
+    monkeypatch.setattr("quorate.transactions.sql.open_transaction.RESPONSE_TIMEOUT_S", 0.1)
 
 
 @pytest.mark.usefixtures("gives_up_soon")
@@ -252,8 +252,8 @@ class TestRestart:
         await asyncio.to_thread(server.start)
 
         assert [branch] == await waiting(manager, branch)
-        assert Finished.COMMITTED == await manager.finish(branch, commit=True, details=work.details)
-        assert Finished.ROLLED_BACK == await manager.finish(open_branch, commit=False, details=unprepared.details)
+        assert BranchResult.COMMITTED == await manager.finish(branch, commit=True, details=work.details)
+        assert BranchResult.ROLLED_BACK == await manager.finish(open_branch, commit=False, details=unprepared.details)
         assert 5 == await account.read()
         work = await manager.begin(new_branch(), timeout=PATIENCE_S)
         await account.add(work, 5)

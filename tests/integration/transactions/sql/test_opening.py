@@ -13,7 +13,7 @@ from quorate.clock import unix_ms
 from quorate.cluster.local.ports import free_ports
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions.coordinator.decisions import TIMEOUT_MS_MAX
-from quorate.transactions.resources import Finished, Operation
+from quorate.transactions.resources import BranchResult, Operation
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.tables import RETENTION_MS
 from tests.contracts.resource_manager import COORDINATOR, new_branch
@@ -84,7 +84,7 @@ async def test_a_user_without_rights_is_told_what_an_administrator_is_to_run(ser
     work = await database.begin(branch, timeout=PATIENCE_S)
     await work.prepare()
 
-    assert Finished.COMMITTED == await database.finish(branch, commit=True, details=work.details)
+    assert BranchResult.COMMITTED == await database.finish(branch, commit=True, details=work.details)
     await database.close()
 
 
@@ -106,7 +106,7 @@ async def test_it_opens_while_another_process_has_made_only_the_first_table(post
         work = await database.begin(branch := new_branch(), timeout=PATIENCE_S)
         await work.prepare()
 
-        assert Finished.COMMITTED == await database.finish(branch, commit=True, details=work.details)
+        assert BranchResult.COMMITTED == await database.finish(branch, commit=True, details=work.details)
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.errors import BadRequest, QuorateError, Refused
-from quorate.transactions.resources import Finished
+from quorate.transactions.resources import BranchResult
 from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch, waiting
 from tests.support.transactions.sql.account import Account, add
@@ -91,10 +91,10 @@ async def test_after_a_failed_statement_that_was_swallowed_nothing_is_lost_silen
         await work.prepare()
         finished = await manager.finish(branch, commit=True, details=work.details)
     except QuorateError:
-        finished = Finished.ROLLED_BACK
+        finished = BranchResult.ROLLED_BACK
 
-    assert (finished is Finished.COMMITTED) == (await world.read() == 1)
-    assert (finished is Finished.COMMITTED) == ("postgresql" not in world.url)
+    assert (finished is BranchResult.COMMITTED) == (await world.read() == 1)
+    assert (finished is BranchResult.COMMITTED) == ("postgresql" not in world.url)
 
 
 @pytest.mark.parametrize("where", ["engine", "session"])

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 from msgpack import packb
 
-from quorate.transactions.topics.broker.delivery import LOST_MS, SILENT_MS, Consumer, Delivery, Feed, Process
+from quorate.transactions.topics.broker.delivery import HEARTBEAT_TIMEOUT_MS, RECONNECT_TIMEOUT_MS, Consumer, Delivery, Feed, Process
 from quorate.transactions.topics.operations import Operation
-from quorate.transactions.topics.records import FAILURES_MAX, GONE, Held, Message
+from quorate.transactions.topics.records import FAILURES_MAX, GONE, HeldMessages, Message
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 SEEDS = range(100)
@@ -177,7 +177,7 @@ def test_a_message_of_which_processes_die_is_a_dead_letter_and_its_neighbours_ar
             assert program.process is not None and world.delivery.on_heard(program.id, world.log.now_ms)
             world.look()
         world.delivery.on_lost(program.process, world.log.now_ms)
-        world.log.now_ms += LOST_MS
+        world.log.now_ms += RECONNECT_TIMEOUT_MS
         world.look()
 
     assert [1] == list(group.dead)
@@ -195,14 +195,14 @@ def test_the_death_of_the_last_consumer_is_written_once(is_forgotten: bool) -> N
     world.look()
     assert world.programs[0].process is not None
     world.delivery.on_lost(world.programs[0].process, world.log.now_ms)
-    world.log.now_ms += LOST_MS
+    world.log.now_ms += RECONNECT_TIMEOUT_MS
     [charged] = world.delivery.look(world.log.now_ms, world.log.now_ms).charged
 
     if is_forgotten:
         world.log.write(Operation.FORGET, TOPIC, GROUP)
     else:
         world.log.write(*charged.row)
-    world.log.now_ms += LOST_MS
+    world.log.now_ms += RECONNECT_TIMEOUT_MS
 
     assert [] == world.delivery.look(world.log.now_ms, world.log.now_ms).charged
     assert world.delivery.wait_ms() is None
@@ -227,10 +227,10 @@ def test_a_process_is_asked_about_messages_whose_own_process_is_gone_and_not_bef
     log, asked = Log(), list[str]()
     delivery = log.machine.listener = Delivery(log.machine, log.now_ms, lambda: None)
 
-    def ask(held: Held) -> None:
+    def ask(held: HeldMessages) -> None:
         asked.append(held.id)
 
-    log.now_ms += SILENT_MS
+    log.now_ms += HEARTBEAT_TIMEOUT_MS
     sender = delivery.on_process("w1", log.now_ms, frozenset(("shop",)), lambda held: None)
     delivery.on_process("w2", log.now_ms, frozenset(("shop",)), ask)
     log.write(Operation.HOLD, gid(1), "w1", "shop", 60_000, [("orders", "m1", "", packb(1))])
@@ -244,7 +244,7 @@ def test_a_process_is_asked_about_messages_whose_own_process_is_gone_and_not_bef
     wait(2_000)
     assert [] == asked
     delivery.on_lost(sender, log.now_ms)
-    wait(LOST_MS)
+    wait(RECONNECT_TIMEOUT_MS)
     assert [gid(1)] == asked
     log.write(Operation.DECIDE, gid(1), True)
     assert delivery.wait_ms() is None

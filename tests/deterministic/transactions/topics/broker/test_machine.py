@@ -8,13 +8,13 @@ from random import Random
 import pytest
 from msgpack import packb
 
-from quorate.transactions.coordinator.outcomes import REMEMBERED_MS
-from quorate.transactions.encoding import Answer
+from quorate.transactions.coordinator.outcomes import RETENTION_MS
+from quorate.transactions.encoding import ResultTag
 from quorate.transactions.records import State
 from quorate.transactions.topics.broker.machine import BYTES_MAX, TopicsMachine
 from quorate.transactions.topics.broker.topic import Topic
 from quorate.transactions.topics.operations import Operation, Query
-from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, Held
+from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, HeldMessages
 from tests.support.transactions.topics.topic_log import GROUP, NOW_MS, TOPIC, Log, gid, row
 
 SEEDS = range(100)
@@ -72,9 +72,9 @@ class World:
 
     def deliver(self, operation: tuple[object, ...]) -> None:
         answer = self.log.write(*operation)
-        assert answer[0] != Answer.REFUSED, answer
+        assert answer[0] != ResultTag.REFUSED, answer
         match operation:
-            case [Operation.DECIDE, str(id), _] if answer[0] == Answer.OK:
+            case [Operation.DECIDE, str(id), _] if answer[0] == ResultTag.OK:
                 state = State(int(str(answer[1])))
                 assert state == self.decisions.setdefault(id, state), f"{id} has two decisions"
             case [Operation.DONE, _, _, _, [int(sequence)]] if sequence < self.topic.next:
@@ -98,7 +98,7 @@ def test_messages_are_visible_once_if_committed_and_stay_until_they_are_done(see
     World(seed).run()
 
 
-def publish_and_hold(machine: TopicsMachine, held: Held) -> None:
+def publish_and_hold(machine: TopicsMachine, held: HeldMessages) -> None:
     machine._publish(held.held_ms, held.messages)
     machine.held[held.id] = held
 
@@ -159,8 +159,8 @@ def test_a_message_that_fails_too_often_is_a_dead_letter_until_it_is_revived_or_
     letters = log.ask(Query.DEAD, TOPIC, GROUP, 0, 10)
 
     assert ([1], {}) == (list(group.dead), group.failed)
-    assert [Answer.OK, [[[1, NOW_MS, "m1", "", packb(None)], FAILURES_MAX, NOW_MS, "no"]]] == letters
-    assert [Answer.OK, 1] == log.write(Operation.REVIVE, TOPIC, GROUP, [])
+    assert [ResultTag.OK, [[[1, NOW_MS, "m1", "", packb(None)], FAILURES_MAX, NOW_MS, "no"]]] == letters
+    assert [ResultTag.OK, 1] == log.write(Operation.REVIVE, TOPIC, GROUP, [])
     assert ({}, [1]) == (group.dead, list(group.failed))
     log.write(Operation.DONE, TOPIC, GROUP, 0, [1])
     assert {} == group.failed
@@ -190,18 +190,18 @@ def test_full_topics_refuse_new_messages_and_say_who_has_to_consume_them_but_nev
     log.write(Operation.HOLD, gid(1), "w1", "", 0, [row("held", body=b"x" * 200_000)])
     body = b"x" * (BODY_BYTES_MAX - 10)
     count = 0
-    while (answer := log.write(Operation.SEND, [row(f"m{count}", body=body)]))[0] == Answer.OK:
+    while (answer := log.write(Operation.SEND, [row(f"m{count}", body=body)]))[0] == ResultTag.OK:
         count += 1
 
     assert "most is in 'orders', which waits for group 'billing'. Nothing was sent" in str(answer[1])
     to_another = str(log.write(Operation.SEND, [["other", "m", "", body]])[1])
     assert ("the topics are full" in to_another, "orders" in to_another) == (True, False)
-    assert [Answer.OK, State.COMMITTED] == log.write(Operation.DECIDE, gid(1), True)
+    assert [ResultTag.OK, State.COMMITTED] == log.write(Operation.DECIDE, gid(1), True)
     assert log.machine.bytes <= BYTES_MAX
     log.write(Operation.KEEP, TOPIC, 0, 0, 0)
     log.write(Operation.DONE, TOPIC, GROUP, 0, list(range(1, 11)))
     log.write(Operation.KEEP, TOPIC, 0, 0, 0)
-    assert [Answer.OK] == log.write(Operation.SEND, [row("again", body=body)])
+    assert [ResultTag.OK] == log.write(Operation.SEND, [row("again", body=body)])
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_an_operation_that_makes_no_sense_is_refused_in_a_sentence_and_changes_n
 
     answer = log.write(*operation)
 
-    assert Answer.REFUSED == answer[0]
+    assert ResultTag.REFUSED == answer[0]
     assert len(str(answer[1])) > 10
     assert before == b"".join(log.machine.freeze()())
 
@@ -236,10 +236,10 @@ def test_an_operation_that_makes_no_sense_is_refused_in_a_sentence_and_changes_n
 def test_a_transaction_whose_outcome_was_forgotten_is_not_taken_for_rolled_back() -> None:
     log = Log()
     log.write(Operation.PUBLISH, gid(1), [row("m1")])
-    assert [Answer.OK, State.COMMITTED] == log.ask(Query.OUTCOME, gid(1))
+    assert [ResultTag.OK, State.COMMITTED] == log.ask(Query.OUTCOME, gid(1))
 
-    log.now_ms += REMEMBERED_MS
+    log.now_ms += RETENTION_MS
     log.write(Operation.PUBLISH, f"{log.now_ms:012x}{2:020x}", [row("m2")])
 
-    assert [Answer.FORGOTTEN] == log.ask(Query.OUTCOME, gid(1))
-    assert [Answer.UNKNOWN] == log.ask(Query.OUTCOME, f"{log.now_ms:012x}{3:020x}")
+    assert [ResultTag.FORGOTTEN] == log.ask(Query.OUTCOME, gid(1))
+    assert [ResultTag.UNKNOWN] == log.ask(Query.OUTCOME, f"{log.now_ms:012x}{3:020x}")

@@ -11,7 +11,7 @@ from msgpack import packb
 from quorate.cluster.node.services import HostingNode, NoSettings
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.wire.rpc import ServerConnection
-from quorate.transactions.topics.broker.delivery import LEFT_MS
+from quorate.transactions.topics.broker.delivery import FIRST_CHECK_AFTER_MS
 from quorate.transactions.topics.broker.service import GROUP as TOPICS
 from quorate.transactions.topics.broker.service import TopicsService
 from quorate.transactions.topics.operations import Operation
@@ -73,7 +73,7 @@ async def test_messages_are_delivered_while_the_coordinator_does_not_answer() ->
 
     log.write(Operation.JOIN, TOPIC, GROUP)
     log.write(Operation.HOLD, gid(1), "w2", "", 0, [row("m1")])
-    log.now_ms += LEFT_MS
+    log.now_ms += FIRST_CHECK_AFTER_MS
     async with leading(log, SimpleNamespace(query=query)) as service, asyncio.timeout(10):
         await is_asked.wait()
         consume(service, connection, 1)

@@ -10,8 +10,8 @@ from msgpack import packb, unpackb
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import Status
-from quorate.transactions.encoding import Answer
-from quorate.transactions.topics.client.topics import COMMAND_BYTES, COMMANDS_MAX, Consuming, TopicMessage, Topics
+from quorate.transactions.encoding import ResultTag
+from quorate.transactions.topics.client.topics import COMMAND_BYTES, COMMANDS_MAX, ConsumerLoop, TopicMessage, Topics
 from quorate.transactions.topics.operations import Join, Operation, Send
 from tests.support.waiting import until
 
@@ -36,7 +36,9 @@ class Log:
         await self.answers.wait()
         if self.failures:
             raise self.failures.pop()
-        answer: bytes = packb([(Answer.OK, operation[1]) if operation[0] == Operation.JOIN else (Answer.OK,) for operation in operations])
+        answer: bytes = packb(
+            [(ResultTag.OK, operation[1]) if operation[0] == Operation.JOIN else (ResultTag.OK,) for operation in operations]
+        )
         return bytes((Status.DONE,)) + answer
 
 
@@ -102,7 +104,7 @@ async def test_what_was_said_of_a_message_before_its_group_was_replayed_does_not
     log = Log()
     topics = new_topics(log)
     log.answers.set()
-    consuming = Consuming(topics, "t", "g", 1, 60)
+    consuming = ConsumerLoop(topics, "t", "g", 1, 60)
     row = [7, 0, "id", "", packb("body")]
 
     before = consuming.hand_out(TopicMessage(consuming, row, 0))
@@ -120,7 +122,7 @@ async def test_what_was_said_of_a_message_before_its_group_was_replayed_does_not
 async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_anew() -> None:
     class Forgetful(Log):
         async def query(self, query: bytes, **more: object) -> bytes:
-            answer: bytes = packb((Answer.FORGOTTEN,))
+            answer: bytes = packb((ResultTag.FORGOTTEN,))
             return answer
 
     log = Forgetful()
@@ -131,7 +133,7 @@ async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_an
 
 
 async def test_a_delay_that_cannot_be_leaves_the_message_unanswered() -> None:
-    consuming = Consuming(new_topics(Log()), "t", "g", 1, 60)
+    consuming = ConsumerLoop(new_topics(Log()), "t", "g", 1, 60)
     message = consuming.hand_out(TopicMessage(consuming, [7, 0, "id", "", packb("body")], 0))
 
     with pytest.raises(BadRequest, match="at most"):
@@ -147,7 +149,7 @@ async def test_what_a_program_says_of_a_message_is_written_again_until_the_clust
     log.failures.append(Unavailable("no leader"))
     log.answers.set()
 
-    await topics.answer(Consuming(topics, "t", "g", 1, 60), 7)
+    await topics.answer(ConsumerLoop(topics, "t", "g", 1, 60), 7)
     await until(lambda: len(log.commands) == 2, "the retry in the background")
     await topics.close()
 

@@ -2,14 +2,14 @@
 
 from typing import Any, NamedTuple
 
-from quorate.transactions.records import Branch, BranchState, State, Transaction, capability
+from quorate.transactions.records import Branch, BranchState, State, TransactionRecord, capability
 from quorate.transactions.resources import TOPICS
 
 STATES = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled back"}
 BRANCH_STATES = {state: state.name.lower().replace("_", " ") for state in BranchState}
 
 
-class Awaited(NamedTuple):
+class PendingBranch(NamedTuple):
     """A branch that has not followed the decision yet."""
 
     branch: str
@@ -35,11 +35,11 @@ class Awaited(NamedTuple):
         return self.error or "being finished"
 
 
-class Unfinished(NamedTuple):
+class UnfinishedTransaction(NamedTuple):
     """The status of one unfinished transaction. The arguments of its branches are omitted, because they may be large or secret."""
 
-    transaction: Transaction
-    awaited: tuple[Awaited, ...] = ()
+    transaction: TransactionRecord
+    awaited: tuple[PendingBranch, ...] = ()
 
     @property
     def since_ms(self) -> int:
@@ -73,25 +73,27 @@ class Unfinished(NamedTuple):
         }
 
 
-class Survey(NamedTuple):
+class StatusReport(NamedTuple):
     """The most urgent unfinished transactions."""
 
     now_ms: int
     """The Unix time on the clock of the responding node."""
     total: int
     """The total number of unfinished transactions."""
-    shown: tuple[Unfinished, ...]
+    shown: tuple[UnfinishedTransaction, ...]
 
     def as_json(self) -> dict[str, Any]:
         return {"now_ms": self.now_ms, "total": self.total, "transactions": [each.as_json() for each in self.shown]}
 
     @classmethod
-    def from_row(cls, row: object) -> "Survey":
+    def from_row(cls, row: object) -> "StatusReport":
         """Builds the report from its wire format. Raises ValueError or TypeError if the row is malformed."""
         if not isinstance(row, list):
             raise TypeError(f"expected a status report, got {row!r:.100}")
         now_ms, total, shown = row
-        found = (Unfinished(Transaction.from_row(each), tuple(map(Awaited._make, awaited))) for each, awaited in shown)
+        found = (
+            UnfinishedTransaction(TransactionRecord.from_row(each), tuple(map(PendingBranch._make, awaited))) for each, awaited in shown
+        )
         return cls(now_ms, total, tuple(found))
 
 

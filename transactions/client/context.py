@@ -16,12 +16,12 @@ from enum import IntEnum, auto
 from quorate.errors import BadRequest, Refused
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.responses import PendingResponse
-from quorate.transactions.commands import Taken
+from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBack
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import Branch, Mode, State, pack, row_named
+from quorate.transactions.records import Branch, Mode, State, describe_row, pack
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
-from quorate.transactions.tasks import cancel_all, together
+from quorate.transactions.tasks import cancel_all, gather_all
 from quorate.transactions.topics.client.branch import MessagesWork
 
 
@@ -62,7 +62,7 @@ TRANSITIONS = {
 OPEN = (Status.ACTIVE, Status.LAST_STEP_DONE)
 
 
-class PartStatus(IntEnum):
+class OpenBranchStatus(IntEnum):
     """The life cycle of an open branch, which starts as WORKING and moves to one of the other two statuses."""
 
     WORKING = auto()
@@ -72,19 +72,19 @@ class PartStatus(IntEnum):
     """PREPARE may have been sent. From then on only the decision can end the branch."""
 
 
-PAUSE_S = 0.005
+LOCK_RETRY_DELAY_S = 0.005
 """The minimum delay before a row lock is requested again, even if the coordinator responds immediately."""
-HOLDERS = {
+HOLDER_STATES = {
     State.ACTIVE: "which is undecided",
     State.ROLLED_BACK: "which is being rolled back",
     State.COMMITTED: "which has just committed",
 }
 
-current: ContextVar["Participation | None"] = ContextVar("quorate_transaction", default=None)
+current: ContextVar["TransactionContext | None"] = ContextVar("quorate_transaction", default=None)
 """The transaction whose block the current code runs in."""
 
 
-def current_participation(log: CoordinatorLog | None = None) -> "Participation":
+def current_context(log: CoordinatorLog | None = None) -> "TransactionContext":
     """Returns the current transaction. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
     participation = current.get()
     if participation is None:
@@ -94,14 +94,14 @@ def current_participation(log: CoordinatorLog | None = None) -> "Participation":
     return participation
 
 
-class Part:
+class OpenBranch:
     """A branch whose local transaction is open."""
 
     def __init__(self, resource: ResourceManager, work: Work, id: str) -> None:
         self.resource = resource
         self.work = work
         self.id = id
-        self.status = PartStatus.WORKING
+        self.status = OpenBranchStatus.WORKING
         self.used_by: asyncio.Task[object] | None = None
         self._freed: asyncio.Event | None = None
         """The event that is set when the branch is released. It exists only while other tasks are waiting."""
@@ -134,15 +134,15 @@ class Part:
         """
         is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.take(asyncio.current_task())
         try:
-            if self.status is PartStatus.WORKING:
-                self.status = PartStatus.PREPARING
+            if self.status is OpenBranchStatus.WORKING:
+                self.status = OpenBranchStatus.PREPARING
             await self.work.prepare()
         finally:
             if is_taken:
                 self.free()
 
 
-class Participation(ABC):
+class TransactionContext(ABC):
     """The state of a global transaction in this process. `gid` is the transaction's permanent id."""
 
     phases = 2
@@ -166,7 +166,7 @@ class Participation(ABC):
         """The resources in which a branch has begun or is about to begin, by name."""
         self.local: ResourceManager | None = None
         """The resource with `mode="local"` whose own commit decides the transaction, if there is one."""
-        self.parts: dict[str, Part] = {}
+        self.parts: dict[str, OpenBranch] = {}
         """The branches with an open local transaction, by resource name."""
         self.branches: dict[str, Branch] = {}
         """The branches that this process has registered, in order."""
@@ -273,9 +273,9 @@ class Participation(ABC):
         if local is None or resource.name == TOPICS:
             return
         if self._wanted.keys() - {resource.name, TOPICS} or self.branches or not self.can_be_decided_here:
-            raise cannot_follow(local.name)
+            raise local_mode_error(local.name)
 
-    async def _part(self, resource: ResourceManager) -> Part:
+    async def _part(self, resource: ResourceManager) -> OpenBranch:
         self.check_open()
         if (part := self.parts.get(resource.name)) is not None:
             return part
@@ -293,7 +293,7 @@ class Participation(ABC):
                 if self.is_closed:  # Another task ended the block in the meantime, and it does not know about this branch.
                     await work.abandon()
                     self.check_open()
-                part = self.parts[resource.name] = Part(resource, work, branch.branch)
+                part = self.parts[resource.name] = OpenBranch(resource, work, branch.branch)
                 self._register_early(resource)
             return part
 
@@ -366,15 +366,15 @@ class Participation(ABC):
         while (taken := await self.log.taken(self.gid, keys, timeout=self.left)) is not None:
             await self._wait_for(taken, until)
 
-    async def _wait_for(self, taken: Taken, until: float) -> None:
+    async def _wait_for(self, taken: LockConflict, until: float) -> None:
         """Waits for the lock holder's decision. A holder that is rolling back needs this transaction's row, so waiting would deadlock."""
         left = min(until, self.until) - asyncio.get_running_loop().time()
         if taken.state != State.ACTIVE or left <= 0:
             since_s = max(0, self.log.now_ms() - taken.since_ms) / 1000
-            holder = f"transaction {taken.gid}, {HOLDERS[taken.state]} ({since_s:.1f} s so far)"
-            raise Refused(f"{row_named(taken.key)} is locked by {holder}; nothing was changed")
+            holder = f"transaction {taken.gid}, {HOLDER_STATES[taken.state]} ({since_s:.1f} s so far)"
+            raise Refused(f"{describe_row(taken.key)} is locked by {holder}; nothing was changed")
         await self.log.settled(taken.gid, timeout=left)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(LOCK_RETRY_DELAY_S)
 
     def did_not_happen(self, branch: str) -> None:
         """Records that a branch definitely had no effect, so there is nothing to compensate."""
@@ -422,20 +422,20 @@ class Participation(ABC):
         """Registers branches in the log. Raises Closed if the transaction has been decided."""
 
     @abstractmethod
-    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
+    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | LockConflict:
         """Makes one attempt to register an AT branch with its row locks. See `CoordinatorLog.lock`."""
 
     async def prepare(self) -> None:
         """Runs phase one, in which every branch votes. Raises the error of the first branch that votes no."""
         if self._deferred:
-            await together([check() for check, _ in self._deferred])
+            await gather_all([check() for check, _ in self._deferred])
             for _, run in self._deferred:
                 await run()
         self._close()
         for ended in list(self._at_work.values()):
             await ended.wait()
         if self.failure is not None:
-            raise RolledBack(f"one of its operations failed: {described(self.failure)}") from self.failure
+            raise RolledBack(f"one of its operations failed: {error_text(self.failure)}") from self.failure
         if self._registering_early is not None:
             await self._registering_early
             self._registering_early = None  # The task's context refers to this transaction, which would create a reference cycle.
@@ -445,7 +445,7 @@ class Participation(ABC):
         if self.parts:
             if missing := [self._branch_in(part.resource) for part in self.parts.values() if part.id not in self.branches]:
                 await self._register(missing)
-            await together([part.prepare(self.ended_by) for part in self.parts.values()])
+            await gather_all([part.prepare(self.ended_by) for part in self.parts.values()])
 
     def leftovers(self) -> list[str]:
         """Returns one line for each local branch whose changes were not completely undone by the rollback."""
@@ -459,14 +459,14 @@ class Participation(ABC):
         self.interrupt()
         for ended in list(self._at_work.values()):
             await ended.wait()
-        open_parts = [part for part in self.parts.values() if part.status is not PartStatus.PREPARING]
+        open_parts = [part for part in self.parts.values() if part.status is not OpenBranchStatus.PREPARING]
         await asyncio.gather(*(part.work.abandon() for part in open_parts))
         for part in open_parts:
             if part.id in self.branches:
                 self.did_not_happen(part.id)
 
 
-def cannot_follow(database: str) -> BadRequest:
+def local_mode_error(database: str) -> BadRequest:
     """Returns the error for combining a `mode="local"` session with another participant."""
     return BadRequest(
         f'{database} has mode="local", so its session cannot be undone after it commits and can be combined only with messages. '
@@ -474,6 +474,6 @@ def cannot_follow(database: str) -> BadRequest:
     )
 
 
-def described(error: BaseException) -> str:
+def error_text(error: BaseException) -> str:
     """Returns the message of an exception, or its class name if the message is empty."""
     return str(error) or type(error).__name__

@@ -18,14 +18,14 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import QuorateError
 from quorate.transactions.outbox.tables import OUTBOX
-from quorate.transactions.sql.connections import CONNECT_S, Connections
+from quorate.transactions.sql.connections import CONNECT_TIMEOUT_S, Connections
 from quorate.transactions.sql.open_transaction import discard
 from quorate.transactions.sql.postgresql import PostgreSQL
 
 CHANNEL = "quorate_outbox"
-PAUSE_S = 5.0
+RECONNECT_DELAY_S = 5.0
 """The delay before reconnecting after a connection is lost."""
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 """The polling interval behind a connection pooler. Each poll reads one index entry."""
 
 
@@ -53,13 +53,13 @@ async def listen(connections: Connections, wake: Callable[[], None]) -> None:
     """Calls `wake` for each notification, until it is cancelled. It occupies one connection of the pool."""
     while True:
         with suppress(Exception):  # Drivers raise many different errors for a lost connection.
-            connection = await connections.connect(timeout=CONNECT_S)
+            connection = await connections.connect(timeout=CONNECT_TIMEOUT_S)
             try:
                 await connection.execution_options(**connections.dialect.control_options)
                 await _listen(connections.engine.dialect.driver, connection, wake)
             finally:
                 await discard(connection)  # Otherwise the pool would hand the application a connection that is still listening.
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(RECONNECT_DELAY_S)
 
 
 async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], None]) -> None:
@@ -88,4 +88,4 @@ async def _poll(connection: AsyncConnection, wake: Callable[[], None]) -> None:
         if newest != known:
             known = newest
             wake()
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -13,15 +13,15 @@ from quorate.logs import application_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.tasks import cancel_all
-from quorate.transactions.topics.client.topics import ALIVE_S, PAUSE_S, Topics
+from quorate.transactions.topics.client.topics import HEARTBEAT_INTERVAL_S, RETRY_DELAY_S, Topics
 from quorate.transactions.topics.operations import Decide
 from quorate.transactions.topics.records import gid_of
 
-AWAY_S = 10.0
+REOPEN_DELAY_S = 10.0
 """The delay before another attempt to open an unreachable database."""
 
 
-class Answering:
+class StatusCheckResponder:
     """Responds to the broker's status checks for this process's databases. `run` continues until it is cancelled."""
 
     def __init__(self, topics: Topics, participants: Participants, coordinator: str) -> None:
@@ -44,7 +44,7 @@ class Answering:
                 with suppress(QuorateError, TimeoutError):  # The leader has changed, or there is none.
                     async with self._topics.questions(offered) as questions:
                         await self._take(questions, len(offered))
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
         finally:
             await cancel_all(*opening, *self._answering.values())
 
@@ -57,14 +57,14 @@ class Answering:
                 await self._participants.open(database, self._coordinator)
                 self._databases[database.identity] = database
                 return
-            await asyncio.sleep(AWAY_S)
+            await asyncio.sleep(REOPEN_DELAY_S)
 
     async def _take(self, questions: Subscription, offered_count: int) -> None:
         """Responds to checks until the leader no longer knows this process, or another database has been opened and must be announced."""
         taking = asyncio.create_task(self._answer_all(questions))
         try:
             while not taking.done():
-                await asyncio.wait([taking], timeout=ALIVE_S)
+                await asyncio.wait([taking], timeout=HEARTBEAT_INTERVAL_S)
                 if not taking.done() and (len(self._databases) > offered_count or not await self._topics.is_known()):
                     return
             taking.result()

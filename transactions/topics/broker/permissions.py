@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from msgpack import unpackb
 
 from quorate.cluster.wire.needs import Permission, Verb
-from quorate.transactions.coordinator.service import TAKES_PART
+from quorate.transactions.coordinator.service import PARTICIPANT
 from quorate.transactions.encoding import MALFORMED
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.operations import Operation, Query
@@ -23,7 +23,7 @@ def of_topic(verb: Verb, topic: object) -> Permission:
 
 def of_command(command: bytes) -> Iterable[Permission]:
     try:
-        return dict.fromkeys(need for operation in unpackb(command) for need in _of_operation(operation)) or TAKES_PART
+        return dict.fromkeys(need for operation in unpackb(command) for need in _of_operation(operation)) or PARTICIPANT
     except MALFORMED:
         return READS_ALL, WRITES_ALL
 
@@ -37,7 +37,7 @@ def of_query(query: bytes) -> Iterable[Permission]:
         case [Query.DEAD | Query.FIND, str(topic), *_]:
             return (of_topic(Verb.READ, topic),)
         case [Query.OUTCOME, _]:
-            return TAKES_PART
+            return PARTICIPANT
     return (READS_ALL,)
 
 
@@ -47,9 +47,9 @@ def _of_operation(operation: object) -> Iterator[Permission]:
             for topic, *_ in rows:
                 yield of_topic(Verb.WRITE, topic)
             if number != Operation.SEND:
-                yield from TAKES_PART
+                yield from PARTICIPANT
         case [Operation.DECIDE, *_]:
-            yield from TAKES_PART
+            yield from PARTICIPANT
         case [Operation.JOIN | Operation.DONE | Operation.FAIL, topic, *_]:
             yield of_topic(Verb.READ, topic)
         case [Operation.REPLAY | Operation.REVIVE | Operation.DROP | Operation.FORGET | Operation.KEEP, topic, *_]:
