@@ -172,7 +172,9 @@ async def test_a_function_whose_threads_are_all_busy_delays_no_other_function() 
 
 
 async def test_synchronous_steps_and_handlers_run_once_in_a_thread_with_the_context(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(actions, "FINISH_S", 0)  # A handler in a thread cannot be interrupted, so its result counts however late it is.
+    monkeypatch.setattr(
+        actions, "HANDLER_TIMEOUT_S", 0
+    )  # A handler in a thread cannot be interrupted, so its result counts however late it is.
     tx, request, calls, keys = Coordinator(data=tmp_path), ContextVar("request"), [], set()
 
     def record(kind: str, seat: str) -> str:

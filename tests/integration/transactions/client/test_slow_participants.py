@@ -24,7 +24,7 @@ GID = "0" * 32
 
 
 async def test_two_hanging_services_do_not_delay_the_calls_to_a_third(monkeypatch) -> None:
-    monkeypatch.setattr(callbacks, "CALL_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(callbacks, "CALL_TIMEOUT_S", 10 * PATIENCE_S)
     release, hanging = asyncio.Event(), []
 
     async def answer(request: web.Request) -> web.Response:

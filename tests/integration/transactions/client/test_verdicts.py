@@ -20,7 +20,7 @@ BYPASS = "UPDATE item SET n = 777 WHERE id = 1"
 
 @pytest.fixture
 async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
-    monkeypatch.setattr(transaction, "REMOTE_UNDO_S", PATIENCE_S)
+    monkeypatch.setattr(transaction, "REMOTE_UNDO_WAIT_S", PATIENCE_S)
     shop = Shop("sqlite", f"sqlite+aiosqlite:///{tmp_path}/shop.db", tmp_path / "log")
     await shop.execute(ITEM, ITEMS)
     yield shop
