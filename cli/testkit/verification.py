@@ -26,7 +26,7 @@ from quorate.units import parse_size
 
 if TYPE_CHECKING:
     from quorate.testkit.checkers.verdict import Budget
-    from quorate.testkit.reports.page import Checked
+    from quorate.testkit.reports.page import CheckedHistory
 
 STDIN = "-"
 TIME_LIMIT_S = 60.0
@@ -59,7 +59,7 @@ def verify(
             "-m",
             case_sensitive=False,
             metavar="MODEL",
-            help="The model to check the history against. Default: the model named in the file.",
+            help="The model to check the history against. Default: the model find_checker in the file.",
             show_default=False,
         ),
     ] = None,
@@ -104,7 +104,7 @@ def verify(
     _check_names(model, level)
     options = _options(level, time_limit, memory_limit)
     budget = Budget(time_limit, max(_bytes_of(memory_limit) // STATE_BYTES, 1))
-    judged: list[Checked] = []
+    judged: list[CheckedHistory] = []
     codes: set[int] = set()
     for file in files:
         try:
@@ -127,11 +127,11 @@ def verify(
 
 def _check_names(model: str | None, level: str | None) -> None:
     """Validates the model and the level before any file is read. Raises Misused with the valid names."""
-    from quorate.testkit.checkers.checks import CHECKS, named
+    from quorate.testkit.checkers.checks import CHECKS, find_checker
 
     if model is not None:
         try:
-            named(model, level)
+            find_checker(model, level)
         except BadRequest as error:
             raise Misused(error.message) from None
     levels = {each for check in CHECKS.values() for each in check.levels}
@@ -157,18 +157,18 @@ def _name(file: str) -> str:
     return "standard input" if file == STDIN else file
 
 
-def _check_file(file: str, model: str | None, level: str | None, budget: "Budget", options: list[str]) -> "Checked":
+def _check_file(file: str, model: str | None, level: str | None, budget: "Budget", options: list[str]) -> "CheckedHistory":
     """Checks one file and returns the verdict. Raises BadHistory, BadRequest or OSError."""
     from quorate.testkit.checkers.checks import CHECKS, check
     from quorate.testkit.checkers.histories.files import read, read_stream
-    from quorate.testkit.reports.page import Checked
+    from quorate.testkit.reports.page import CheckedHistory
 
     history = read_stream(sys.stdin.buffer, _name(file)) if file == STDIN else read(file)
     chosen = model or history.facts.get("model")
     if not isinstance(chosen, str):
         raise BadRequest(f"{_name(file)} does not name its model; specify one with --model: {', '.join(CHECKS)}")
     verdict = check(history, chosen, budget, level=level)
-    return Checked(history, verdict, shlex.join(["quorate", "verify", file, "--model", chosen, *options]))
+    return CheckedHistory(history, verdict, shlex.join(["quorate", "verify", file, "--model", chosen, *options]))
 
 
 def _message(file: str, error: QuorateError | OSError) -> str:
@@ -187,7 +187,7 @@ def _spinner(words: str) -> AbstractContextManager[object]:
     return Console(stderr=True).status(words)
 
 
-def _show(checked: "Checked", *, json: bool) -> None:
+def _show(checked: "CheckedHistory", *, json: bool) -> None:
     if json:
         from quorate.testkit.reports.serialization import report_to_json
 
@@ -211,7 +211,7 @@ def _print(act: Callable[[], None]) -> None:
         output.discard_output()
 
 
-def _write(path: Path, judged: "list[Checked]") -> None:
+def _write(path: Path, judged: "list[CheckedHistory]") -> None:
     from quorate.testkit.reports.page import render
 
     if not judged:

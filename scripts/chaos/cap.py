@@ -28,7 +28,7 @@ from quorate import Client, QuorateError
 from quorate.cluster.replicated_log import Consistency
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
-from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.checkers.verdict import Validity, Verdict
 from quorate.testkit.demo import table
 
 KEY, PATIENCE_S = "who-was-here", 3.0
@@ -96,9 +96,9 @@ async def read(lab: Laboratory, client: Client, consistency: Consistency) -> str
 def judged(verdict: Verdict, inside: dict[str, str], outside: dict[str, str]) -> Verdict:
     wrong = [what for what in ("write", "linearizable read") if not outside[what].startswith("no answer")]
     if wrong:
-        return replace(verdict, answer=Answer.INVALID, reason=f"The minority answered: {', '.join(wrong)}.")
-    if verdict.answer is Answer.VALID and (inside["write"], inside["linearizable read"]) != ("done", '"new"'):
-        return replace(verdict, answer=Answer.UNKNOWN, reason="The majority did not answer, so this shows nothing.")
+        return replace(verdict, answer=Validity.INVALID, reason=f"The minority answered: {', '.join(wrong)}.")
+    if verdict.answer is Validity.VALID and (inside["write"], inside["linearizable read"]) != ("done", '"new"'):
+        return replace(verdict, answer=Validity.UNKNOWN, reason="The majority did not answer, so this shows nothing.")
     return verdict
 
 

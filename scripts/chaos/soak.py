@@ -21,7 +21,7 @@ from laboratory import Laboratory, run
 from quorate import QuorateError, connect
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.chaos.source_facts import held
-from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.checkers.verdict import Validity, Verdict
 
 FAULTS = (
     "isolate leader",
@@ -63,13 +63,13 @@ async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
         so_far = f"{calls:,} calls, {minutes // 60} h {minutes % 60:02} min"
         gap, size = f"{lab.gap_ms(since_s):,.0f} ms", f"{largest_mib(lab)} MiB"
         print(LINE.format(number, said, f"{lab.call_count():,}", gap, size, verdict.answer.value, so_far), flush=True)
-        if verdict.answer is not Answer.VALID:
+        if verdict.answer is not Validity.VALID:
             return verdict
         if why := stopped(lab):
-            return replace(verdict, answer=Answer.UNKNOWN, reason=why)
+            return replace(verdict, answer=Validity.UNKNOWN, reason=why)
         healed = await lab.injector.heal()
         if not healed.healed:
-            return replace(verdict, answer=Answer.UNKNOWN, reason=f"It could not be healed: {'; '.join(healed.problems)}.")
+            return replace(verdict, answer=Validity.UNKNOWN, reason=f"It could not be healed: {'; '.join(healed.problems)}.")
         await forget(lab)
     return replace(verdict, reason=f"{number} rounds with {calls:,} calls, each of them linearizable.")
 

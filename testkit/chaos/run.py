@@ -31,7 +31,7 @@ from quorate.testkit.chaos.workloads import KEYS, named
 from quorate.testkit.chaos.workloads.workload import Workload
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 
 T = TypeVar("T")
 LOAD_S_MIN = 2.0
@@ -293,7 +293,7 @@ class ChaosRun:
         finally:
             self._is_ending = True
         for verdict in self._workload.verdicts():
-            if found.checks or verdict.answer is Answer.INVALID:
+            if found.checks or verdict.answer is Validity.INVALID:
                 found.checks += (verdict,)  # This verdict does not replace a history check, but its violations always count.
 
     @property

@@ -23,10 +23,10 @@ from quorate.testkit.checkers.bank_order import OrderSearch, Read, Transfer
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
 from quorate.testkit.checkers.linearizability import check_linearizable
 from quorate.testkit.checkers.models.model import Key, Model, Step, with_outcome
-from quorate.testkit.checkers.verdict import FINDINGS_MAX, Answer, Budget, Finding, Meter, OutOfBudget, Verdict, first_of_each
+from quorate.testkit.checkers.verdict import FINDINGS_MAX, Budget, BudgetMeter, Finding, OutOfBudget, Validity, Verdict, limit_findings
 
 MODEL = "bank"
-LISTED_MAX = 12
+TRANSFERS_LISTED_MAX = 12
 """The maximum number of transfers listed with a read that they cannot explain."""
 CANDIDATES_MAX = 24
 """The number of transfers nearest to a bad read that are tried as half visible. This gives about 300 pairs and a few thousand sums."""
@@ -37,9 +37,9 @@ Vector = tuple[int, ...]
 
 def check_bank(history: History, budget: Budget) -> Verdict:
     """Checks a bank history. Raises BadHistory if an operation is malformed."""
-    meter = Meter(budget)
-    bank = Bank(history)
-    findings = first_of_each(_Reads(history, bank).findings())
+    meter = BudgetMeter(budget)
+    bank = BankModel(history)
+    findings = limit_findings(_ReadChecker(history, bank).findings())
     facts: dict[str, int | float | str] = {
         "transfers": sum(operation.function == "transfer" for operation in history.operations),
         "reads": len(bank.reads),
@@ -47,16 +47,16 @@ def check_bank(history: History, budget: Budget) -> Verdict:
     }
     if findings:
         names = ", ".join(dict.fromkeys(finding.name for finding in findings))
-        return Verdict(MODEL, Answer.INVALID, f"The accounts do not add up: {names}.", findings, facts | {"seconds": meter.seconds})
+        return Verdict(MODEL, Validity.INVALID, f"The accounts do not add up: {names}.", findings, facts | {"seconds": meter.seconds})
     held = "Every read shows the correct accounts and total, with no forbidden overdraft"
     if not bank.is_known:
         ordered = check_linearizable(history, bank, replace(budget, seconds=budget.seconds - meter.seconds))
         return replace(ordered, reason=f"{held}. {ordered.reason}", facts=facts | ordered.facts | {"seconds": meter.seconds})
-    answer, reason, finding = _order(history, bank, meter)
+    answer, reason, finding = _search_order(history, bank, meter)
     return Verdict(MODEL, answer, f"{held}{reason}.", finding, facts | {"seconds": meter.seconds})
 
 
-def _order(history: History, bank: "Bank", meter: Meter) -> tuple[Answer, str, tuple[Finding, ...]]:
+def _search_order(history: History, bank: "BankModel", meter: BudgetMeter) -> tuple[Validity, str, tuple[Finding, ...]]:
     """Searches for an order. Returns the result, a clause that completes the verdict's reason, and the findings."""
     moving = [operation for operation in history.operations if operation.function == "transfer" and operation.outcome is not Outcome.FAILED]
     transfers = [Transfer(operation, bank.change(operation)) for operation in moving]
@@ -64,13 +64,13 @@ def _order(history: History, bank: "Bank", meter: Meter) -> tuple[Answer, str, t
     search = OrderSearch(bank.vector(bank.initial_balances), transfers, reads, meter)
     try:
         if search.run():
-            return Answer.VALID, ", and one order of operations explains every balance", ()
+            return Validity.VALID, ", and one order of operations explains every balance", ()
     except OutOfBudget as error:
-        return Answer.UNKNOWN, f", but the search for an order of operations was inconclusive: {error}", ()
-    return Answer.INVALID, ", but no order explains every balance", (_no_order(bank, search),)
+        return Validity.UNKNOWN, f", but the search for an order of operations was inconclusive: {error}", ()
+    return Validity.INVALID, ", but no order explains every balance", (_no_order_finding(bank, search),)
 
 
-def _no_order(bank: "Bank", search: OrderSearch) -> Finding:
+def _no_order_finding(bank: "BankModel", search: OrderSearch) -> Finding:
     """Returns a finding for the read that follows the longest partial order, which no set of transfers explains."""
     read = search.next_reads(search.stuck)[0]
     last = search.stuck.last
@@ -79,7 +79,7 @@ def _no_order(bank: "Bank", search: OrderSearch) -> Finding:
         for account, after, before in zip(bank.accounts, read.balances, search.stuck.balances)
         if after != before
     )
-    choice = search.transfers_at(search.under_way(search.stuck, read.returned))
+    choice = search.transfers_at(search.pending_transfers(search.stuck, read.returned))
     since = f"the previous read by process {last.operation.process}" if last else "the opening balances"
     why = f"process {read.operation.process} read balances that no subset of the {len(choice)} candidate transfers explains"
     why += (
@@ -88,11 +88,11 @@ def _no_order(bank: "Bank", search: OrderSearch) -> Finding:
         else f": the read matches {since}, but there were transfers in between."
     )
     before = (last.operation,) if last else ()
-    taking_part = (*before, *choice[-LISTED_MAX:], read.operation)
-    return Finding("not linearizable", why, operations=taking_part, omitted=max(0, len(choice) - LISTED_MAX))
+    involved = (*before, *choice[-TRANSFERS_LISTED_MAX:], read.operation)
+    return Finding("not linearizable", why, operations=involved, omitted=max(0, len(choice) - TRANSFERS_LISTED_MAX))
 
 
-class Bank(Model):
+class BankModel(Model):
     """The sequential model of a bank.
 
     A state is a pair. The first item is true if the balances are known. The second holds each balance or, while the balances are unknown,
@@ -198,10 +198,10 @@ class Bank(Model):
         return BadHistory(self._source, line, problem)
 
 
-class _Reads:
+class _ReadChecker:
     """Finds the anomalies that are visible in a single read."""
 
-    def __init__(self, history: History, bank: Bank) -> None:
+    def __init__(self, history: History, bank: BankModel) -> None:
         self._bank = bank
         self._transfers = [
             operation for operation in history.operations if operation.function == "transfer" and operation.outcome is not Outcome.FAILED
@@ -219,10 +219,12 @@ class _Reads:
             new = [account for account in seen if account not in bank.initial_balances]
             if gone:
                 yield Finding(
-                    "account disappeared", f"{where} balances without {_listed(gone)} present {self._initially}.", operations=(read,)
+                    "account disappeared",
+                    f"{where} balances without {_describe_accounts(gone)} present {self._initially}.",
+                    operations=(read,),
                 )
             if new:
-                yield Finding("account appeared", f"{where} {_listed(new)} not present {self._initially}.", operations=(read,))
+                yield Finding("account appeared", f"{where} {_describe_accounts(new)} not present {self._initially}.", operations=(read,))
             total = sum(seen.values())
             if not gone and not new and total != self._total:
                 yield self._wrong_total(read, total)
@@ -341,7 +343,7 @@ def _parts(state: Hashable) -> tuple[bool, Vector]:
 
 
 def transfer_argument(transfer: Operation) -> tuple[Account, Account, int]:
-    """Returns (from, to, amount). `Bank` has already validated the argument."""
+    """Returns (from, to, amount). `BankModel` has already validated the argument."""
     argument: tuple[Account, Account, int] = transfer.argument  # type: ignore[assignment]
     return argument
 
@@ -358,7 +360,7 @@ def _minus(one: Vector, other: Vector) -> Vector:
     return tuple(a - b for a, b in zip(one, other))
 
 
-def _listed(accounts: list[Account]) -> str:
+def _describe_accounts(accounts: list[Account]) -> str:
     more = f" and {len(accounts) - 5} more" if len(accounts) > 5 else ""
     names = ", ".join(map(repr, accounts[:5])) + more
     return f"account {names}, which was" if len(accounts) == 1 else f"accounts {names}, which were"

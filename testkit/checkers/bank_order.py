@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
-from quorate.testkit.checkers.verdict import Meter, OutOfBudget
+from quorate.testkit.checkers.verdict import BudgetMeter, OutOfBudget
 
 SETS_MAX = 4_000
 """The maximum number of transfer sets tried between two reads, which takes tens of milliseconds. Beyond this limit the search continues
@@ -45,7 +45,7 @@ class Read:
 
 
 @dataclass(slots=True)
-class State:
+class SearchState:
     """The reads and transfers ordered so far, as bit sets, and the resulting balances."""
 
     reads: int
@@ -57,16 +57,16 @@ class State:
 class OrderSearch:
     """A search for a valid order. If `run` finds none, `stuck` is the state after the longest partial order."""
 
-    def __init__(self, initial_balances: Vector, transfers: Sequence[Transfer], reads: Sequence[Read], meter: Meter) -> None:
+    def __init__(self, initial_balances: Vector, transfers: Sequence[Transfer], reads: Sequence[Read], meter: BudgetMeter) -> None:
         self._reads = sorted(reads, key=lambda read: read.operation.called)
         known = sorted((t for t in transfers if t.returned != NEVER), key=lambda transfer: transfer.operation.called)
         self._known_count = len(known)
         self._transfers = known + sorted((t for t in transfers if t.returned == NEVER), key=lambda transfer: transfer.operation.called)
         self._meter = meter
         self._seen: set[tuple[int, int]] = set()
-        self._left_out = ""
+        self._incomplete_reason = ""
         """The reason why some sets between two reads were not tried, or an empty string."""
-        self.stuck = State(0, 0, initial_balances, None)
+        self.stuck = SearchState(0, 0, initial_balances, None)
 
     @property
     def states(self) -> int:
@@ -83,8 +83,8 @@ class OrderSearch:
             following = next(path[-1], None)
             if following is None:
                 path.pop()
-                if not path and self._left_out:
-                    raise OutOfBudget(self._left_out)
+                if not path and self._incomplete_reason:
+                    raise OutOfBudget(self._incomplete_reason)
                 if not path:
                     return False
                 continue
@@ -97,7 +97,7 @@ class OrderSearch:
             path.append(self._after(state))
         return True
 
-    def next_reads(self, state: State) -> list[Read]:
+    def next_reads(self, state: SearchState) -> list[Read]:
         """Returns the reads that can come next, sorted by return. Each was invoked before any remaining read returned."""
         reads, end = [], NEVER
         for index in range(_first_clear(state.reads), len(self._reads)):
@@ -109,7 +109,7 @@ class OrderSearch:
                 end = min(end, read.returned)
         return sorted(reads, key=lambda read: read.returned)
 
-    def under_way(self, state: State, before: int) -> list[int]:
+    def pending_transfers(self, state: SearchState, before: int) -> list[int]:
         """Returns the indices of the remaining transfers that were invoked before the position `before`."""
         found = []
         for start, stop in ((_first_clear(state.transfers), self._known_count), (self._known_count, len(self._transfers))):
@@ -123,9 +123,9 @@ class OrderSearch:
     def transfers_at(self, indices: Sequence[int]) -> list[Operation]:
         return [self._transfers[index].operation for index in indices]
 
-    def _after(self, state: State) -> Iterator[State]:
+    def _after(self, state: SearchState) -> Iterator[SearchState]:
         reads = self.next_reads(state)
-        candidates = self.under_way(state, min((read.returned for read in reads), default=NEVER))
+        candidates = self.pending_transfers(state, min((read.returned for read in reads), default=NEVER))
         gaps = []
         for read in reads:
             needed = frozenset(index for index in candidates if self._transfers[index].returned < read.operation.called)
@@ -140,9 +140,9 @@ class OrderSearch:
                 transfers = state.transfers
                 for index in chosen:
                     transfers |= 1 << index
-                yield State(state.reads | 1 << place, transfers, read.balances, read)
+                yield SearchState(state.reads | 1 << place, transfers, read.balances, read)
 
-    def _place(self, read: Read, state: State) -> int:
+    def _place(self, read: Read, state: SearchState) -> int:
         index = _first_clear(state.reads)
         while self._reads[index] is not read:
             index += 1
@@ -160,17 +160,17 @@ class OrderSearch:
             if not any(rest):
                 yield chosen
                 continue
-            touching = self._touching(rest, [index for index in candidates if index not in chosen])
+            touching = self._branch_candidates(rest, [index for index in candidates if index not in chosen])
             for index in touching:
                 larger = self._closed(chosen | {index}, candidates)
                 if larger not in seen:
                     seen.add(larger)
                     sets.append(larger)
             if len(sets) > SETS_MAX:
-                self._left_out = f"{len(candidates)} concurrent or indeterminate transfers allow too many combinations"
+                self._incomplete_reason = f"{len(candidates)} concurrent or indeterminate transfers allow too many combinations"
                 return
 
-    def _touching(self, rest: list[int], left: list[int]) -> list[int]:
+    def _branch_candidates(self, rest: list[int], left: list[int]) -> list[int]:
         """Returns the candidates for the unbalanced account that has the fewest, or an empty list if there is no solution.
 
         Every set that accounts for `rest` contains one of these candidates.

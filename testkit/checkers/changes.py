@@ -72,7 +72,7 @@ class Access:
     def command(self) -> object:
         """The identity of the command. Retries with the same (session, sequence) share it, and any other operation has its own."""
         operation = self.operation
-        return parts(operation.argument)[:2] if operation.function == "write" else operation.called
+        return as_tuple(operation.argument)[:2] if operation.function == "write" else operation.called
 
     def may_delete(self, key: Key) -> bool:
         return any(change.key == key and change.kind == "delete" for change in self.changes) or within(key, self.deleted_ranges)
@@ -106,32 +106,32 @@ def within(key: Key, ranges: list[Bounds]) -> bool:
     return any(start <= raw and (not end or raw < end) for start, end in ranges)
 
 
-def parts(value: object, count: int | None = None) -> tuple[object, ...]:
+def as_tuple(value: object, count: int | None = None) -> tuple[object, ...]:
     """Returns `value` as a tuple. Raises TypeError if it is not a tuple or, when `count` is given, has a different length."""
     if not isinstance(value, tuple) or count not in (None, len(value)):
         raise TypeError("expected a tuple")
     return value
 
 
-def key_of(value: object) -> Key:
+def as_key(value: object) -> Key:
     if not isinstance(value, str | bytes):
         raise TypeError("expected a key")
     return value
 
 
-def number(value: object) -> int:
+def as_integer(value: object) -> int:
     if type(value) is not int:
         raise TypeError("expected an integer")
     return value
 
 
-def revision_of(value: object) -> int:
+def as_revision(value: object) -> int:
     """Returns the revision, or 0 if the response has none."""
-    return 0 if value is None else number(value)
+    return 0 if value is None else as_integer(value)
 
 
-def bounds_of(start: object, end: object) -> Bounds:
-    return encoded(key_of(start)), encoded(key_of(end))
+def as_bounds(start: object, end: object) -> Bounds:
+    return encoded(as_key(start)), encoded(as_key(end))
 
 
 def _fill(access: Access) -> None:
@@ -140,29 +140,29 @@ def _fill(access: Access) -> None:
     is_ok = operation.outcome is Outcome.OK
     match operation.function:
         case "put" | "write":
-            value = argument if operation.function == "put" else parts(argument, 3)[2]
-            access.changes.append(Change("put", key_of(operation.key), value))
-            access.revision = revision_of(result)
+            value = argument if operation.function == "put" else as_tuple(argument, 3)[2]
+            access.changes.append(Change("put", as_key(operation.key), value))
+            access.revision = as_revision(result)
         case "get":
             if is_ok:
                 _observe(access, operation.key, result)
         case "range":
-            start, end, _ = parts(argument, 3)
-            _range(access, bounds_of(start, end), result)
+            start, end, _ = as_tuple(argument, 3)
+            _range(access, as_bounds(start, end), result)
         case "prefix":
-            _range(access, prefix(encoded(key_of(parts(argument, 2)[0]))), result)
+            _range(access, prefix(encoded(as_key(as_tuple(argument, 2)[0]))), result)
         case "delete" | "cas" | "cas_revision":
-            expected, value = (argument, None) if operation.function == "delete" else parts(argument, 2)
+            expected, value = (argument, None) if operation.function == "delete" else as_tuple(argument, 2)
             did, access.revision = _modification(result)
             # Swapping an absent value for an absent value succeeds but changes nothing.
             is_idle = value is None and ((operation.function == "cas" and expected is None) or expected == 0)
             if did and not is_idle:
-                access.changes.append(Change("delete" if value is None else "put", key_of(operation.key), value))
+                access.changes.append(Change("delete" if value is None else "put", as_key(operation.key), value))
         case "delete_range":
-            start, end, _ = parts(argument, 3)
+            start, end, _ = as_tuple(argument, 3)
             did, access.revision = _modification(result)
             if did:
-                access.deleted_ranges.append(bounds_of(start, end))
+                access.deleted_ranges.append(as_bounds(start, end))
         case "txn":
             _transaction(access)
 
@@ -171,23 +171,23 @@ def _modification(result: object) -> tuple[bool, int]:
     """Parses the response to a deletion or swap. Returns whether it changed, or may have changed, anything, and its revision."""
     if result is None or isinstance(result, bool):
         return result is not False, 0
-    did, revision = parts(result, 2)
-    return bool(did), revision_of(revision)
+    did, revision = as_tuple(result, 2)
+    return bool(did), as_revision(revision)
 
 
 def _transaction(access: Access) -> None:
-    _, then, otherwise = parts(access.operation.argument, 3)
+    _, then, otherwise = as_tuple(access.operation.argument, 3)
     if access.operation.outcome is not Outcome.OK:
-        for step in (*parts(then), *parts(otherwise)):
-            _step(access, parts(step), None)
+        for step in (*as_tuple(then), *as_tuple(otherwise)):
+            _step(access, as_tuple(step), None)
         return
-    succeeded, results, revision = parts(access.operation.result, 3)
-    chosen, answer = parts(then if succeeded else otherwise), parts(results)
+    succeeded, results, revision = as_tuple(access.operation.result, 3)
+    chosen, answer = as_tuple(then if succeeded else otherwise), as_tuple(results)
     if len(chosen) != len(answer):
         raise ValueError("expected one result for each step")
     for step, result in zip(chosen, answer):
-        _step(access, parts(step), result)
-    access.revision = revision_of(revision)
+        _step(access, as_tuple(step), result)
+    access.revision = as_revision(revision)
 
 
 def _step(access: Access, step: tuple[object, ...], result: object) -> None:
@@ -195,20 +195,20 @@ def _step(access: Access, step: tuple[object, ...], result: object) -> None:
     is_ok = access.operation.outcome is Outcome.OK
     match step:
         case ("put", key, value):
-            access.changes.append(Change("put", key_of(key), value))
+            access.changes.append(Change("put", as_key(key), value))
         case ("delete", key):
             if _modification(result)[0]:
-                access.changes.append(Change("delete", key_of(key), None))
+                access.changes.append(Change("delete", as_key(key), None))
         case ("delete_range", start, end, _):
             if _modification(result)[0]:
-                access.deleted_ranges.append(bounds_of(start, end))
+                access.deleted_ranges.append(as_bounds(start, end))
         case ("get", key):
             if is_ok:
                 _observe(access, key, result)
         case ("range", start, end, _):
-            _range(access, bounds_of(start, end), result)
+            _range(access, as_bounds(start, end), result)
         case ("prefix", beginning, _):
-            _range(access, prefix(encoded(key_of(beginning))), result)
+            _range(access, prefix(encoded(as_key(beginning))), result)
         case _:
             raise ValueError("expected a transaction step")
 
@@ -216,9 +216,9 @@ def _step(access: Access, step: tuple[object, ...], result: object) -> None:
 def _range(access: Access, bounds: Bounds, result: object) -> None:
     if access.operation.outcome is not Outcome.OK:
         return
-    items, total, revision = parts(result, 3)
-    access.revision = revision_of(revision)
-    listed = [parts(item) for item in parts(items)]
+    items, total, revision = as_tuple(result, 3)
+    access.revision = as_revision(revision)
+    listed = [as_tuple(item) for item in as_tuple(items)]
     for key, *answer in listed:
         _observe(access, key, tuple(answer))
     if total == len(listed) and all(len(item) == 4 for item in listed):
@@ -228,7 +228,7 @@ def _range(access: Access, bounds: Bounds, result: object) -> None:
 def _observe(access: Access, key: object, answer: object) -> None:
     """Records the result of a read. Values without a revision are ignored."""
     if answer is None:
-        access.observations.append(Observation(key_of(key), 0, None))
+        access.observations.append(Observation(as_key(key), 0, None))
     elif isinstance(answer, tuple) and len(answer) == 3:
         value, revision, _ = answer
-        access.observations.append(Observation(key_of(key), number(revision), value))
+        access.observations.append(Observation(as_key(key), as_integer(revision), value))

@@ -13,7 +13,7 @@ from quorate.testkit.checkers.list_append.isolation import LEVELS
 from quorate.testkit.checkers.models import MODELS
 from quorate.testkit.checkers.models.model import Model
 from quorate.testkit.checkers.sessions import check_sessions
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.checkers.watches import check_watches
 
 COMPARES_VALUES = frozenset(("register", "cas", "lock", "semaphore", "queue", "bank", "list-append"))
@@ -81,38 +81,38 @@ def check(history: History, model: str, budget: Budget | None = None, *, level: 
         print(verdict.answer.value, verdict.reason)
         ```
     """
-    return named(model, level)(history, budget or Budget())
+    return find_checker(model, level)(history, budget or Budget())
 
 
-def named(model: str, level: str | None = None) -> Callable[[History, Budget], Verdict]:
+def find_checker(model: str, level: str | None = None) -> Callable[[History, Budget], Verdict]:
     """Returns the checker for a model and level. Raises BadRequest if either does not exist."""
     if model not in CHECKS:
         known = "\n".join(f"  {check.name:14}{check.summary}" for check in CHECKS.values())
         raise BadRequest(f"unknown model {model!r}; the available models are\n{known}")
     chosen = CHECKS[model]
     if level is None:
-        return partial(_judged, model, chosen.run)
+        return partial(_run_checker, model, chosen.run)
     if level not in chosen.levels:
         known = ", ".join(chosen.levels) or "none (omit the level)"
         raise BadRequest(f"the {model} model has no level {level!r}; available levels: {known}")
-    return partial(_judged, model, chosen.levels[level])
+    return partial(_run_checker, model, chosen.levels[level])
 
 
-def _judged(model: str, run: Callable[[History, Budget], Verdict], history: History, budget: Budget) -> Verdict:
+def _run_checker(model: str, run: Callable[[History, Budget], Verdict], history: History, budget: Budget) -> Verdict:
     if model in COMPARES_VALUES:
-        _refuse_mixed_booleans(history)
+        _reject_mixed_booleans(history)
     verdict = run(history, budget)
-    if not history.operations and verdict.answer is Answer.VALID:
-        return replace(verdict, answer=Answer.UNKNOWN, reason="the history has no operations, so nothing was checked.")
+    if not history.operations and verdict.answer is Validity.VALID:
+        return replace(verdict, answer=Validity.UNKNOWN, reason="the history has no operations, so nothing was checked.")
     return verdict
 
 
-def _refuse_mixed_booleans(history: History) -> None:
+def _reject_mixed_booleans(history: History) -> None:
     """Raises BadHistory if both true and 1, or both false and 0, occur as values or as keys, because Python treats them as equal."""
     seen: dict[tuple[str, object], tuple[type, int]] = {}
     facts = (("value", 1, history.facts.get(name)) for name in ("initial", "initial_by_key"))
     for what, line, value in (*facts, *(each for operation in history.operations for each in _values(operation))):
-        for one in _flat(value):
+        for one in _flatten(value):
             if one is not True and one is not False and not (type(one) is int and one in (0, 1)):
                 continue
             kind, before = seen.setdefault((what, one), (type(one), line))
@@ -131,9 +131,9 @@ def _values(operation: Operation) -> Iterator[tuple[str, int, object]]:
         yield "value", operation.returned_line or operation.line, operation.result
 
 
-def _flat(value: object) -> Iterator[object]:
+def _flatten(value: object) -> Iterator[object]:
     if isinstance(value, tuple):
         for part in value:
-            yield from _flat(part)
+            yield from _flatten(part)
     else:
         yield value

@@ -27,7 +27,7 @@ SENTENCE_OPERATIONS_MAX = 4
 """The maximum number of operations described in a sentence. Further operations are only counted."""
 CONTEXT_OPERATIONS = 4
 """The number of operations shown from the end of the order when a hint explains the failure, or when no small counterexample is found."""
-SHOWN_MAX = 12
+COUNTEREXAMPLE_OPERATIONS_MAX = 12
 """The size of the largest counterexample that is useful to a reader. Beyond it, the end of the longest order is shown instead."""
 NAME = "not linearizable"
 
@@ -35,7 +35,7 @@ NAME = "not linearizable"
 def explain(model: Model, key: Key, operations: Sequence[Operation], search: Search, initial: Hashable) -> Finding:
     """Returns the finding for a partition whose search has failed."""
     order = search.best()
-    stuck = _stuck(model, search.known, order, initial)
+    stuck = _stuck_operations(model, search.known, order, initial)
     context = [*order[-CONTEXT_OPERATIONS:], *stuck]
     for operation in stuck:
         hint = model.hint(operation, operations, initial)
@@ -43,16 +43,16 @@ def explain(model: Model, key: Key, operations: Sequence[Operation], search: Sea
             # The hint is a complete proof. The end of the order is shown only for context.
             shown = [*order[-CONTEXT_OPERATIONS:], *hint[1], operation]
             return _finding(model, key, operations, shown, order, [operation], initial, _explain_hint(model, key, operation, hint))
-    core, failed = _Reduction(model, search, initial).result()
+    core, failed = _Shrinker(model, search, initial).result()
     best = failed.best()
     called = {operation.called for operation in (*core, *best)}
-    if len(called) > SHOWN_MAX:
+    if len(called) > COUNTEREXAMPLE_OPERATIONS_MAX:
         counted = f"no order explains more than {len(order)} of {len(search.known) + len(search.unknown)} operations"
         why = f"{counted}:\n{_first_failure(model, key, stuck, _states(model, initial, order)[-1])}"
         return _finding(model, key, operations, context, order, stuck, initial, why)
     shown = [operation for operation in operations if operation.called in called]
-    stuck = _stuck(model, core, best, initial)
-    why = _why(model, key, shown, stuck, _states(model, initial, best)[-1])
+    stuck = _stuck_operations(model, core, best, initial)
+    why = _explain_conflict(model, key, shown, stuck, _states(model, initial, best)[-1])
     return _finding(model, key, operations, shown, best, stuck, initial, why)
 
 
@@ -94,7 +94,7 @@ def _states(model: Model, initial: Hashable, order: Sequence[Operation]) -> list
     return states
 
 
-class _Reduction:
+class _Shrinker:
     """Finds a small set of operations that is not linearizable when all other operations are relaxed."""
 
     def __init__(self, model: Model, search: Search, initial: Hashable) -> None:
@@ -172,7 +172,7 @@ def relaxed(operation: Operation) -> Operation:
     return replace(operation, outcome=Outcome.UNKNOWN, result=None, returned=None, returned_ns=None, returned_line=None)
 
 
-def _stuck(model: Model, operations: Sequence[Operation], order: Sequence[Operation], initial: Hashable) -> list[Operation]:
+def _stuck_operations(model: Model, operations: Sequence[Operation], order: Sequence[Operation], initial: Hashable) -> list[Operation]:
     """Returns the operations outside the order that real time allows to come next but that are illegal in the current state."""
     in_order = {operation.called for operation in order}
     rest = [operation for operation in operations if operation.called not in in_order]
@@ -188,7 +188,7 @@ def _explain_hint(model: Model, key: Key, operation: Operation, hint: Hint) -> s
     return f"{_describe(model, operation)} on {_subject(key)},\nbut {sentence}{named}."
 
 
-def _why(model: Model, key: Key, shown: Sequence[Operation], stuck: Sequence[Operation], state: Hashable) -> str:
+def _explain_conflict(model: Model, key: Key, shown: Sequence[Operation], stuck: Sequence[Operation], state: Hashable) -> str:
     """Returns two lines that describe the conflicting operations and the point where the best order fails."""
     first = "; ".join(_describe(model, operation, shown[:position]) for position, operation in enumerate(shown[:SENTENCE_OPERATIONS_MAX]))
     if len(shown) > SENTENCE_OPERATIONS_MAX:
@@ -209,12 +209,12 @@ def _subject(key: Key) -> str:
 
 def _describe(model: Model, operation: Operation, before: Sequence[Operation] = ()) -> str:
     """Describes one operation. It is introduced with "then" if all operations in `before` returned before it was invoked."""
-    words = f"process {operation.process} {model.describe_operation(operation)}{_at(operation.line)}"
+    words = f"process {operation.process} {model.describe_operation(operation)}{_line_suffix(operation.line)}"
     if not before:
         return words
     is_later = all(other.returned is not None and other.returned < operation.called for other in before)
     return f"{'then' if is_later else 'meanwhile'} {words}"
 
 
-def _at(line: int) -> str:
+def _line_suffix(line: int) -> str:
     return f" (line {line})" if line else ""

@@ -14,7 +14,7 @@ from quorate.testkit.checkers.explanation import NAME, explain
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
 from quorate.testkit.checkers.models.model import Hint, Key, Model
 from quorate.testkit.checkers.search import Search
-from quorate.testkit.checkers.verdict import Answer, Budget, Finding, Verdict
+from quorate.testkit.checkers.verdict import Budget, Finding, Validity, Verdict
 
 KEYS_NAMED_MAX = 5
 """The maximum number of undecided keys named in the verdict's reason. The others are only counted."""
@@ -22,7 +22,7 @@ KEYS_NAMED_MAX = 5
 
 def check_linearizable(history: History, model: Model, budget: Budget | None = None, *, now_ms: Callable[[], int] | None = None) -> Verdict:
     """Checks a history against a sequential model. Raises BadHistory for an unsupported or malformed operation."""
-    return _Check(history, model, budget or Budget(), now_ms or BootClock().now_ms).verdict()
+    return _LinearizabilityCheck(history, model, budget or Budget(), now_ms or BootClock().now_ms).verdict()
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class _Partition:
     turns: Iterator[None]
 
 
-class _Check:
+class _LinearizabilityCheck:
     """The state of one linearizability check."""
 
     def __init__(self, history: History, model: Model, budget: Budget, now_ms: Callable[[], int]) -> None:
@@ -91,7 +91,7 @@ class _Check:
                 break
         if self._open:
             return self._unknown(count)
-        return self._verdict(Answer.VALID, f"{self._counted(count)}: one order of operations explains every result", count)
+        return self._verdict(Validity.VALID, f"{self._counted(count)}: one order of operations explains every result", count)
 
     def _check(self, operation: Operation) -> None:
         """Raises BadHistory if the model does not support the function, or if the argument or result is malformed."""
@@ -122,14 +122,14 @@ class _Check:
         line = f" (line {last.line})" if last.line else ""
         why = f"process {last.process} {self._model.describe_operation(last)}{line}:\n{sentence}."
         finding = Finding(NAME, why, last.key, operations, omitted=len(self._history.operations) - len(operations))
-        return self._verdict(Answer.INVALID, f"{self._counted(count)}: two operations contradict each other", count, (finding,))
+        return self._verdict(Validity.INVALID, f"{self._counted(count)}: two operations contradict each other", count, (finding,))
 
     def _invalid(self, partition: _Partition, count: int) -> Verdict:
         initial = self._model.initial(partition.operations, self._history.facts)
         finding = explain(self._model, partition.key, partition.operations, partition.search, initial)
         reason = f"{self._counted(count)}: no order explains {_subject(partition.key)}"
         facts = {"longest_order": len(partition.search.best()), "in_partition": len(partition.operations)}
-        return self._verdict(Answer.INVALID, reason, count, (finding,), facts)
+        return self._verdict(Validity.INVALID, reason, count, (finding,), facts)
 
     def _unknown(self, count: int) -> Verdict:
         reasons = list(dict.fromkeys(reason for _, reason in self._open))
@@ -137,14 +137,14 @@ class _Check:
         more = len(self._open) - KEYS_NAMED_MAX
         keys += f" and {more} more" if more > 0 else ""
         reason = f"{self._counted(count)}: undecided for {keys}, because a budget ran out or the history lacks information"
-        return self._verdict(Answer.UNKNOWN, f"{reason} ({'; '.join(reasons[:KEYS_NAMED_MAX])})", count)
+        return self._verdict(Validity.UNKNOWN, f"{reason} ({'; '.join(reasons[:KEYS_NAMED_MAX])})", count)
 
     def _counted(self, count: int) -> str:
         operations = len(self._history.operations)
         return f"{operations:,} operation{'s' * (operations != 1)} in {count:,} partition{'s' * (count != 1)}"
 
     def _verdict(
-        self, answer: Answer, reason: str, count: int, findings: tuple[Finding, ...] = (), more: dict[str, int] | None = None
+        self, answer: Validity, reason: str, count: int, findings: tuple[Finding, ...] = (), more: dict[str, int] | None = None
     ) -> Verdict:
         operations = self._history.operations
         facts: dict[str, int | float | str] = {

@@ -102,7 +102,7 @@ class Search:
             self.steps += steps
             if moved or (not hopeless and self._lift_unknown(entry)):
                 continue
-            if not self._put_back():
+            if not self._backtrack():
                 self.linearizable, self.is_over = None if self.undecided else False, True
                 return
         self._best = (self._lifted, self.top)
@@ -162,7 +162,7 @@ class Search:
                 return True
         return False
 
-    def _put_back(self) -> bool:
+    def _backtrack(self) -> bool:
         """Backtracks to the last operation that has an alternative and continues after it. Returns False if there is none."""
         if self._lifted > self._best[0]:
             self._best = (self._lifted, self.top)

@@ -20,9 +20,9 @@ from bisect import bisect_right, insort
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 
-from quorate.testkit.checkers.changes import Access, Change, Key, accesses, key_of, parts, within
+from quorate.testkit.checkers.changes import Access, Change, Key, accesses, as_key, as_tuple, within
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
-from quorate.testkit.checkers.verdict import Answer, Budget, Finding, Meter, OutOfBudget, Verdict, first_of_each
+from quorate.testkit.checkers.verdict import Budget, BudgetMeter, Finding, OutOfBudget, Validity, Verdict, limit_findings
 from quorate.testkit.checkers.watches import watchers
 
 MODEL = "session"
@@ -30,11 +30,11 @@ MODEL = "session"
 
 def check_sessions(history: History, budget: Budget) -> Verdict:
     """Checks a session history. Raises BadHistory for a malformed operation, or if two different commands share a (session, sequence)."""
-    meter = Meter(budget)
+    meter = BudgetMeter(budget)
     found = list(accesses(history, others=("watch",)))
     try:
         sessions = _sessions(history, found)
-        before = {Change("put", key_of(key), value) for key, value in map(parts, parts(history.facts.get("initial") or ()))}
+        before = {Change("put", as_key(key), value) for key, value in map(as_tuple, as_tuple(history.facts.get("initial") or ()))}
     except (TypeError, ValueError, IndexError):
         problem = "in a session history, the fact `sessions` must be ((process, session), ...) and `initial` must be ((key, value), ...)"
         raise BadHistory(history.source, 1, problem) from None
@@ -42,13 +42,13 @@ def check_sessions(history: History, budget: Budget) -> Verdict:
     findings: list[Finding] = []
     exhausted = ""
     try:
-        findings += _answers(history, found)
+        findings += _check_responses(history, found)
         if not has_others:
             meter.check("counting the effects of each write")
-            findings += _effects(history, found, before)
+            findings += _check_effects(history, found, before)
         meter.check("searching for lost writes")
         deleters = _Deleters(found, has_others)
-        findings += _Lost(found, deleters).findings(meter)
+        findings += _LostWrites(found, deleters).findings(meter)
         first_calls: dict[object, int] = {}
         for access in found:
             first_calls.setdefault(access.command, access.operation.called)
@@ -61,22 +61,22 @@ def check_sessions(history: History, budget: Budget) -> Verdict:
     if findings:
         names = ", ".join(dict.fromkeys(finding.name for finding in findings))
         more = f" The check was incomplete: {exhausted}." if exhausted else ""
-        return Verdict(MODEL, Answer.INVALID, f"Session guarantees were violated: {names}.{more}", first_of_each(findings), facts)
+        return Verdict(MODEL, Validity.INVALID, f"Session guarantees were violated: {names}.{more}", limit_findings(findings), facts)
     if exhausted:
-        return Verdict(MODEL, Answer.UNKNOWN, f"Inconclusive: {exhausted}.", (), facts)
-    return Verdict(MODEL, Answer.VALID, "No write was lost or applied twice, and no session went back in time.", (), facts)
+        return Verdict(MODEL, Validity.UNKNOWN, f"Inconclusive: {exhausted}.", (), facts)
+    return Verdict(MODEL, Validity.VALID, "No write was lost or applied twice, and no session went back in time.", (), facts)
 
 
 def _sessions(history: History, found: list[Access]) -> dict[Hashable, list[Access]]:
     """Returns the successful operations of each session, in invocation order."""
     joined: dict[object, object] = {}
-    for pair in parts(history.facts.get("sessions", ())):
-        process, session = parts(pair, 2)
+    for pair in as_tuple(history.facts.get("sessions", ())):
+        process, session = as_tuple(pair, 2)
         joined[process] = session
     sessions: dict[Hashable, list[Access]] = {}
     for access in found:
         if access.operation.function == "write":
-            joined.setdefault(access.operation.process, parts(access.operation.argument)[0])
+            joined.setdefault(access.operation.process, as_tuple(access.operation.argument)[0])
     for access in found:
         operation = access.operation
         if operation.outcome is Outcome.OK:
@@ -88,7 +88,7 @@ def _sessions(history: History, found: list[Access]) -> dict[Hashable, list[Acce
 # Exactly-once semantics
 
 
-def _answers(history: History, found: list[Access]) -> Iterator[Finding]:
+def _check_responses(history: History, found: list[Access]) -> Iterator[Finding]:
     """Checks that retries receive the same response and that no two commands receive the same revision."""
     named: dict[object, Access] = {}
     answered: dict[object, Access] = {}
@@ -115,7 +115,7 @@ def _answers(history: History, found: list[Access]) -> Iterator[Finding]:
             yield Finding("one revision, two writes", why, operation.key, (other.operation, operation))
 
 
-def _effects(history: History, found: list[Access], before: set[Change]) -> Iterator[Finding]:
+def _check_effects(history: History, found: list[Access], before: set[Change]) -> Iterator[Finding]:
     """Checks that no value was set at more revisions than there are commands that may have set it. The values in `before` are exempt."""
     seen: dict[Change, dict[int, Operation]] = {}
     commands: dict[Change, dict[object, Operation]] = {}
@@ -154,7 +154,7 @@ def _effects(history: History, found: list[Access], before: set[Change]) -> Iter
             yield Finding("phantom write", f"{what}, but no operation wrote that value.", change.key, operations)
 
 
-class _Lost:
+class _LostWrites:
     """Finds acknowledged writes that are missing from a state at or after their revision."""
 
     def __init__(self, found: list[Access], deleters: "_Deleters") -> None:
@@ -167,7 +167,7 @@ class _Lost:
                 for change in access.changes:
                     insort(self._written.setdefault(change.key, []), (access.revision, place))
 
-    def findings(self, meter: Meter) -> Iterator[Finding]:
+    def findings(self, meter: BudgetMeter) -> Iterator[Finding]:
         for access in self._found:
             if not access.revision or access.wrote:
                 continue  # A transaction's reads precede its own writes.
@@ -287,5 +287,5 @@ class _Session:
 def _describe(access: Access) -> str:
     operation = access.operation
     key = "" if operation.key is None else f" of {operation.key!r}"
-    name = " as {!r}/{!r}".format(*parts(operation.argument)[:2]) if operation.function == "write" else ""
+    name = " as {!r}/{!r}".format(*as_tuple(operation.argument)[:2]) if operation.function == "write" else ""
     return f"process {operation.process}'s {operation.function}{key}{name}"

@@ -14,7 +14,7 @@ FINDINGS_MAX = 10
 """The maximum number of findings of each anomaly. Ten are enough to show whether an anomaly is rare or common."""
 
 
-class Answer(Enum):
+class Validity(Enum):
     """The result of a check. `exit_code` is the corresponding exit status of the command line."""
 
     VALID = "valid"
@@ -23,7 +23,7 @@ class Answer(Enum):
 
     @property
     def exit_code(self) -> int:
-        return {Answer.VALID: 0, Answer.INVALID: 1, Answer.UNKNOWN: 2}[self]
+        return {Validity.VALID: 0, Validity.INVALID: 1, Validity.UNKNOWN: 2}[self]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class OutOfBudget(Exception):
     """A check exceeded its budget. The message names the limit and the activity that exceeded it."""
 
 
-class Meter:
+class BudgetMeter:
     """Enforces a budget. Call `check` periodically, for example every few thousand steps."""
 
     def __init__(self, budget: Budget, now_ms: Callable[[], int] | None = None) -> None:
@@ -98,7 +98,7 @@ class Verdict:
     """The result of checking a whole history."""
 
     model: str
-    answer: Answer
+    answer: Validity
     reason: str
     """A sentence that states what was checked, what was found, or which budget ran out."""
     findings: tuple[Finding, ...] = ()
@@ -106,7 +106,7 @@ class Verdict:
     """Statistics for display, such as the number of operations, unknown outcomes, partitions, steps and seconds."""
 
 
-def first_of_each(findings: Iterable[Finding]) -> tuple[Finding, ...]:
+def limit_findings(findings: Iterable[Finding]) -> tuple[Finding, ...]:
     """Returns the first FINDINGS_MAX findings of each anomaly. The last one records how many were omitted."""
     by_name: dict[str, list[Finding]] = {}
     for finding in findings:

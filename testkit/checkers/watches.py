@@ -27,15 +27,15 @@ from quorate.testkit.checkers.changes import (
     Change,
     Key,
     accesses,
-    bounds_of,
+    as_bounds,
+    as_integer,
+    as_key,
+    as_tuple,
     encoded,
-    key_of,
-    number,
-    parts,
     within,
 )
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
-from quorate.testkit.checkers.verdict import Answer, Budget, Finding, Meter, OutOfBudget, Verdict, first_of_each
+from quorate.testkit.checkers.verdict import Budget, BudgetMeter, Finding, OutOfBudget, Validity, Verdict, limit_findings
 
 MODEL = "watch"
 FORM = "(watcher, selector, from_revision) -> (first, upto, events, compacted)"
@@ -69,8 +69,8 @@ class Watcher:
 
 def check_watches(history: History, budget: Budget) -> Verdict:
     """Checks a watch history. Raises BadHistory if an operation is malformed."""
-    meter = Meter(budget)
-    check = _Check(history)
+    meter = BudgetMeter(budget)
+    check = _WatchCheck(history)
     findings: list[Finding] = []
     exhausted = ""
     try:
@@ -96,19 +96,19 @@ def check_watches(history: History, budget: Budget) -> Verdict:
     if findings:
         names = ", ".join(dict.fromkeys(finding.name for finding in findings))
         more = f" The check was incomplete: {exhausted}." if exhausted else ""
-        return Verdict(MODEL, Answer.INVALID, f"Watch guarantees were violated: {names}.{more}", first_of_each(findings), facts)
+        return Verdict(MODEL, Validity.INVALID, f"Watch guarantees were violated: {names}.{more}", limit_findings(findings), facts)
     if exhausted:
-        return Verdict(MODEL, Answer.UNKNOWN, f"Inconclusive: {exhausted}.", (), facts)
+        return Verdict(MODEL, Validity.UNKNOWN, f"Inconclusive: {exhausted}.", (), facts)
     return Verdict(
         MODEL,
-        Answer.VALID,
+        Validity.VALID,
         "Every watcher received every change in its range, in order and exactly once, or was notified of a gap.",
         (),
         facts,
     )
 
 
-class _Check:
+class _WatchCheck:
     def __init__(self, history: History) -> None:
         self._others = history.flag("other_writers")
         self.watchers = watchers(history)
@@ -116,7 +116,7 @@ class _Check:
         self._writes: dict[Change, list[Access]] = {}
         """The operations that requested each change, regardless of their outcome."""
         self._deleting: list[Access] = []
-        self._doubtful: set[tuple[int, Key]] = set()
+        self._unexplained: set[tuple[int, Key]] = set()
         self._first: dict[object, Operation] = {}
         """The first attempt of each command. The write that a retry acknowledges may have happened before the retry was invoked."""
         for access in accesses(history, others=("watch",)):
@@ -167,7 +167,7 @@ class _Check:
         """Checks that every event comes from a write. Other watchers are not expected to receive an event that fails this check."""
         for received in watcher.received.values():
             for finding in self._source(received, f"watcher {watcher.name!r} received {_describe(received)}"):
-                self._doubtful.add((received.revision, received.change.key))
+                self._unexplained.add((received.revision, received.change.key))
                 yield finding
 
     def _source(self, received: WatchEvent, what: str) -> Iterator[Finding]:
@@ -188,11 +188,11 @@ class _Check:
 
     def _unacknowledged(self, received: WatchEvent, what: str) -> Iterator[Finding]:
         _, change, operation = received
-        asked = list(self._writes.get(change, ()))
+        requests = list(self._writes.get(change, ()))
         if change.kind == "delete":
-            asked += [access for access in self._deleting if within(change.key, access.deleted_ranges)]
-        possible = [access.operation for access in asked if access.operation.outcome is not Outcome.FAILED and not access.revision]
-        failed = [access.operation for access in asked if access.operation.outcome is Outcome.FAILED]
+            requests += [access for access in self._deleting if within(change.key, access.deleted_ranges)]
+        possible = [access.operation for access in requests if access.operation.outcome is not Outcome.FAILED and not access.revision]
+        failed = [access.operation for access in requests if access.operation.outcome is Outcome.FAILED]
         if not possible and failed:
             yield Finding("event of a failed write", f"{what}, but the write had failed.", change.key, (failed[0], operation))
         elif not possible:
@@ -212,7 +212,7 @@ class _Check:
                 known[revision, change.key] = revision, change, access.operation
         for watcher in self.watchers:
             for place, received in watcher.received.items():
-                if place not in self._doubtful:
+                if place not in self._unexplained:
                     known.setdefault(place, received)
         self.known = sorted(known.values(), key=lambda one: one[0])
 
@@ -271,8 +271,8 @@ def watchers(history: History) -> list[Watcher]:
         if operation.function != "watch":
             continue
         try:
-            name, selector, _ = parts(operation.argument, 3)
-            ranges = [_bounds(parts(selector))]
+            name, selector, _ = as_tuple(operation.argument, 3)
+            ranges = [_bounds(as_tuple(selector))]
             subscription = _subscription(operation) if operation.outcome is Outcome.OK else None
         except (TypeError, ValueError, IndexError):
             raise BadHistory(history.source, operation.line, f"cannot parse {operation!r:.200}: watch must have the form {FORM}") from None
@@ -294,16 +294,16 @@ def _bounds(selector: tuple[object, ...]) -> Bounds:
         case ("prefix", str() | bytes() as beginning):
             return prefix(encoded(beginning))
         case ("range", str() | bytes() as start, str() | bytes() as end):
-            return bounds_of(start, end)
+            return as_bounds(start, end)
     raise ValueError("expected a selector")
 
 
 def _subscription(operation: Operation) -> Subscription:
-    first, upto, events, compacted = parts(operation.result, 4)
+    first, upto, events, compacted = as_tuple(operation.result, 4)
     received = []
-    for event in parts(events):
-        revision, kind, key, value = parts(event, 4)
+    for event in as_tuple(events):
+        revision, kind, key, value = as_tuple(event, 4)
         if kind not in ("put", "delete"):
             raise ValueError("expected an event")
-        received.append(WatchEvent(number(revision), Change(str(kind), key_of(key), value), operation))
-    return Subscription(operation, number(first), number(upto), received, None if compacted is None else number(compacted))
+        received.append(WatchEvent(as_integer(revision), Change(str(kind), as_key(key), value), operation))
+    return Subscription(operation, as_integer(first), as_integer(upto), received, None if compacted is None else as_integer(compacted))

@@ -8,7 +8,7 @@ import sys
 
 from quorate.clock import perf_counter
 from quorate.testkit.checkers.checks import check
-from quorate.testkit.checkers.verdict import Answer, Budget
+from quorate.testkit.checkers.verdict import Budget, Validity
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.run import run
 from quorate.testkit.node_simulator.settings import CONSENSUS, swarm
@@ -37,7 +37,7 @@ def main() -> int:
         if result.violation:
             broken += 1
             say(f"seed {seed}: {result.violation}\n  {result.replay}\n")
-        elif result.verdict is not None and result.verdict.answer is Answer.UNKNOWN:
+        elif result.verdict is not None and result.verdict.answer is Validity.UNKNOWN:
             undecided += 1
             say(f"seed {seed}: undecided: {result.verdict.reason}\n")
         calls, virtual_ns = calls + result.calls, virtual_ns + result.virtual_ns

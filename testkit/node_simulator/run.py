@@ -18,7 +18,7 @@ from quorate.cluster.node.environment import MakeCore
 from quorate.cluster.replicated_log import Consistency
 from quorate.testkit.checkers.histories.history import History
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
-from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.checkers.verdict import Validity, Verdict
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.nemesis import Nemesis
@@ -101,10 +101,10 @@ def run(
         result.lines = cluster.trace.lines
     if check is not None:
         result.verdict = check(result.history)
-        if result.verdict.answer is Answer.INVALID and not result.violation:
+        if result.verdict.answer is Validity.INVALID and not result.violation:
             result.violation = f"history: {result.verdict.reason}"
         for group, history in result.group_histories.items():
-            if (verdict := check(history)).answer is Answer.INVALID and not result.violation:
+            if (verdict := check(history)).answer is Validity.INVALID and not result.violation:
                 result.violation = f"history of {group}: {verdict.reason}"
     return result
 

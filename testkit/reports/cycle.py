@@ -23,7 +23,7 @@ BETWEEN_COLUMNS = 190.0
 BETWEEN_ROWS = 58.0
 LINE = 18.0
 PADDING = 12.0
-BESIDE = 17.0
+PAIR_OFFSET = 17.0
 """The offset of each arrow in a two-transaction cycle from the line between the box centres."""
 
 
@@ -65,7 +65,7 @@ def draw(cycle: Sequence[Edge], names: Mapping[int, str], anchor: str) -> Markup
     if not 2 <= len(cycle) <= DRAWN_MAX:
         return Markup("")
     boxes = [_box(names.get(each.called, ""), each) for each in members(cycle)]
-    width, height = _place(boxes)
+    width, height = _position_boxes(boxes)
     placed = {box.operation.called: box for box in boxes}
     head = f"{anchor}-tip"
     return svg.figure(
@@ -73,7 +73,7 @@ def draw(cycle: Sequence[Edge], names: Mapping[int, str], anchor: str) -> Markup
         round(height),
         f"Cycle of {counted(len(boxes), 'transaction')}",
         svg.element("defs", svg.arrow_head(head)),
-        *(_box_drawn(box) for box in boxes),
+        *(_draw_box(box) for box in boxes),
         *(_arrow(placed[edge.source.called], placed[edge.target.called], edge.kind, head, pair=len(boxes) == 2) for edge in cycle),
     )
 
@@ -85,7 +85,7 @@ def _box(tag: str, each: Operation) -> Box:
     return Box(tag, each, steps)
 
 
-def _place(boxes: list[Box]) -> tuple[float, float]:
+def _position_boxes(boxes: list[Box]) -> tuple[float, float]:
     """Positions every box and returns the total width and height."""
     left_count = len(boxes) // 2
     left, right = [boxes[0], *reversed(boxes[len(boxes) - left_count + 1 :])], boxes[1 : len(boxes) - left_count + 1]
@@ -101,7 +101,7 @@ def _place(boxes: list[Box]) -> tuple[float, float]:
     return x - BETWEEN_COLUMNS + 2, max(heights) + 4
 
 
-def _box_drawn(box: Box) -> Markup:
+def _draw_box(box: Box) -> Markup:
     baseline = box.y + PADDING + 13
     return group(
         svg.box(box.x, box.y, box.width, box.height, "transaction", 8),
@@ -115,7 +115,7 @@ def _box_drawn(box: Box) -> Markup:
 def _arrow(source: Box, target: Box, kind: str, head: str, *, pair: bool) -> Markup:
     (x1, y1), (x2, y2) = source.middle, target.middle
     if pair:
-        shift = -BESIDE if source.x < target.x else BESIDE
+        shift = -PAIR_OFFSET if source.x < target.x else PAIR_OFFSET
         y1 = y2 = (y1 + y2) / 2 + shift
     if source.x == target.x:
         down = source.y < target.y

@@ -18,7 +18,7 @@ HEIGHT = 64.0
 HEAD = 22.0
 """The space above the columns that is reserved for the finding markers."""
 LEFT = 64.0
-STRETCHES_MAX = 120
+BUCKETS_MAX = 120
 MARKS_MAX = 9
 
 
@@ -48,7 +48,7 @@ def overview(history: History, failures: Sequence[tuple[str, Operation]]) -> Mar
     operations = history.operations
     if not operations or (scale := Scale(operations)).low == scale.high:
         return Markup("")
-    stretches = min(STRETCHES_MAX, len(operations))
+    stretches = min(BUCKETS_MAX, len(operations))
     counts = [dict.fromkeys(Outcome, 0) for _ in range(stretches)]
     for each in operations:
         counts[min((scale.at(each) - scale.low) * stretches // (scale.high - scale.low), stretches - 1)][each.outcome] += 1
@@ -76,8 +76,8 @@ def _column(x: float, width: float, base: float, count: dict[Outcome, int], high
             height = HEIGHT * number / highest
             y -= height
             drawn.append(svg.box(x, y, width - 1, height, f"count {outcome.value}", 0))
-    said = ", ".join(f"{number:,} {formatting.OUTCOMES[outcome]}" for outcome, number in count.items() if number)
-    return group(element("title", said), *drawn) if drawn else Markup("")
+    text = ", ".join(f"{number:,} {formatting.OUTCOMES[outcome]}" for outcome, number in count.items() if number)
+    return group(element("title", text), *drawn) if drawn else Markup("")
 
 
 def _failure(x: float, anchor: str, base: float) -> Markup:

@@ -12,7 +12,7 @@ from markupsafe import Markup
 
 from quorate.cluster.http import templating
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
-from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
+from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 from quorate.testkit.reports import cycle, formatting, overview, timeline
 from quorate.text import capitalized, counted, visible
 from quorate.units import format_duration
@@ -27,7 +27,7 @@ STEPS_MAX = 24
 
 OVERVIEW_MIN = 30
 """The minimum number of operations for an overview. A shorter history is easy to read without one."""
-SYMBOLS = {Answer.VALID: "✓", Answer.INVALID: "✗", Answer.UNKNOWN: "?"}
+SYMBOLS = {Validity.VALID: "✓", Validity.INVALID: "✗", Validity.UNKNOWN: "?"}
 KINDS = {
     "ww": "write-write dependency: the target overwrote the source",
     "wr": "write-read dependency: the target read from the source",
@@ -38,7 +38,7 @@ KINDS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class CheckedHistory:
     """A history, its verdict, and the command that repeats the check."""
 
     history: History
@@ -83,7 +83,7 @@ def _when(ns: int, position: int) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class FindingView:
     """The view of a finding that the template renders: its drawings, its rows, and the counts of omitted items."""
 
     anchor: str
@@ -135,9 +135,9 @@ class Section:
     """The section of the page for one history."""
 
     anchor: str
-    checked: Checked
+    checked: CheckedHistory
     overview: Markup
-    shown: list[Shown]
+    shown: list[FindingView]
     others: list[tuple[str, str, str]]
     """The (name, key, explanation) of each finding that is not drawn."""
     others_missing: int
@@ -147,7 +147,7 @@ class Section:
     check: list[tuple[str, str]]
 
     @property
-    def answer(self) -> Answer:
+    def answer(self) -> Validity:
         return self.checked.verdict.answer
 
     @property
@@ -155,7 +155,7 @@ class Section:
         return SYMBOLS[self.answer]
 
 
-def render(checked: Sequence[Checked]) -> str:
+def render(checked: Sequence[CheckedHistory]) -> str:
     """Returns the HTML of the whole page."""
     sections = [_section(each, f"h{number}") for number, each in enumerate(checked, 1)]
     style, script = templating.source("style.css"), templating.source("page.js", PACKAGE)
@@ -174,12 +174,12 @@ def render(checked: Sequence[Checked]) -> str:
     )
 
 
-def _section(checked: Checked, anchor: str) -> Section:
+def _section(checked: CheckedHistory, anchor: str) -> Section:
     history, verdict = checked.history, checked.verdict
     drawn, others = verdict.findings[:DRAWN_MAX], verdict.findings[DRAWN_MAX:]
     names = formatting.transaction_names(history)
-    shown = [shown_of(finding, names, f"{anchor}-f{number}") for number, finding in enumerate(drawn, 1)]
-    failures = [(each.anchor, place) for each in shown if (place := _place(each.finding)) is not None]
+    shown = [finding_view(finding, names, f"{anchor}-f{number}") for number, finding in enumerate(drawn, 1)]
+    failures = [(each.anchor, place) for each in shown if (place := _failure_location(each.finding)) is not None]
     return Section(
         anchor=anchor,
         checked=checked,
@@ -195,7 +195,7 @@ def _section(checked: Checked, anchor: str) -> Section:
     )
 
 
-def _place(finding: Finding) -> Operation | None:
+def _failure_location(finding: Finding) -> Operation | None:
     """Returns an operation that marks the location of the violation."""
     known = [each for index in finding.stuck if (each := finding.operations[index]).returned is not None]
     if known:
@@ -205,7 +205,7 @@ def _place(finding: Finding) -> Operation | None:
     return finding.operations[0] if finding.operations else None
 
 
-def shown_of(finding: Finding, names: Mapping[int, str], anchor: str) -> Shown:
+def finding_view(finding: Finding, names: Mapping[int, str], anchor: str) -> FindingView:
     """Builds the view of a finding. `names` and `anchor` have the same meaning as in `cycle.draw`."""
     steps = {index: number for number, index in enumerate(finding.order, 1)}
     stuck = set(finding.stuck)
@@ -213,14 +213,14 @@ def shown_of(finding: Finding, names: Mapping[int, str], anchor: str) -> Shown:
     def row(index: int) -> Row:
         each, step = finding.operations[index], steps.get(index, 0)
         state = finding.states[step - 1] if 0 < step <= len(finding.states) else ""
-        said = [
+        lines = [
             formatting.shorten(part, formatting.CELL_COLUMNS) for part in formatting.operation_lines(each, with_key=each.key != finding.key)
         ]
         after = formatting.shorten(visible(state), formatting.CELL_COLUMNS)
-        return Row(f"{anchor}-{index}", each, said, names.get(each.called, ""), step, after, index in stuck)
+        return Row(f"{anchor}-{index}", each, lines, names.get(each.called, ""), step, after, index in stuck)
 
     line = timeline.timeline(finding, names, anchor) if finding.operations else None
-    return Shown(
+    return FindingView(
         anchor=anchor,
         finding=finding,
         key=formatting.key(finding.key),

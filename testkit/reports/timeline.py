@@ -115,7 +115,7 @@ class Layout:
 
 def timeline(finding: Finding, names: Mapping[int, str], anchor: str) -> Timeline:
     """Draws a timeline. `names` maps invocation positions to short names such as T1. `anchor` must be unique within the page."""
-    ranked = _by_interest(finding)
+    ranked = _by_relevance(finding)
     shown = ranked[:1]
     layout = _layout(finding, shown, names)
     for count in range(2, min(len(ranked), DRAWN_MAX) + 1):
@@ -138,7 +138,7 @@ def timeline(finding: Finding, names: Mapping[int, str], anchor: str) -> Timelin
     )
 
 
-def _by_interest(finding: Finding) -> list[int]:
+def _by_relevance(finding: Finding) -> list[int]:
     """Returns the indices of the operations, most relevant first.
 
     The list starts by alternating between the stuck operations (earliest return first) and the operations of the order (last step first).
@@ -166,8 +166,8 @@ def _bars(finding: Finding, shown: Sequence[int], names: Mapping[int, str], colu
         name = f"{names[each.called]} " if each.called in names else ""
         role = "stuck" if index in stuck else "placed" if step else "failed" if each.outcome is Outcome.FAILED else "plain"
         # The steps of a cycle's transactions are shown in the cycle drawing.
-        said = "" if name and finding.cycle else formatting.operation(each, with_key=each.key != finding.key)
-        label = formatting.shorten((name + said).strip(), columns)
+        text = "" if name and finding.cycle else formatting.operation(each, with_key=each.key != finding.key)
+        label = formatting.shorten((name + text).strip(), columns)
         state = finding.states[step - 1] if 0 < step <= len(finding.states) else ""
         bars.append(Bar(index, each, role, label, formatting.shorten(visible(state), columns), step))
     return bars
@@ -193,11 +193,11 @@ def _layout(finding: Finding, shown: Sequence[int], names: Mapping[int, str], co
     returns = [bar.operation.returned for bar in bars if bar.role == "stuck" and bar.operation.returned is not None]
     if returns:
         events.append((min(returns), 0, 0, None))
-    _place(layout, sorted(events, key=lambda event: event[:3]))
+    _position_events(layout, sorted(events, key=lambda event: event[:3]))
     return layout
 
 
-def _place(layout: Layout, events: list[tuple[int, int, int, Bar | None]]) -> None:
+def _position_events(layout: Layout, events: list[tuple[int, int, int, Bar | None]]) -> None:
     x, last_point = layout.left, layout.left - STEP_GAP
     lane_ends: dict[int, list[float]] = {}
     for position, (_, kind, _, bar) in enumerate(events):
@@ -276,11 +276,11 @@ def _frontier(finding: Finding, layout: Layout, bottom: float) -> Markup:
         return Markup("")
     state = finding.states[len(finding.order) - 1] if finding.order and len(finding.states) >= len(finding.order) else ""
     subject = formatting.key(finding.key) or "the object"
-    said = formatting.shorten(f"{subject} {visible(state)}; no legal next step" if state else "no legal next step", 2 * LABEL_COLUMNS)
-    half = text_width(said) / 2
+    text = formatting.shorten(f"{subject} {visible(state)}; no legal next step" if state else "no legal next step", 2 * LABEL_COLUMNS)
+    half = text_width(text) / 2
     x = min(max(layout.frontier, half + 4), layout.width - half - 4)
     return svg.line(layout.frontier, HEAD - 8, layout.frontier, bottom, "frontier") + svg.text(
-        x, HEAD - 14, said, "frontier-name", "middle"
+        x, HEAD - 14, text, "frontier-name", "middle"
     )
 
 

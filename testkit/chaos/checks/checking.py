@@ -11,7 +11,7 @@ from pathlib import Path
 
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.files import read
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.reports import serialization
 
 GRACE_S = 20.0
@@ -31,10 +31,10 @@ async def _check(history: Path, model: str, budget: Budget) -> Verdict:
             written, problem = await child.communicate()
         return serialization.verdict_from_json(json.loads(written))
     except TimeoutError:
-        return Verdict(model, Answer.UNKNOWN, f"the checker timed out after {budget.seconds + GRACE_S:g} s")
+        return Verdict(model, Validity.UNKNOWN, f"the checker timed out after {budget.seconds + GRACE_S:g} s")
     except ValueError:
         last = problem.decode("utf-8", "replace").strip().rpartition("\n")[2]
-        return Verdict(model, Answer.UNKNOWN, f"the checker exited with status {child.returncode} and no verdict: {last[:300]}")
+        return Verdict(model, Validity.UNKNOWN, f"the checker exited with status {child.returncode} and no verdict: {last[:300]}")
     finally:
         if child.returncode is None:
             child.kill()

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.results import FutureRevision, KeyValue
 from quorate.errors import Compacted, QuorateError
-from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
+from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 
 MODEL = "compaction"
 PERIOD_S = 5.0
@@ -116,7 +116,7 @@ class Compactor:
         facts: dict[str, int | float | str] = dict(self._counts)
         if self._findings:
             names = ", ".join(dict.fromkeys(finding.name for finding in self._findings))
-            return Verdict(MODEL, Answer.INVALID, f"Compaction guarantees were violated: {names}.", tuple(self._findings), facts)
+            return Verdict(MODEL, Validity.INVALID, f"Compaction guarantees were violated: {names}.", tuple(self._findings), facts)
         if not self._counts["acknowledged"]:
             return None
-        return Verdict(MODEL, Answer.VALID, "Past revisions were unchanged, and compacted revisions could not be read.", (), facts)
+        return Verdict(MODEL, Validity.VALID, "Past revisions were unchanged, and compacted revisions could not be read.", (), facts)

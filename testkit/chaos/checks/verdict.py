@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from quorate.testkit.chaos.record import Ending, FaultBand, Replica, RunVerdict
-from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.checkers.verdict import Validity, Verdict
 
 ACKNOWLEDGED_MIN = 1_000
 """The default minimum number of operations before, during and after the faults. With fewer, a faulty service might pass by chance."""
@@ -75,7 +75,7 @@ def _notes(evidence: Evidence) -> Iterator[str]:
 
 def _violations(evidence: Evidence) -> Iterator[str]:
     for check in evidence.checks:
-        if check.answer is Answer.INVALID:
+        if check.answer is Validity.INVALID:
             yield f"{check.model}: {check.reason}"
     for ending in evidence.endings:
         if not ending.explained_by:
@@ -99,7 +99,7 @@ def _violations(evidence: Evidence) -> Iterator[str]:
 
 def _unknowns(evidence: Evidence) -> Iterator[str]:
     for check in evidence.checks:
-        if check.answer is Answer.UNKNOWN:
+        if check.answer is Validity.UNKNOWN:
             yield f"{check.model}: {check.reason}"
     if not evidence.checks:
         yield "No history was checked."

@@ -19,7 +19,7 @@ from quorate.testkit.chaos.report.matrix import matrix
 from quorate.testkit.chaos.report.scale import LEFT, WIDTH, Panel, Scale
 from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.reports import formatting, svg
-from quorate.testkit.reports.page import KINDS, Shown, shown_of
+from quorate.testkit.reports.page import KINDS, FindingView, finding_view
 from quorate.testkit.reports.page import PACKAGE as REPORTS
 from quorate.testkit.reports.page import SYMBOLS as ANSWER_SYMBOLS
 from quorate.text import capitalized, counted
@@ -42,7 +42,7 @@ class Checked:
 
     anchor: str
     verdict: Verdict
-    shown: list[Shown]
+    shown: list[FindingView]
     others: list[tuple[str, str, str]]
     """The (name, key, explanation) of each finding that is not drawn."""
 
@@ -146,7 +146,7 @@ def _violation(record: RunRecord, scale: Scale, bottom: float) -> Markup:
 
 
 def _checked(check: Verdict, names: Mapping[int, str], anchor: str) -> Checked:
-    shown = [shown_of(finding, names, f"{anchor}-f{number}") for number, finding in enumerate(check.findings[:DRAWN_MAX], 1)]
+    shown = [finding_view(finding, names, f"{anchor}-f{number}") for number, finding in enumerate(check.findings[:DRAWN_MAX], 1)]
     others = [
         (each.name, formatting.key(each.key), " ".join(filter(None, (capitalized(each.why), formatting.left_out(each)))))
         for each in check.findings[DRAWN_MAX:][:ROWS_MAX]

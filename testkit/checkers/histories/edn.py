@@ -20,11 +20,11 @@ _TOKEN = re.compile(
 )
 _SPECIAL = re.compile(r'["#;\\]')
 """Lines without these characters contain only brackets and words. Most lines do, and they can be tokenized ten times faster."""
-_APART = str.maketrans({bracket: f" {bracket} " for bracket in "()[]{}"} | {",": " "})
+_SPACE_BRACKETS = str.maketrans({bracket: f" {bracket} " for bracket in "()[]{}"} | {",": " "})
 _BRACKETS = dict.fromkeys("([{", "open") | dict.fromkeys(")]}", "close")
 _INTEGER = re.compile(r"[+-]?\d+N?")
 _FLOAT = re.compile(r"[+-]?\d+(\.\d*)?([eE][+-]?\d+)?M?")
-_WORDS: dict[str, object] = {"nil": None, "true": True, "false": False}
+_LITERALS: dict[str, object] = {"nil": None, "true": True, "false": False}
 _CHARACTERS = {"newline": "\n", "space": " ", "tab": "\t", "return": "\r", "formfeed": "\f", "backspace": "\b"}
 _ESCAPE = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)", re.DOTALL)
 _ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f"}
@@ -46,7 +46,7 @@ class BadEdn(Exception):
         self.line = line
 
 
-class _Open:
+class _OpenCollection:
     """A collection whose closing bracket has not been read yet."""
 
     __slots__ = ("items", "line", "opener")
@@ -58,7 +58,7 @@ class _Open:
 
 def forms(lines: Iterable[tuple[int, str]], *, unwrap: bool = False) -> Iterator[tuple[int, object]]:
     """Yields each form with the number of its first line. With `unwrap`, a top-level vector or list yields its items instead."""
-    stack: list[_Open] = []
+    stack: list[_OpenCollection] = []
     number = 0
     base = 0
     for number, kind, token in _tokens(lines):
@@ -67,7 +67,7 @@ def forms(lines: Iterable[tuple[int, str]], *, unwrap: bool = False) -> Iterator
         if kind in ("open", "discard"):
             if unwrap and not stack and token in "([":
                 base = 1
-            stack.append(_Open(token, number))
+            stack.append(_OpenCollection(token, number))
             continue
         if kind == "close":
             value: object = _closed(stack, token, number)
@@ -93,7 +93,7 @@ def _tokens(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str, str]]:
     rest, first = "", 0
     for number, line in lines:
         if not rest and not _SPECIAL.search(line):
-            for token in line.translate(_APART).split():
+            for token in line.translate(_SPACE_BRACKETS).split():
                 yield number, _BRACKETS.get(token, "atom"), token
             continue
         if rest and '"' not in line and len(rest) <= STRING_CHARACTERS_MAX:
@@ -117,7 +117,7 @@ def _tokens(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str, str]]:
         raise BadEdn(first, f"unterminated string: {rest.strip()[:QUOTED_CHARACTERS_MAX]!r}")
 
 
-def _closed(stack: list[_Open], token: str, number: int) -> object:
+def _closed(stack: list[_OpenCollection], token: str, number: int) -> object:
     """Returns the value of the collection that `token` closes."""
     if not stack:
         raise BadEdn(number, f"unmatched {token!r}")
@@ -142,8 +142,8 @@ def _scalar(kind: str, token: str, number: int) -> object:
         return _CHARACTERS.get(name) or (chr(int(name[1:], 16)) if len(name) == 5 else name)
     if token.isdecimal():
         return _integer(token, number)
-    if token in _WORDS:
-        return _WORDS[token]
+    if token in _LITERALS:
+        return _LITERALS[token]
     if _INTEGER.fullmatch(token):
         return _integer(token.rstrip("N"), number)
     if _FLOAT.fullmatch(token):

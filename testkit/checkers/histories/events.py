@@ -60,7 +60,7 @@ def assemble(events: Iterable[Event], *, source: str = "", facts: Mapping[str, o
         previous = latest.get(event.process)
         if event.kind == INVOKE:
             if previous is not None:
-                _check_free(event, previous, source)
+                _check_idle(event, previous, source)
             call = latest[event.process] = _Call(event, position)
             calls.append(call)
         else:
@@ -70,7 +70,7 @@ def assemble(events: Iterable[Event], *, source: str = "", facts: Mapping[str, o
     return History(tuple(_operations(calls)), facts or {}, source)
 
 
-def _check_free(event: Event, previous: _Call, source: str) -> None:
+def _check_idle(event: Event, previous: _Call, source: str) -> None:
     """Checks that the outcome of the process's previous operation is known, which a new invocation requires."""
     earlier = f"{previous.event.function} on line {previous.event.line}"
     if previous.returned is None:

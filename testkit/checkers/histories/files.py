@@ -30,7 +30,7 @@ from quorate.testkit.checkers.histories.history import NUMBER_BITS_MAX, BadHisto
 from quorate.testkit.checkers.histories.jepsen import edn_events, log_events
 
 VERSION = 1
-OWN_START = re.compile(r'\s*\{\s*"')
+JSON_LINES_START = re.compile(r'\s*\{\s*"')
 JSON_ARRAY_START = re.compile(r'\s*\[\s*\{\s*"\w+"\s*:')
 LINE_LENGTH_MAX = 64 << 20
 """The maximum length of a line. A line holds one event, or a whole history that Clojure printed as one vector."""
@@ -39,7 +39,7 @@ QUOTED_CHARACTERS_MAX = 60
 """The maximum number of characters of an invalid line that an error message quotes."""
 
 
-def plain(value: object) -> object:
+def normalize(value: object) -> object:
     """Converts a value to its canonical form. Raises TypeError if a history cannot hold the value."""
     match value:
         case None | bool() | int():
@@ -52,7 +52,7 @@ def plain(value: object) -> object:
             except UnicodeDecodeError:
                 return bytes(value)
         case tuple() | list():
-            return tuple(plain(item) for item in value)
+            return tuple(normalize(item) for item in value)
     raise TypeError(f"a history value must be None, bool, int, str, bytes or a tuple of these, got {value!r:.100}")
 
 
@@ -77,7 +77,7 @@ def from_json(value: object, depth: int = 0) -> object:
         case list():
             return tuple(from_json(item, depth + 1) for item in checked_depth(value, depth))
         case {"hex": str(digits), **others} if not others:
-            return plain(bytes.fromhex(digits))
+            return normalize(bytes.fromhex(digits))
     raise ValueError(f"invalid history value: {json.dumps(value)[:QUOTED_CHARACTERS_MAX]}")
 
 
@@ -109,9 +109,9 @@ def read_stream(file: BinaryIO, source: str) -> History:
             break
     else:
         raise BadHistory(source, number, f"the file is empty; expected {FORMATS}")
-    if OWN_START.match(head):
+    if JSON_LINES_START.match(head):
         facts: dict[str, object] = {"format": "json"} | _header(head, number, source)
-        return assemble(_own_events(lines, facts, source), source=source, facts=facts)
+        return assemble(_json_events(lines, facts, source), source=source, facts=facts)
     start = [(number, head), *islice(lines, 2 if head.strip() == "[" else 0)]
     if JSON_ARRAY_START.match("".join(line for _, line in start)):
         raise BadHistory(
@@ -152,7 +152,7 @@ def _header(line: str, number: int, source: str) -> dict[str, object]:
         raise BadHistory(source, number, str(error)) from None
 
 
-def _own_events(lines: Iterator[tuple[int, str]], facts: dict[str, object], source: str) -> Iterator[Event]:
+def _json_events(lines: Iterator[tuple[int, str]], facts: dict[str, object], source: str) -> Iterator[Event]:
     """Yields the events after the header. A recorder crash can truncate the last line, which is noted in `facts` and is not an error."""
     for number, line in lines:
         if not line.strip():

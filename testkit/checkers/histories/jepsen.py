@@ -82,7 +82,7 @@ class _Translator:
         if type(function) is not str:
             raise BadHistory(self._source, line, f":f must be a keyword, got {function!r:.40}")
         try:
-            key, argument = None, _plain(value)
+            key, argument = None, _normalize(value)
         except ValueError as error:
             raise BadHistory(self._source, line, str(error)) from None
         if function in _INDEPENDENT and kind in (INVOKE, "ok"):
@@ -115,13 +115,13 @@ class _Translator:
         return key, inner
 
 
-def _plain(value: object, depth: int = 0) -> object:
+def _normalize(value: object, depth: int = 0) -> object:
     """Converts maps to tuples of pairs and floats to strings. Raises ValueError if a history cannot hold the value."""
     match value:
         case tuple():
-            return tuple(_plain(item, depth + 1) for item in checked_depth(value, depth))
+            return tuple(_normalize(item, depth + 1) for item in checked_depth(value, depth))
         case dict():
-            return _plain(tuple(value.items()), depth)
+            return _normalize(tuple(value.items()), depth)
         case float():
             return repr(value)
         case _:

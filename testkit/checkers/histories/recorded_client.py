@@ -73,7 +73,7 @@ class RecordedClient:
         Returns:
             The entry, or None if the key does not exist.
         """
-        return await self._record("get", key, None, self._client.get(key, consistency=consistency, timeout=timeout), item)
+        return await self._record("get", key, None, self._client.get(key, consistency=consistency, timeout=timeout), encode_item)
 
     async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
         """Calls `Client.delete` and records the operation.
@@ -85,7 +85,7 @@ class RecordedClient:
         Returns:
             The result of `Client.delete`.
         """
-        return await self._record("delete", key, None, self._client.delete(key, timeout=timeout), deleted)
+        return await self._record("delete", key, None, self._client.delete(key, timeout=timeout), encode_delete_result)
 
     async def delete_range(self, start: Text, end: Text, *, limit: int = 0, timeout: float | None = None) -> DeleteResult:
         """Calls `Client.delete_range` and records the operation.
@@ -100,7 +100,7 @@ class RecordedClient:
             The result of `Client.delete_range`.
         """
         request = self._client.delete_range(start, end, limit=limit, timeout=timeout)
-        return await self._record("delete_range", None, (start, end, limit), request, deleted)
+        return await self._record("delete_range", None, (start, end, limit), request, encode_delete_result)
 
     async def range(
         self,
@@ -127,8 +127,8 @@ class RecordedClient:
         """
         request = self._client.range(start, end, prefix=prefix, limit=limit, consistency=consistency, timeout=timeout)
         if prefix is not None:
-            return await self._record("prefix", None, (prefix, limit), request, ranged)
-        return await self._record("range", None, (start, end, limit), request, ranged)
+            return await self._record("prefix", None, (prefix, limit), request, encode_range_result)
+        return await self._record("range", None, (start, end, limit), request, encode_range_result)
 
     async def compare_and_swap(
         self, key: Text, *, expected: Text | int | None, value: Text | None, timeout: float | None = None
@@ -170,9 +170,13 @@ class RecordedClient:
         Raises:
             ValueError: An operation uses a lease, a past revision or another option that the `kv` model does not support.
         """
-        argument = (tuple(map(compared, comparisons)), tuple(map(branch, then)), tuple(map(branch, otherwise or [])))
+        argument = (
+            tuple(map(encode_comparison, comparisons)),
+            tuple(map(encode_operation, then)),
+            tuple(map(encode_operation, otherwise or [])),
+        )
         request = self._client.transaction(comparisons, then, otherwise, timeout=timeout)
-        return await self._record("txn", None, argument, request, transacted)
+        return await self._record("txn", None, argument, request, encode_txn_result)
 
     async def _record(
         self, function: str, key: Text | None, argument: object, request: Awaitable[Result], to_recorded: Callable[[Result], object]
@@ -194,43 +198,43 @@ class RecordedClient:
         return result
 
 
-def item(found: KeyValue | None) -> object:
+def encode_item(found: KeyValue | None) -> object:
     """Returns the (value, revision, version) of an entry, or None if there is no entry."""
     return None if found is None else (found.value, found.mod_revision, found.version)
 
 
-def deleted(result: DeleteResult) -> object:
+def encode_delete_result(result: DeleteResult) -> object:
     return result.deleted, result.revision
 
 
-def ranged(result: RangeResult) -> object:
+def encode_range_result(result: RangeResult) -> object:
     items = tuple((found.key, found.value, found.mod_revision, found.version) for found in result.items)
     return items, result.total, result.revision
 
 
-def transacted(result: TxnResult) -> object:
-    return result.succeeded, tuple(map(_nested, result.results)), result.revision
+def encode_txn_result(result: TxnResult) -> object:
+    return result.succeeded, tuple(map(_encode_nested_result, result.results)), result.revision
 
 
-def _nested(result: PutResult | DeleteResult | GetResult | RangeResult) -> object:
+def _encode_nested_result(result: PutResult | DeleteResult | GetResult | RangeResult) -> object:
     match result:
         case PutResult():
             return None
         case GetResult():
-            return item(result.item)
+            return encode_item(result.item)
         case DeleteResult():
-            return deleted(result)
+            return encode_delete_result(result)
         case _:
-            return ranged(result)
+            return encode_range_result(result)
 
 
-def compared(comparison: Comparison) -> object:
+def encode_comparison(comparison: Comparison) -> object:
     """Converts a comparison to its form in a history."""
     target, key, relation, operand = comparison
     return TARGETS[Target(target)], key, RELATIONS[Relation(relation)], operand
 
 
-def branch(operation: Operation) -> object:
+def encode_operation(operation: Operation) -> object:
     """Converts an operation of a transaction to its form in a history."""
     match operation:
         case (codes.PUT, key, value):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from quorate.forks import call_in_forked_child
 from quorate.testkit.checkers.histories.events import INVOKE, Event, assemble
-from quorate.testkit.checkers.histories.files import VERSION, plain, read, to_json
+from quorate.testkit.checkers.histories.files import VERSION, normalize, read, to_json
 from quorate.testkit.checkers.histories.history import History, Outcome
 
 
@@ -53,7 +53,7 @@ class Recorder:
     ) -> None:
         self.path = path
         self._now_ns = now_ns
-        self._facts: dict[str, object] = {name: plain(value) for name, value in (facts or {}).items()}
+        self._facts: dict[str, object] = {name: normalize(value) for name, value in (facts or {}).items()}
         if model:
             self._facts["model"] = model
         if seed is not None:
@@ -124,14 +124,14 @@ class Recorder:
         if self._failure is not None:
             raise self._failure  # The file may end with a partial line, so later lines would be unreadable.
         now_ns = self._now_ns()
-        key, value = plain(key), plain(value)
+        key, value = normalize(key), normalize(value)
         assert isinstance(key, str | bytes | int | None), key
         if self._file is None:
             self._events.append(Event(kind, process, function, key, value, now_ns))
             return
         given = {"f": function or None, "key": to_json(key), "value": to_json(value), "error": why or None}
-        told = {name: field for name, field in given.items() if field is not None}
-        self._line({"type": kind, "process": process, **told, "time": now_ns})
+        present = {name: field for name, field in given.items() if field is not None}
+        self._line({"type": kind, "process": process, **present, "time": now_ns})
 
     def _line(self, fields: Mapping[str, object]) -> None:
         if self._file is None:

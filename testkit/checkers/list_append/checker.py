@@ -10,13 +10,13 @@ serializable, "valid" means only that no violation was found. A cycle proves tha
 from quorate.testkit.checkers.histories.history import History, Outcome
 from quorate.testkit.checkers.list_append.cycles import Cycle, CycleSearch
 from quorate.testkit.checkers.list_append.dependencies import Dependencies
-from quorate.testkit.checkers.list_append.isolation import LEVELS, PLACES, contradicts, strongest
+from quorate.testkit.checkers.list_append.isolation import ANOMALY_RANKS, LEVELS, strongest, violates
 from quorate.testkit.checkers.list_append.transactions import Transactions
 from quorate.testkit.checkers.list_append.versions import ReadAnalysis
-from quorate.testkit.checkers.verdict import Answer, Budget, Finding, Meter, OutOfBudget, Verdict, first_of_each
+from quorate.testkit.checkers.verdict import Budget, BudgetMeter, Finding, OutOfBudget, Validity, Verdict, limit_findings
 
 MODEL = "list-append"
-_SENTENCES = {
+_CYCLE_EXPLANATIONS = {
     "G0": "their appends are interleaved: each transaction wrote before the next, and the last wrote before the first",
     "G1c": "each transaction read from or wrote after the previous one, so information flowed in a cycle",
     "G-single": "one transaction missed a write of the next one, yet the other dependencies order it after that write",
@@ -24,14 +24,18 @@ _SENTENCES = {
     "G2": "two or more transactions each missed a write of the next one, so no serial order exists (with two transactions, this is "
     "write skew)",
 }
-_PROVISOS = ("", "assuming that each process sees its own transactions in order, ", "assuming that transactions respect real-time order, ")
+_ORDER_ASSUMPTIONS = (
+    "",
+    "assuming that each process sees its own transactions in order, ",
+    "assuming that transactions respect real-time order, ",
+)
 
 
 def check_list_append(history: History, budget: Budget, level: str = "strict-serializable") -> Verdict:
     """Checks a history at one of LEVELS. Raises BadHistory if it does not consist of list-append transactions."""
     if level not in LEVELS:
         raise ValueError(f"level must be one of {', '.join(LEVELS)}, got {level!r}")
-    meter = Meter(budget)
+    meter = BudgetMeter(budget)
     findings: list[Finding] = []
     facts: dict[str, int | float | str] = {"transactions": len(history.operations)}
     exhausted = ""
@@ -43,7 +47,7 @@ def check_list_append(history: History, budget: Budget, level: str = "strict-ser
     return _verdict(level, findings, facts, exhausted)
 
 
-def _search(history: History, meter: Meter, findings: list[Finding], facts: dict[str, int | float | str]) -> None:
+def _search(history: History, meter: BudgetMeter, findings: list[Finding], facts: dict[str, int | float | str]) -> None:
     """Fills in `findings` and `facts` until the search finishes or the budget runs out."""
     transactions = Transactions(history)
     facts["unknown"] = sum(operation.outcome is Outcome.UNKNOWN for operation in history.operations)
@@ -51,7 +55,7 @@ def _search(history: History, meter: Meter, findings: list[Finding], facts: dict
     facts["keys"] = len(transactions.writers.keys() | transactions.reads.keys())
     meter.check("reading the transactions", len(history.operations))
     evidence = ReadAnalysis(transactions)
-    findings += first_of_each(evidence.findings)
+    findings += limit_findings(evidence.findings)
     meter.check("ordering the versions of each key")
     dependencies = Dependencies(evidence)
     facts["dependencies"] = dependencies.graph.edge_count
@@ -70,14 +74,14 @@ def _cycle_finding(dependencies: Dependencies, cycle: Cycle, omitted: dict[str, 
     base = cycle.name.removesuffix("-process").removesuffix("-realtime")
     path = " < ".join(names[:8] + (["..."] if len(names) > 8 else []) + names[:1])
     operations = tuple(dependencies.transactions[node].operation for node in cycle.nodes)
-    why = f"{path}: {_PROVISOS[cycle.order]}{_SENTENCES[base]}."
+    why = f"{path}: {_ORDER_ASSUMPTIONS[cycle.order]}{_CYCLE_EXPLANATIONS[base]}."
     # The first cycle of each anomaly reports how many other components contain that anomaly.
     return Finding(cycle.name, why, operations=operations, cycle=edges, omitted=omitted.pop(cycle.name, 0))
 
 
 def _verdict(level: str, findings: list[Finding], facts: dict[str, int | float | str], exhausted: str) -> Verdict:
-    names = sorted({finding.name for finding in findings}, key=lambda name: (*PLACES[name], name))
-    against = [name for name in names if contradicts(name, level)]
+    names = sorted({finding.name for finding in findings}, key=lambda name: (*ANOMALY_RANKS[name], name))
+    against = [name for name in names if violates(name, level)]
     allowed = [name for name in names if name not in against]
     holds = " and ".join(strongest(names)) or "none, not even read-committed"
     if not exhausted:
@@ -87,10 +91,10 @@ def _verdict(level: str, findings: list[Finding], facts: dict[str, int | float |
     counted = tuple(finding for finding in findings if finding.name in against)
     aside = f" It shows {', '.join(allowed)}, which {level} allows." if allowed else ""
     if counted:
-        answer, reason = Answer.INVALID, f"The history violates {level}: {', '.join(against)}."
+        answer, reason = Validity.INVALID, f"The history violates {level}: {', '.join(against)}."
         reason += f" The search was incomplete: {exhausted}." if exhausted else f" Strongest level not violated: {holds}."
     elif exhausted:
-        answer, reason = Answer.UNKNOWN, f"Inconclusive: {exhausted}."
+        answer, reason = Validity.UNKNOWN, f"Inconclusive: {exhausted}."
     else:
-        answer, reason = Answer.VALID, f"No violation of {level} was found in {facts['transactions']} transactions.{aside}"
+        answer, reason = Validity.VALID, f"No violation of {level} was found in {facts['transactions']} transactions.{aside}"
     return Verdict(MODEL, answer, reason, counted, facts)

@@ -16,7 +16,7 @@ from quorate.testkit.checkers.list_append.graph import (
     RW,
     WR,
     WW,
-    Check,
+    BudgetCheck,
     Graph,
     Kinds,
     components,
@@ -69,7 +69,7 @@ class CycleSearch:
     per anomaly.
     """
 
-    def __init__(self, graph: Graph, check: Check) -> None:
+    def __init__(self, graph: Graph, check: BudgetCheck) -> None:
         self.cycles: list[Cycle] = []
         self.omitted: dict[str, int] = {}
         self._graph = graph

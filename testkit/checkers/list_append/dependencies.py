@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from quorate.testkit.checkers.list_append.graph import AUXILIARY, PROCESS, REALTIME, RW, WR, WW, Graph
 from quorate.testkit.checkers.list_append.transactions import Transaction
-from quorate.testkit.checkers.list_append.versions import ReadAnalysis, Versions, shown
+from quorate.testkit.checkers.list_append.versions import ReadAnalysis, Versions, format_list
 from quorate.testkit.checkers.verdict import Edge
 
 KIND_NAMES = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REALTIME: "realtime"}
@@ -91,19 +91,19 @@ class Dependencies:
             if operation.returned is not None:
                 events.append((operation.returned, node, True))
         events.sort()
-        auxiliary, gathering = -1, False
+        auxiliary, is_in_returns = -1, False
         last_of: dict[int, int] = {}
         for _, node, returned in events:
             process = self.transactions[node].operation.process
             if returned:
-                if not gathering:
-                    before, auxiliary, gathering = auxiliary, graph.add_auxiliary(), True
+                if not is_in_returns:
+                    before, auxiliary, is_in_returns = auxiliary, graph.add_auxiliary(), True
                     if before >= 0:
                         graph.add(before, AUXILIARY, auxiliary)
                 graph.add(node, REALTIME, auxiliary)
                 last_of[process] = node
             else:
-                gathering = False
+                is_in_returns = False
                 if auxiliary >= 0:
                     graph.add(auxiliary, AUXILIARY, node)
                 if process in last_of:
@@ -150,7 +150,7 @@ class Dependencies:
                 continue
             position = versions.position(read)
             if position and versions.writers[position - 1] == one.number:
-                seen = shown(read.value[: read.external])
+                seen = format_list(read.value[: read.external])
                 made = f"{one.name}'s append of {versions.values[position - 1]!r}"
                 return f"{other.name} read {versions.key!r} as {seen}, the version produced by {made}."
         return ""
@@ -160,7 +160,7 @@ class Dependencies:
             if read.key != versions.key or read.external < 0:
                 continue
             position = versions.position(read)
-            what = f"{one.name} read {read.key!r} as {shown(read.value)}"
+            what = f"{one.name} read {read.key!r} as {format_list(read.value)}"
             if position < len(versions.writers) and versions.writers[position] == other.number:
                 value = versions.values[position]
                 return f"{what} and did not see {value!r}, which {other.name} appended next, as {self._witness(versions, value)} shows."
@@ -172,7 +172,7 @@ class Dependencies:
         assert versions.longest is not None, versions
         read = versions.longest
         name = self._analysis.transactions.all[read.transaction].name
-        return f"{name}'s read {shown(read.value, read.value.index(value))}"
+        return f"{name}'s read {format_list(read.value, read.value.index(value))}"
 
     def _unread(self, writer: Transaction, versions: Versions) -> object:
         return next(value for value in writer.appends[versions.key] if value not in versions.values)

@@ -21,7 +21,7 @@ CHECK_EVERY = 4_096
 
 Kinds = int
 """A bit set of edge kinds."""
-Check = Callable[[str], None]
+BudgetCheck = Callable[[str], None]
 
 
 def kinds(*members: int) -> Kinds:
@@ -61,7 +61,7 @@ class Graph:
         return [code >> KIND_BITS << 1 | (code & KIND_MASK == RW) for code in self.out[node] if allowed >> (code & KIND_MASK) & 1]
 
 
-def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Sequence[int]], check: Check) -> Iterator[list[int]]:
+def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Sequence[int]], check: BudgetCheck) -> Iterator[list[int]]:
     """Yields the strongly connected components reachable from `nodes`, in reverse topological order. All nodes are below `limit`."""
     number = [0] * limit
     """For each node: 0 if unvisited, `done` once its component is complete, and otherwise its low-link value, counted from 1."""

@@ -25,7 +25,7 @@ LEVELS = {
 }
 """Maps each level to the last class that it forbids and the strongest order that it guarantees."""
 
-PLACES = {
+ANOMALY_RANKS = {
     **{name + suffix: (place, order) for place, name in enumerate(CLASSES) for order, suffix in enumerate(ORDERS)},
     **dict.fromkeys(("incompatible order", "duplicate write", "garbage read", "internal", "G1a", "G1b", "dirty update"), (0, 0)),
     **dict.fromkeys(("non-repeatable read", "lost update"), (2, 0)),
@@ -33,8 +33,8 @@ PLACES = {
 """Maps each anomaly to its (class, order). A non-cycle anomaly violates the same levels as a cycle with the same ranks."""
 
 
-def contradicts(anomaly: str, level: str) -> bool:
-    place, order = PLACES[anomaly]
+def violates(anomaly: str, level: str) -> bool:
+    place, order = ANOMALY_RANKS[anomaly]
     last, kept = LEVELS[level]
     return place <= last and order <= kept
 
@@ -42,7 +42,7 @@ def contradicts(anomaly: str, level: str) -> bool:
 def strongest(anomalies: Iterable[str]) -> list[str]:
     """Returns the strongest levels that none of the anomalies violates. The list is empty if even read-committed is violated."""
     found = set(anomalies)
-    left = {level: place for level, place in LEVELS.items() if not any(contradicts(anomaly, level) for anomaly in found)}
+    left = {level: place for level, place in LEVELS.items() if not any(violates(anomaly, level) for anomaly in found)}
     return [
         level
         for level, (last, kept) in left.items()

@@ -65,19 +65,19 @@ class Transactions:
         self.all.append(transaction)
         if operation.function != "txn":
             raise self._bad(operation, f"the list-append model supports only the function 'txn', got {operation.function!r}")
-        asked = self._steps(operation, operation.argument, "argument")
-        answered = self._steps(operation, operation.result, "result") if transaction.known else asked
-        if len(asked) != len(answered):
-            raise self._bad(operation, f"the argument has {len(asked)} steps, but the result has {len(answered)}")
+        requested = self._steps(operation, operation.argument, "argument")
+        returned = self._steps(operation, operation.result, "result") if transaction.known else requested
+        if len(requested) != len(returned):
+            raise self._bad(operation, f"the argument has {len(requested)} steps, but the result has {len(returned)}")
         appends = transaction.appends
-        for (function, key, value), (same_function, same_key, result) in zip(asked, answered):
+        for (function, key, value), (same_function, same_key, result) in zip(requested, returned):
             if function != same_function or key != same_key or (function == "append" and value != result):
-                raise self._bad(operation, f"the requested step {(function, key, value)!r} does not match the result {answered!r}")
+                raise self._bad(operation, f"the requested step {(function, key, value)!r} does not match the result {returned!r}")
             if function == "append":
                 appends.setdefault(key, []).append(value)
                 other = self.writers.setdefault(key, {}).setdefault(value, transaction.number)
                 if other != transaction.number or appends[key].count(value) > 1:
-                    first = place(self.all[other].operation)
+                    first = describe_location(self.all[other].operation)
                     problem = f"{value!r} is appended to {key!r} a second time (first at {first})"
                     raise self._bad(operation, f"{problem}; list-append values must be unique within each key")
             elif transaction.known:
@@ -121,6 +121,6 @@ class Transactions:
         return BadHistory(self._source, operation.line, f"process {operation.process}: {problem}")
 
 
-def place(operation: Operation) -> str:
+def describe_location(operation: Operation) -> str:
     """Describes the location of an operation in its history."""
     return f"line {operation.line}" if operation.line else f"event {operation.called} of process {operation.process}"

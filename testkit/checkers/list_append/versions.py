@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from quorate.testkit.checkers.list_append.transactions import Key, List, Read, Transaction, Transactions
 from quorate.testkit.checkers.verdict import Finding
 
-SHOWN_MAX = 6
+ELEMENTS_SHOWN_MAX = 6
 """The maximum number of list elements quoted in a message."""
-TAKING_PART_MAX = 12
+OPERATIONS_LISTED_MAX = 12
 """The maximum number of operations listed with one finding."""
 
 
@@ -60,25 +60,25 @@ class ReadAnalysis:
         repeated = [read for read in suspects if len(set(read.value)) < len(read.value)]
         if repeated:
             self.findings.append(self._duplicate(key, repeated))
-        self.findings += self._foreign(key, reads, suspects)
+        self.findings += self._uncommitted_reads(key, reads, suspects)
         self.findings += self._intermediate(key, reads)
-        disordered = list(self._disordered(key, longest)) if longest and not repeated else []
+        disordered = list(self._misordered_appends(key, longest)) if longest and not repeated else []
         self.findings += disordered
         if not (apart or repeated or disordered):
             self.versions[key] = self._order(key, longest, reads)
             self.findings += self._lost_updates(self.versions[key])
 
     def _order(self, key: Key, longest: Read | None, reads: list[Read]) -> Versions:
-        everyone, writers = self.transactions.all, self.transactions.writers.get(key, {})
+        transactions, writers = self.transactions.all, self.transactions.writers.get(key, {})
         seen = longest.value if longest else ()
-        kept = [value for value in seen if value in writers and everyone[writers[value]].committed]
+        kept = [value for value in seen if value in writers and transactions[writers[value]].committed]
         rank = None
         if len(kept) < len(seen):
             rank = [0]
             for value in seen:
-                rank.append(rank[-1] + (value in writers and everyone[writers[value]].committed))
+                rank.append(rank[-1] + (value in writers and transactions[writers[value]].committed))
         later = writers.keys() - set(seen) if len(writers) > len(kept) else ()
-        unread = sorted({writers[value] for value in later if everyone[writers[value]].committed})
+        unread = sorted({writers[value] for value in later if transactions[writers[value]].committed})
         return Versions(key, longest, [writers[value] for value in kept], tuple(kept), rank, unread, reads)
 
     # Anomalies
@@ -94,19 +94,19 @@ class ReadAnalysis:
                 own.setdefault(key, []).append(result)
                 continue
             value: List = result or ()
-            mine = tuple(own.get(key, ()))
-            others = value[: len(value) - len(mine)]
+            own_appends = tuple(own.get(key, ()))
+            others = value[: len(value) - len(own_appends)]
             all_mine = transaction.appends.get(key)
-            if value[len(others) :] != mine or len(value) < len(mine):
-                why = f"{transaction.name} had appended {shown(mine)} to {key!r} and then read {shown(value)}."
+            if value[len(others) :] != own_appends or len(value) < len(own_appends):
+                why = f"{transaction.name} had appended {format_list(own_appends)} to {key!r} and then read {format_list(value)}."
                 yield self._finding("internal", why, key, [transaction])
             elif all_mine and not set(all_mine).isdisjoint(others):
-                why = f"{transaction.name} read {key!r} as {shown(value)}, which contains appends that it made only later."
+                why = f"{transaction.name} read {key!r} as {format_list(value)}, which contains appends that it made only later."
                 yield self._finding("internal", why, key, [transaction])
             elif before.get(key, others) != others:
                 why = (
-                    f"{transaction.name} read {key!r} twice and saw different appends by others: first {shown(before[key])}, then "
-                    f"{shown(others)}."
+                    f"{transaction.name} read {key!r} twice and saw different appends by others: first {format_list(before[key])}, then "
+                    f"{format_list(others)}."
                 )
                 yield self._finding("non-repeatable read", why, key, [transaction])
             before[key] = others
@@ -116,7 +116,7 @@ class ReadAnalysis:
         at = next((i for i, pair in enumerate(zip(read.value, longest.value)) if pair[0] != pair[1]), len(longest.value))
         one, other = self._reader(read), self._reader(longest)
         why = (
-            f"{one.name} read {key!r} as {shown(read.value, at)}, and {other.name} read it as {shown(longest.value, at)}. The "
+            f"{one.name} read {key!r} as {format_list(read.value, at)}, and {other.name} read it as {format_list(longest.value, at)}. The "
             f"lists diverge at position {at + 1}, so no order of appends produces both."
         )
         return self._finding("incompatible order", why, key, [one, other, *map(self._reader, apart[1:])])
@@ -125,19 +125,22 @@ class ReadAnalysis:
         read = repeated[0]
         twice = next(value for index, value in enumerate(read.value) if value in read.value[:index])
         reader = self._reader(read)
-        taking_part = [reader]
-        why = f"{reader.name} read {key!r} as {shown(read.value)}, which contains {twice!r} more than once, but it was appended only once."
+        involved = [reader]
+        why = (
+            f"{reader.name} read {key!r} as {format_list(read.value)}, "
+            f"which contains {twice!r} more than once, but it was appended only once."
+        )
         if twice in self.transactions.writers.get(key, {}):
-            taking_part.insert(0, self._writer(key, twice))
-        return self._finding("duplicate write", why, key, taking_part)
+            involved.insert(0, self._writer(key, twice))
+        return self._finding("duplicate write", why, key, involved)
 
-    def _foreign(self, key: Key, reads: list[Read], suspects: list[Read]) -> Iterator[Finding]:
+    def _uncommitted_reads(self, key: Key, reads: list[Read], suspects: list[Read]) -> Iterator[Finding]:
         """Finds elements that no committed transaction appended: aborted reads (G1a), dirty updates and garbage reads."""
-        writers, everyone = self.transactions.writers.get(key, {}), self.transactions.all
+        writers, transactions = self.transactions.writers.get(key, {}), self.transactions.all
         reported: set[object] = set()
         for suspect in suspects:
             for index, value in enumerate(suspect.value):
-                writer = everyone[writers[value]] if value in writers else None
+                writer = transactions[writers[value]] if value in writers else None
                 if (writer and writer.committed) or value in reported:
                     continue
                 reported.add(value)
@@ -149,24 +152,24 @@ class ReadAnalysis:
                     continue
                 why = f"{first.name} read {value!r} in {key!r}, which {writer.name} appended, but {writer.name} aborted."
                 yield self._finding("G1a", why, key, [writer, *readers])
-                upon = [v for v in suspect.value[index + 1 :] if v in writers and everyone[writers[v]].committed]
+                upon = [v for v in suspect.value[index + 1 :] if v in writers and transactions[writers[v]].committed]
                 if upon:
                     committed = self._writer(key, upon[0])
                     why = f"{committed.name} committed {upon[0]!r} to {key!r} on top of {value!r}, which {writer.name} rolled back."
                     yield self._finding("dirty update", why, key, [writer, committed, first])
 
     def _intermediate(self, key: Key, reads: list[Read]) -> Iterator[Finding]:
-        writers, everyone = self.transactions.writers.get(key, {}), self.transactions.all
+        writers, transactions = self.transactions.writers.get(key, {}), self.transactions.all
         for read in reads:
             if read.external <= 0 or (last := read.value[read.external - 1]) not in writers:
                 continue
-            writer, reader = everyone[writers[last]], self._reader(read)
+            writer, reader = transactions[writers[last]], self._reader(read)
             appended = writer.appends[key]
             if writer is not reader and writer.committed and last != appended[-1]:
                 why = f"{reader.name} read {key!r} up to {last!r}, an intermediate state: {writer.name} went on to append {appended[-1]!r}."
                 yield self._finding("G1b", why, key, [writer, reader])
 
-    def _disordered(self, key: Key, longest: Read) -> Iterator[Finding]:
+    def _misordered_appends(self, key: Key, longest: Read) -> Iterator[Finding]:
         """Checks that each transaction's appends appear in order and without gaps. No edge between two transactions would reveal this."""
         writers, seen = self.transactions.writers.get(key, {}), dict[int, int]()
         for value in longest.value:
@@ -176,8 +179,8 @@ class ReadAnalysis:
             place = seen.get(writer.number, 0)
             seen[writer.number] = place + 1
             if writer.appends[key][place] != value:
-                what = f"{self._reader(longest).name} read {key!r} as {shown(longest.value, longest.value.index(value))}"
-                why = f"{what}, but {writer.name} had appended {shown(writer.appends[key])} in that order."
+                what = f"{self._reader(longest).name} read {key!r} as {format_list(longest.value, longest.value.index(value))}"
+                why = f"{what}, but {writer.name} had appended {format_list(writer.appends[key])} in that order."
                 yield self._finding("incompatible order", why, key, [writer, self._reader(longest)])
                 return
 
@@ -193,7 +196,9 @@ class ReadAnalysis:
         for position, group in upon.items():
             if len(group) > 1:
                 version = f"ending in {versions.values[position - 1]!r}" if position else "as empty"
-                names = ", ".join(transaction.name for transaction in group[:SHOWN_MAX]) + (", ..." if len(group) > SHOWN_MAX else "")
+                names = ", ".join(transaction.name for transaction in group[:ELEMENTS_SHOWN_MAX]) + (
+                    ", ..." if len(group) > ELEMENTS_SHOWN_MAX else ""
+                )
                 why = (
                     f"{names} all read {versions.key!r} {version} and then appended to it, but only one of them can have written "
                     "the next version."
@@ -208,13 +213,13 @@ class ReadAnalysis:
 
     def _finding(self, name: str, why: str, key: Key, transactions: list[Transaction]) -> Finding:
         once = list({transaction.number: transaction for transaction in transactions}.values())
-        listed = tuple(transaction.operation for transaction in once[:TAKING_PART_MAX])
+        listed = tuple(transaction.operation for transaction in once[:OPERATIONS_LISTED_MAX])
         return Finding(name, why, key, operations=listed, omitted=len(once) - len(listed))
 
 
-def shown(values: List | list[object], around: int | None = None) -> str:
+def format_list(values: List | list[object], around: int | None = None) -> str:
     """Formats a list for a message. A long list is cut down to its end, or to the elements near the index `around`."""
     end = len(values) if around is None else min(len(values), around + 2)
-    start = max(0, end - SHOWN_MAX)
+    start = max(0, end - ELEMENTS_SHOWN_MAX)
     dots = "... " if start else ""
     return f"[{dots}{' '.join(map(repr, values[start:end]))}{' ...' if end < len(values) else ''}]"

@@ -53,10 +53,10 @@ class Counter(Model):
         return f"is {state}"
 
     def describe_operation(self, operation: Operation) -> str:
-        heard = "" if operation.result is None else f" and received {operation.result}"
+        received = "" if operation.result is None else f" and received {operation.result}"
         if operation.function == "read":
             return with_outcome(operation, f"read {operation.result}" if operation.result is not None else "read")
-        return with_outcome(operation, f"added {_amount(operation)}{heard}")
+        return with_outcome(operation, f"added {_amount(operation)}{received}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
         """Detects a read outside the bounds that the completed and attempted additions allow."""

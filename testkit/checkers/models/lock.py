@@ -18,7 +18,7 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.model import NEVER, Hint, Key, Model, Step, with_outcome
 
 
-class Held(NamedTuple):
+class LockState(NamedTuple):
     """The owner of a lock, the highest token so far, and whether the lock can expire."""
 
     owner: object
@@ -56,35 +56,35 @@ class Lock(Model):
         expires = facts.get("expires", False)
         if not isinstance(expires, bool):
             raise ValueError(f"the fact `expires` must be true or false, got {expires!r:.100}")
-        return Held(None, -1, expires)
+        return LockState(None, -1, expires)
 
     def step(self, state: Hashable, operation: Operation) -> Step:
-        assert isinstance(state, Held), state
+        assert isinstance(state, LockState), state
         if operation.function == "acquire":
             return self._acquire(state, operation)
         is_mine = state.owner == operation.argument
-        free = Held(None, state.token, state.expires)
+        free = LockState(None, state.token, state.expires)
         if operation.outcome is not Outcome.OK:
             return True, free if is_mine else state
         if operation.result is False:
             return not is_mine or state.expires, state
         return is_mine, free if is_mine else state
 
-    def _acquire(self, state: Held, operation: Operation) -> Step:
+    def _acquire(self, state: LockState, operation: Operation) -> Step:
         owner, token, result = operation.argument, state.token, operation.result
         is_free = state.owner is None or state.expires
         if operation.outcome is not Outcome.OK:
-            return True, Held(owner, token + 1, state.expires) if is_free else state
+            return True, LockState(owner, token + 1, state.expires) if is_free else state
         if result is False:
             return state.owner is not None, state
         if result is not True and isinstance(result, int) and result <= token:
             return False, NEVER
         if not is_free:
             return False, state
-        return True, Held(owner, token if result is True or not isinstance(result, int) else result, state.expires)
+        return True, LockState(owner, token if result is True or not isinstance(result, int) else result, state.expires)
 
     def describe_state(self, state: Hashable) -> str:
-        assert isinstance(state, Held), state
+        assert isinstance(state, LockState), state
         token = f" (highest token {state.token})" if state.token >= 0 else ""
         return ("is free" if state.owner is None else f"is held by {state.owner!r}") + token
 

@@ -13,7 +13,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.model import Hint, Model, Step, initial_value, with_outcome
 
-WORDS_VALUES_MAX = 8
+VALUES_SHOWN_MAX = 8
 """The maximum number of values shown in the description of a state."""
 
 
@@ -56,8 +56,8 @@ class Queue(Model):
 
     def describe_state(self, state: Hashable) -> str:
         assert isinstance(state, tuple), state
-        more = len(state) - WORDS_VALUES_MAX
-        values = ", ".join(repr(value) for value in state[:WORDS_VALUES_MAX]) + (f" and {more} more" if more > 0 else "")
+        more = len(state) - VALUES_SHOWN_MAX
+        values = ", ".join(repr(value) for value in state[:VALUES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
         return f"holds {values}" if state else "is empty"
 
     def describe_operation(self, operation: Operation) -> str:

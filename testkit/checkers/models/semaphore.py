@@ -21,7 +21,7 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.model import Hint, Key, Model, Step, with_outcome
 
 
-class Taken(NamedTuple):
+class SemaphoreState(NamedTuple):
     """The permit holders in a canonical order, and the total number of permits."""
 
     owners: tuple[object, ...]
@@ -58,10 +58,10 @@ class Semaphore(Model):
         permits = facts.get("permits")
         if not isinstance(permits, int) or isinstance(permits, bool) or permits < 1:
             raise ValueError(f"the fact `permits` must be an integer of at least 1, got {permits!r:.100}")
-        return Taken((), permits)
+        return SemaphoreState((), permits)
 
     def step(self, state: Hashable, operation: Operation) -> Step:
-        assert isinstance(state, Taken), state
+        assert isinstance(state, SemaphoreState), state
         owner, is_known = operation.argument, operation.outcome is Outcome.OK
         is_in, is_full = owner in state.owners, len(state.owners) >= state.permits
         if is_known and operation.result is False:
@@ -76,7 +76,7 @@ class Semaphore(Model):
         return True, state._replace(owners=state.owners[:place] + state.owners[place + 1 :])
 
     def describe_state(self, state: Hashable) -> str:
-        assert isinstance(state, Taken), state
+        assert isinstance(state, SemaphoreState), state
         owners = ", ".join(map(repr, state.owners))
         return f"has {len(state.owners)} of {state.permits} permits taken" + (f" by {owners}" if owners else "")
 
@@ -90,7 +90,7 @@ class Semaphore(Model):
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
         """Detects an acquisition during which all permits were held the whole time."""
-        assert isinstance(initial, Taken), initial
+        assert isinstance(initial, SemaphoreState), initial
         if stuck.function != "acquire" or stuck.result is not True or stuck.returned is None:
             return None
         inside: dict[object, Operation] = {}

@@ -12,7 +12,7 @@ from quorate.cli.testkit import verdict_output
 from quorate.testkit.checkers.checks import CHECKS
 from quorate.testkit.checkers.histories.files import read
 from quorate.testkit.checkers.histories.history import History
-from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
+from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 from tests.support.cli.command import Command
 from tests.support.paths import ROOT
 from tests.support.testkit.checkers.made import history, operation, write_skew
@@ -276,7 +276,7 @@ def test_what_a_terminal_does_not_show_is_counted(capsys: pytest.CaptureFixture[
     order = tuple(range(40))
     long = Finding("not linearizable", "why", "x", operations, order, tuple(f"is {number}" for number in order), tuple(range(40, 60)))
     listed = Finding("G1a", "why", "x", operations)
-    found = shown(capsys, history(operations), Verdict("register", Answer.INVALID, "no", (long, *[listed] * 9)))
+    found = shown(capsys, history(operations), Verdict("register", Validity.INVALID, "no", (long, *[listed] * 9)))
 
     assert "... 24 earlier steps not shown" in found
     assert "... 4 more operations that do not fit not shown" in found
@@ -292,7 +292,7 @@ def test_nothing_in_a_history_reaches_the_terminal_as_a_control_character(capsys
     finding = Finding("x", f"{evil}\n{evil}", evil, (each,), (0,), (evil,))
     recorded = History((each,), {"cut_off": evil}, evil)
 
-    out = shown(capsys, recorded, Verdict("register", Answer.INVALID, evil, (finding,), {"found": evil}))
+    out = shown(capsys, recorded, Verdict("register", Validity.INVALID, evil, (finding,), {"found": evil}))
 
     assert {"\n"} == {letter for letter in out if not letter.isprintable()}
 
@@ -311,7 +311,7 @@ def test_the_samples_of_the_documentation_are_what_their_names_say(quorate: Comm
     model, _, answer = path.stem.rpartition("-")
 
     assert model == read(path).facts["model"]
-    assert Answer(answer).exit_code == quorate("verify", str(path)).code
+    assert Validity(answer).exit_code == quorate("verify", str(path)).code
 
 
 def test_every_model_has_a_valid_and_an_invalid_sample() -> None:

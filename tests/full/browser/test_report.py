@@ -7,8 +7,8 @@ import pytest
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.files import read
 from quorate.testkit.checkers.histories.history import History
-from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
-from quorate.testkit.reports.page import Checked, render
+from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
+from quorate.testkit.reports.page import CheckedHistory, render
 from quorate.text import capitalized
 from tests.full.browser.chromium import fits, missing, opened
 from tests.support.paths import ROOT
@@ -22,7 +22,7 @@ EVIL = '"><script>document.title = "owned"</script><img src="http://127.0.0.1:9/
 
 
 def page(*histories: tuple[History, Verdict]) -> str:
-    return render([Checked(*each, "quorate verify " + each[0].source) for each in histories])
+    return render([CheckedHistory(*each, "quorate verify " + each[0].source) for each in histories])
 
 
 def checked(path: Path) -> tuple[History, Verdict]:
@@ -44,7 +44,7 @@ def crowd() -> tuple[History, Verdict]:
     finding = Finding(
         "not linearizable", "Line one.\nLine two.", "hot", tuple(operations), order, states, tuple(range(950, 1000)), omitted=9
     )
-    return history(operations, seed=1), Verdict("register", Answer.INVALID, "no order explains key hot", (finding,), {"steps": 10**9})
+    return history(operations, seed=1), Verdict("register", Validity.INVALID, "no order explains key hot", (finding,), {"steps": 10**9})
 
 
 def test_the_failing_key_is_drawn_lane_by_lane_with_every_label_in_its_place(tmp_path: Path) -> None:
@@ -113,7 +113,9 @@ def test_what_a_history_holds_is_shown_and_never_run(tmp_path: Path) -> None:
         operation(1, "read", None, EVIL, called=2, returned=3, key=EVIL),
     )
     finding = Finding(EVIL, EVIL, EVIL, operations, (0,), (EVIL,), (1,))
-    found = opened(page((History(operations, {EVIL: EVIL}, EVIL), Verdict(EVIL, Answer.INVALID, EVIL, (finding,), {EVIL: EVIL}))), tmp_path)
+    found = opened(
+        page((History(operations, {EVIL: EVIL}, EVIL), Verdict(EVIL, Validity.INVALID, EVIL, (finding,), {EVIL: EVIL}))), tmp_path
+    )
 
     fits(found)
     assert f"INVALID: {EVIL} - quorate verify" == found.title

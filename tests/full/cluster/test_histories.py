@@ -15,7 +15,7 @@ from quorate.errors import QuorateError
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.support.cluster.processes import running_cluster
 
 CLIENTS = 12
@@ -69,4 +69,4 @@ async def test_what_clients_hear_while_the_leader_is_killed_has_one_order(cluste
     print(verdict.reason, verdict.facts)
 
     assert CLIENTS * OPERATIONS == len(history.operations)
-    assert Answer.VALID is verdict.answer, verdict
+    assert Validity.VALID is verdict.answer, verdict

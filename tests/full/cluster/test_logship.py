@@ -23,7 +23,7 @@ from quorate.protocols.core import ForcePrimary
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
@@ -174,7 +174,7 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
 
         assert f"{heir} is now the primary" in said
         assert not set(values(cluster, heir, b"k").values()) & set(acknowledged[shipped:])
-        assert Answer.INVALID is verdict.answer, verdict
+        assert Validity.INVALID is verdict.answer, verdict
 
         await heal(cluster)
         cluster.start()

@@ -13,7 +13,7 @@ from quorate.testkit.chaos.run import ChaosRun, RunOptions
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.support.cluster.processes import running_cluster
 from tests.support.primitives.workloads import BUDGET, USES, WORKLOADS
 from tests.support.runs import CONCLUSIVE_S, require_passed, until_acknowledged
@@ -49,7 +49,7 @@ async def test_they_are_right_when_the_leader_is_killed(tmp_path: Path, engine: 
             await asyncio.gather(*(workload.read_back(name, 5) for workload in workloads for name in cluster.names))
 
     verdicts = [check(recorder.history(), kind.models[0], BUDGET) for kind, recorder in zip(WORKLOADS, recorders, strict=True)]
-    assert [Answer.VALID] * len(WORKLOADS) == [verdict.answer for verdict in verdicts], verdicts
+    assert [Validity.VALID] * len(WORKLOADS) == [verdict.answer for verdict in verdicts], verdicts
 
 
 @pytest.mark.parametrize(("engine", "workload"), [("raft", "semaphores"), ("zab", "queues")])
@@ -59,5 +59,5 @@ async def test_a_chaos_run_judges_them(tmp_path: Path, engine: str, workload: st
     made = await ChaosRun(options, ClusterUnderTest.of(found, engine, tmp_path / "cluster"), print).run()
 
     require_passed(made.verdict, made.reasons)
-    assert [(workload.removesuffix("s"), Answer.VALID)] == [(check.model, check.answer) for check in made.checks]
+    assert [(workload.removesuffix("s"), Validity.VALID)] == [(check.model, check.answer) for check in made.checks]
     assert made.faults

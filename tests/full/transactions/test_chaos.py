@@ -22,7 +22,7 @@ from quorate.testkit.chaos.workloads.transactions.lists import ListsWorkload
 from quorate.testkit.chaos.workloads.transactions.workload import TransactionsWorkload
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import PostgreSQL, Server, running
 from tests.support.runs import require_passed, until_acknowledged
@@ -56,13 +56,13 @@ async def business(
 async def test_money_only_moves_while_applications_and_databases_are_killed(cluster: LocalCluster) -> None:
     verdicts = await business(BankWorkload, cluster, transactions=100, disturbed_s=6)
 
-    assert [Answer.VALID, Answer.VALID] == [verdict.answer for verdict in verdicts], verdicts
+    assert [Validity.VALID, Validity.VALID] == [verdict.answer for verdict in verdicts], verdicts
 
 
 async def test_lists_in_several_groups_are_strictly_serializable_while_applications_are_killed(cluster: LocalCluster) -> None:
     verdicts = await business(ListsWorkload, cluster, transactions=500, disturbed_s=4)
 
-    assert [Answer.VALID, Answer.VALID] == [verdict.answer for verdict in verdicts], verdicts
+    assert [Validity.VALID, Validity.VALID] == [verdict.answer for verdict in verdicts], verdicts
 
 
 @pytest.mark.parametrize("rule", ["validates_reads", "locks"])
@@ -75,7 +75,7 @@ async def test_without_a_rule_of_the_groups_the_lists_are_not_serializable(tmp_p
 
         async def shows_an_anomaly() -> bool:
             _, history = await business(ListsWorkload, cluster, transactions=500)
-            return Answer.INVALID is history.answer
+            return Validity.INVALID is history.answer
 
         await until(shows_an_anomaly, "a history that is not serializable", patience_s=4 * PATIENCE_S)
 
@@ -100,7 +100,7 @@ async def test_a_participant_that_does_not_do_what_was_decided_is_found(
     monkeypatch.setenv("FAULT", fault)
     audit, _ = await business(FaultyBank, cluster, transactions=10)
 
-    assert Answer.INVALID is audit.answer
+    assert Validity.INVALID is audit.answer
     assert found in audit.reason
 
 
@@ -132,7 +132,7 @@ async def test_a_server_that_runs_already_is_used_and_left_as_it_was(
     after = await databases()
     await engine.dispose()
 
-    assert (Answer.VALID, "postgresql, default, savings") == (audit.answer, audit.facts["places"]), audit
+    assert (Validity.VALID, "postgresql, default, savings") == (audit.answer, audit.facts["places"]), audit
     assert before == after
 
 
@@ -147,4 +147,4 @@ async def test_transactions_survive_what_their_scenario_does_to_them(tmp_path: P
     made = await ChaosRun(order, stand, print).run()
 
     require_passed(made.verdict, made.reasons)
-    assert {model: Answer.VALID, "transactions": Answer.VALID} == {verdict.model: verdict.answer for verdict in made.checks}
+    assert {model: Validity.VALID, "transactions": Validity.VALID} == {verdict.model: verdict.answer for verdict in made.checks}

@@ -18,7 +18,7 @@ from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.primitives import PERMITS, PrimitivesWorkload, QueuesWorkload, SemaphoresWorkload
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.checkers.verdict import Validity, Verdict
 from tests.support.primitives.workloads import BUDGET, USES, WORKLOADS
 from tests.support.waiting import PATIENCE_S, until
 
@@ -67,7 +67,7 @@ async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verd
 async def test_what_is_right_passes(kind: type[PrimitivesWorkload]) -> None:
     verdict = await verdict_of(kind, Yielding(LoopTiming()))
 
-    assert Answer.VALID is verdict.answer, verdict
+    assert Validity.VALID is verdict.answer, verdict
 
 
 async def test_a_semaphore_that_lets_one_more_in_is_found_out() -> None:
@@ -77,11 +77,11 @@ async def test_a_semaphore_that_lets_one_more_in_is_found_out() -> None:
 
     verdict = await verdict_of(OneMore, Yielding(LoopTiming()))
 
-    assert Answer.INVALID is verdict.answer, verdict
+    assert Validity.INVALID is verdict.answer, verdict
 
 
 async def test_a_queue_that_gives_a_job_twice_is_found_out() -> None:
     verdict = await verdict_of(QueuesWorkload, Careless(LoopTiming()))
 
-    assert Answer.INVALID is verdict.answer, verdict
+    assert Validity.INVALID is verdict.answer, verdict
     assert "was dequeued more often than it was enqueued" in verdict.findings[0].why

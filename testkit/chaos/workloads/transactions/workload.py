@@ -26,7 +26,7 @@ from quorate.testkit.chaos.workloads.transactions.processes import ApplicationPr
 from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
-from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
+from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 from quorate.transactions import errors
 from quorate.transactions.records import GROUP
 
@@ -189,7 +189,7 @@ class TransactionsWorkload(ClientTasks):
         if self._problems:
             findings = tuple(Finding("not atomic", problem) for problem in self._problems[:10])
             more = f" (and {len(self._problems) - 1} more)" if len(self._problems) > 1 else ""
-            return (Verdict(MODEL, Answer.INVALID, f"{self._problems[0]}{more}.", findings, facts),)
+            return (Verdict(MODEL, Validity.INVALID, f"{self._problems[0]}{more}.", findings, facts),)
         if not self._is_complete:
-            return (Verdict(MODEL, Answer.UNKNOWN, "the final audit of the transactions did not complete.", facts=facts),)
-        return (Verdict(MODEL, Answer.VALID, what_is_right, facts=facts),)
+            return (Verdict(MODEL, Validity.UNKNOWN, "the final audit of the transactions did not complete.", facts=facts),)
+        return (Verdict(MODEL, Validity.VALID, what_is_right, facts=facts),)

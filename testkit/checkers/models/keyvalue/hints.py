@@ -5,16 +5,16 @@ from collections.abc import Iterator, Sequence
 from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.keyvalue import partitions
 from quorate.testkit.checkers.models.keyvalue.operations import swap_argument, transaction_argument
-from quorate.testkit.checkers.models.keyvalue.state import Store, encoded
+from quorate.testkit.checkers.models.keyvalue.state import StoreState, encoded
 from quorate.testkit.checkers.models.model import Hint
 
 
-def explain_get(get: Operation, operations: Sequence[Operation], initial: Store) -> Hint | None:
+def explain_get(get: Operation, operations: Sequence[Operation], initial: StoreState) -> Hint | None:
     """Returns the reason why no order explains the result and the operations that prove it, or None if there is no simple proof."""
     assert get.key is not None, get
     key = encoded(get.key)
     if get.result is None:
-        return _lost(get, key, operations)
+        return _lost_put(get, key, operations)
     value = get.result[0] if isinstance(get.result, tuple) else get.result
     found = initial.find(key)
     if found is not None and found[1] == value:
@@ -34,7 +34,7 @@ def explain_get(get: Operation, operations: Sequence[Operation], initial: Store)
     return None
 
 
-def _lost(get: Operation, key: bytes, operations: Sequence[Operation]) -> Hint | None:
+def _lost_put(get: Operation, key: bytes, operations: Sequence[Operation]) -> Hint | None:
     """Finds an acknowledged put that no operation can have deleted before the get."""
     deleters = [operation for operation in operations if operation.outcome is not Outcome.FAILED and _may_delete(operation)]
     for put in _changes(key, operations, get):

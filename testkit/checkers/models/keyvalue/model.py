@@ -42,27 +42,27 @@ from quorate.testkit.checkers.models.keyvalue import hints, partitions, revision
 from quorate.testkit.checkers.models.keyvalue.operations import (
     FUNCTIONS,
     bounds,
-    check_form,
     range_result,
     readable,
     swap_argument,
     transaction_argument,
     transaction_result,
+    validate,
 )
-from quorate.testkit.checkers.models.keyvalue.state import Contradiction, Impossible, Store, Write, encoded
+from quorate.testkit.checkers.models.keyvalue.state import Contradiction, Impossible, StoreState, Write, encoded
 from quorate.testkit.checkers.models.model import NEVER, Hint, Key, Model, Step, with_outcome
 
-WORDS_KEYS_MAX = 8
+KEYS_SHOWN_MAX = 8
 """The maximum number of keys shown in the description of a state."""
 
 
-class KeyValue(Model):
+class KeyValueModel(Model):
     name = "kv"
     summary = "the key-value service: put, get, delete, compare-and-swap, ranges, transactions, revisions"
     functions: Mapping[str, str] = FUNCTIONS
 
     def check(self, operation: Operation) -> None:
-        check_form(operation)
+        validate(operation)
 
     def is_read(self, operation: Operation) -> bool:
         match operation.function:
@@ -86,10 +86,10 @@ class KeyValue(Model):
         if not all(isinstance(part, str | bytes) for pair in pairs for part in pair):
             raise ValueError(f"the keys and values in the fact `initial` of a kv history must be strings or bytes, got {pairs!r:.100}")
         present = [(encoded(key), value) for key, value in pairs if mine(encoded(key))]
-        return Store.of(present, counts=revisions.are_used(operations))
+        return StoreState.of(present, counts=revisions.are_used(operations))
 
     def step(self, state: Hashable, operation: Operation) -> Step:
-        assert isinstance(state, Store), state
+        assert isinstance(state, StoreState), state
         known = operation.outcome is Outcome.OK
         try:
             return True, _APPLY[operation.function](state, operation, operation.result, known)
@@ -99,9 +99,9 @@ class KeyValue(Model):
             return False, state
 
     def describe_state(self, state: Hashable) -> str:
-        assert isinstance(state, Store), state
-        items = [f"{readable(item[0])!r} = {item[1]!r}" for item in state.items[:WORDS_KEYS_MAX]]
-        more = len(state.items) - WORDS_KEYS_MAX
+        assert isinstance(state, StoreState), state
+        items = [f"{readable(item[0])!r} = {item[1]!r}" for item in state.items[:KEYS_SHOWN_MAX]]
+        more = len(state.items) - KEYS_SHOWN_MAX
         held = ", ".join(items) + (f" and {more} more" if more > 0 else "") if items else "nothing"
         return f"holds {held}" + (f" at revision {state.floor}" if state.counts and state.floor else "")
 
@@ -117,21 +117,21 @@ class KeyValue(Model):
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
         """Detects a get that returned a value that was never written or was overwritten, or that missed a key that was never deleted."""
-        assert isinstance(initial, Store), initial
+        assert isinstance(initial, StoreState), initial
         return hints.explain_get(stuck, operations, initial) if stuck.function == "get" else None
 
 
-def _put(store: Store, operation: Operation, result: object, known: bool) -> Store:
+def _put(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
     write = Write(store, result if known else None)
     write.put(encoded(operation.key), operation.argument)
     return write.done()
 
 
-def _get(store: Store, operation: Operation, result: object, known: bool) -> Store:
+def _get(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
     return store.observed(encoded(operation.key), result) if known else store
 
 
-def _delete(store: Store, operation: Operation, result: object, known: bool) -> Store:
+def _delete(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
     count, revision = result if known and isinstance(result, tuple) else (None, None)
     write = Write(store, revision)
     deleted = int(write.delete(encoded(operation.key)))
@@ -139,14 +139,14 @@ def _delete(store: Store, operation: Operation, result: object, known: bool) -> 
     return write.done()
 
 
-def _delete_range(store: Store, operation: Operation, result: object, known: bool) -> Store:
+def _delete_range(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
     count, revision = result if known and isinstance(result, tuple) else (None, None)
     write = Write(store, revision)
     _expect(write.delete_range(*bounds(operation.function, operation.argument)) == count or count is None)
     return write.done()
 
 
-def _range(store: Store, operation: Operation, result: object, known: bool) -> Store:
+def _range(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
     if not known:
         return store
     start, end, limit = bounds(operation.function, operation.argument)
@@ -154,7 +154,7 @@ def _range(store: Store, operation: Operation, result: object, known: bool) -> S
     return store.observed_range(start, end, limit, items, total).at_least(revision)
 
 
-def _cas(store: Store, operation: Operation, result: object, known: bool) -> Store:
+def _cas(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
     expected, new = swap_argument(operation)
     key = encoded(operation.key)
     if operation.function == "cas":
@@ -177,7 +177,7 @@ def _cas(store: Store, operation: Operation, result: object, known: bool) -> Sto
     return store.at_least(revision)
 
 
-def _txn(store: Store, operation: Operation, result: object, known: bool) -> Store:
+def _txn(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
     comparisons, then, otherwise = transaction_argument(operation)
     succeeded, results, revision = transaction_result(result) if known else (None, None, None)
     holds: bool | None = True
@@ -199,7 +199,7 @@ def _txn(store: Store, operation: Operation, result: object, known: bool) -> Sto
             case "put":
                 write.put(encoded(arguments[0]), arguments[1])
             case "get" if results is not None:
-                write.observe(partial(Store.observed, key=encoded(arguments[0]), answer=answer))
+                write.observe(partial(StoreState.observed, key=encoded(arguments[0]), answer=answer))
             case "delete":
                 deleted = int(write.delete(encoded(arguments[0])))
                 _expect(not isinstance(answer, tuple) or answer[0] == deleted)
@@ -209,7 +209,7 @@ def _txn(store: Store, operation: Operation, result: object, known: bool) -> Sto
             case "range" | "prefix" if results is not None:
                 items, total, _ = range_result(answer)
                 start, end, limit = bounds(str(kind), tuple(arguments))
-                write.observe(partial(Store.observed_range, start=start, end=end, limit=limit, answer=items, total=total))
+                write.observe(partial(StoreState.observed_range, start=start, end=end, limit=limit, answer=items, total=total))
     return write.done()
 
 

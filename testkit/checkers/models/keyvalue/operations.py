@@ -67,14 +67,14 @@ def readable(key: bytes) -> str | bytes:
         return key
 
 
-def check_form(operation: Operation) -> None:
+def validate(operation: Operation) -> None:
     """Raises ValueError if the key, argument or result is invalid for the operation's function."""
     function, argument, result = operation.function, operation.argument, operation.result
     if (function in _KEYED) != _is_text(operation.key):
         raise ValueError(f"{function} takes {'a string or bytes key' if function in _KEYED else 'no key'}, got {operation.key!r}")
     if not _ARGUMENTS[function](argument):
         raise ValueError(f"{function} takes {FUNCTIONS[function].partition(' ->')[0]}, got the argument {argument!r:.100}")
-    if operation.outcome is Outcome.OK and not _fits(operation):
+    if operation.outcome is Outcome.OK and not _is_valid_result(operation):
         raise ValueError(f"the result of {function} must be {FUNCTIONS[function].partition('-> ')[2]}, got {result!r:.100}")
 
 
@@ -164,7 +164,7 @@ _RESULTS: dict[str, Callable[[object], bool]] = {
 }
 
 
-def _fits(operation: Operation) -> bool:
+def _is_valid_result(operation: Operation) -> bool:
     function, result = operation.function, operation.result
     if function != "txn":
         return _RESULTS[function](result)

@@ -40,11 +40,11 @@ _RELATIONS: dict[str, Callable[[object, object], bool]] = {
 }
 
 
-_COUNTED = {"mod_revision": 2, "version": 3, "create_revision": 4}
+_TARGET_INDEXES = {"mod_revision": 2, "version": 3, "create_revision": 4}
 """The index in an Item of each comparison target."""
 
 
-class Store(NamedTuple):
+class StoreState(NamedTuple):
     items: tuple[Item, ...]
     """The entries, sorted by key."""
     floor: int
@@ -58,7 +58,7 @@ class Store(NamedTuple):
     """A lower bound on the store's revision before the history began."""
 
     @classmethod
-    def of(cls, present: Iterable[tuple[bytes, object]], *, counts: bool) -> "Store":
+    def of(cls, present: Iterable[tuple[bytes, object]], *, counts: bool) -> "StoreState":
         """Returns the state that holds the pre-existing entries, whose revisions and versions are unknown."""
         revision, version = (None, None) if counts else (0, 0)
         return cls(tuple(sorted((key, value, revision, version, revision) for key, value in present)), 0, counts)
@@ -69,7 +69,7 @@ class Store(NamedTuple):
             return self.items[position]
         return None
 
-    def observed(self, key: bytes, answer: object) -> "Store":
+    def observed(self, key: bytes, answer: object) -> "StoreState":
         """Returns the state after a read of `key` returned None, a value, or (value, revision, version)."""
         found = self.find(key)
         if found is None or answer is None:
@@ -81,9 +81,11 @@ class Store(NamedTuple):
                 raise Contradiction
             return self
         value, revision, version = answer
-        return self._learned(found, value, revision, version)
+        return self._with_observed_entry(found, value, revision, version)
 
-    def observed_range(self, start: bytes, end: bytes, limit: int, answer: tuple[tuple[object, ...], ...], total: int | None) -> "Store":
+    def observed_range(
+        self, start: bytes, end: bytes, limit: int, answer: tuple[tuple[object, ...], ...], total: int | None
+    ) -> "StoreState":
         """Returns the state after a range read. A response with fewer items than requested is assumed to have reached its size limit."""
         low = bisect_left(self.items, (start,))
         high = bisect_left(self.items, (end,)) if end else len(self.items)
@@ -99,19 +101,19 @@ class Store(NamedTuple):
             store = store.observed(found[0], fields[0] if len(fields) == 1 else tuple(fields))
         return store
 
-    def at_least(self, revision: int | None) -> "Store":
+    def at_least(self, revision: int | None) -> "StoreState":
         """Returns the state after a response reported the store's revision."""
         if revision is None or not self.counts:
             return self
         return self.closed(revision, revision - self.floor)
 
-    def closed(self, revision: int, spare: int) -> "Store":
+    def closed(self, revision: int, slack: int) -> "StoreState":
         """Returns the state once the store's revision is known. The writes before it have a slack of `spare` revisions."""
-        if spare < 0:
+        if slack < 0:
             raise Impossible
         if self._is_open():
-            return Store(self.items, revision, True, (*self.ceilings, (self.floor, spare)), self.start).tidied()
-        return self if revision == self.floor else Store(self.items, revision, True, self.ceilings, self.start)
+            return StoreState(self.items, revision, True, (*self.ceilings, (self.floor, slack)), self.start).normalized()
+        return self if revision == self.floor else StoreState(self.items, revision, True, self.ceilings, self.start)
 
     def _is_open(self) -> bool:
         """Returns True if some unknown revision has no ceiling yet."""
@@ -122,20 +124,20 @@ class Store(NamedTuple):
                     return True
         return False
 
-    def tidied(self) -> "Store":
+    def normalized(self) -> "StoreState":
         """Resolves the revisions that have no slack, and drops the ceilings that no item uses."""
         if not self.ceilings:
             return self
-        items = _renumbered(self.items, lambda least: least if self._spare(least) == 0 else -least)
+        items = _renumbered(self.items, lambda least: least if self._slack(least) == 0 else -least)
         held = {one for item in items for one in (item[2], item[4])}
         live = {self._position(-one) for one in held if one is not None and one < 0} | ({0} if None in held else set())
         ceilings = tuple(one for position, one in enumerate(self.ceilings) if position in live)
-        return Store(items, self.floor, True, ceilings, self.start)
+        return StoreState(items, self.floor, True, ceilings, self.start)
 
     def _position(self, least: int) -> int:
         return bisect_left(self.ceilings, (least,))
 
-    def _spare(self, least: int) -> int | None:
+    def _slack(self, least: int) -> int | None:
         """Returns the slack of the unknown revision with the lower bound `least`, or None if it is unbounded."""
         position = self._position(least)
         return self.ceilings[position][1] if position < len(self.ceilings) else None
@@ -145,10 +147,10 @@ class Store(NamedTuple):
         if held is not None and held >= 0:
             return held, held
         least = self.start if held is None else -held
-        spare = self._spare(least)
-        return (1 if held is None else least), None if spare is None else least + spare
+        slack = self._slack(least)
+        return (1 if held is None else least), None if slack is None else least + slack
 
-    def numbered(self, key: bytes, place: int, revision: int) -> "Store":
+    def with_known_revision(self, key: bytes, place: int, revision: int) -> "StoreState":
         """Returns the state in which field `place` of the key's item is known to be `revision`, which must be within its bounds."""
         found = self.find(key)
         assert found is not None and place in (2, 4), (self, key, place)
@@ -158,21 +160,21 @@ class Store(NamedTuple):
             return self._moved(-held, revision + held, is_known=True) if held < 0 else self
         store = self._moved(self.start, revision - self.start, is_known=False) if revision > self.start else self
         _, value, put, version, made = store.find(key) or found
-        return store.with_item((key, value, revision if place == 2 else put, version, revision if place == 4 else made)).tidied()
+        return store.with_item((key, value, revision if place == 2 else put, version, revision if place == 4 else made)).normalized()
 
-    def _moved(self, least: int, by: int, *, is_known: bool) -> "Store":
+    def _moved(self, least: int, by: int, *, is_known: bool) -> "StoreState":
         """Moves the unknown revisions from `least` onward up by `by`. If `is_known` is true, the first one becomes exact."""
         position = self._position(least)
         is_open = position == len(self.ceilings)
-        end, spare = (self.floor, 0) if is_open else self.ceilings[position]
+        end, slack = (self.floor, 0) if is_open else self.ceilings[position]
 
         def change(one: int) -> int:
             return one + by if one == least and is_known else -(one + by) if least < one <= end else -one
 
-        around = ((least, by),) * is_known + (() if is_open else ((end + by, spare - by),))
+        around = ((least, by),) * is_known + (() if is_open else ((end + by, slack - by),))
         ceilings = self.ceilings[:position] + around + self.ceilings[position + 1 :]
         start = self.start if is_known else self.start + by
-        return Store(_renumbered(self.items, change), self.floor + by * is_open, True, ceilings, start).tidied()
+        return StoreState(_renumbered(self.items, change), self.floor + by * is_open, True, ceilings, start).normalized()
 
     def compare(self, target: str, key: bytes, relation: str, operand: object) -> bool | None:
         """Evaluates a comparison. Returns None if the history does not determine the result."""
@@ -184,7 +186,7 @@ class Store(NamedTuple):
         assert isinstance(operand, int), operand
         if found is None:
             return _RELATIONS[relation](0, operand)
-        low, high = self._counted(found, target)
+        low, high = self._target_bounds(found, target)
         if low == high:
             return _RELATIONS[relation](low, operand)
         is_below, is_above = operand < low, high is not None and operand > high
@@ -195,9 +197,9 @@ class Store(NamedTuple):
                 return True if is_below else False if operand == high or is_above else None
         return (relation == "!=") if is_below or is_above else None
 
-    def _counted(self, found: Item, target: str) -> tuple[int, int | None]:
+    def _target_bounds(self, found: Item, target: str) -> tuple[int, int | None]:
         """Returns the lower and upper bounds of an item's version or revision."""
-        held = found[_COUNTED[target]]
+        held = found[_TARGET_INDEXES[target]]
         assert isinstance(held, int | None), found
         if not self.counts:
             return 1, None
@@ -205,10 +207,10 @@ class Store(NamedTuple):
             return (1, None) if held is None else (held, held)
         return self._span(held)
 
-    def equal(self, target: str, key: bytes, operand: object) -> "Store":
+    def equal(self, target: str, key: bytes, operand: object) -> "StoreState":
         """Returns the state after a response showed that an undetermined equality comparison was true."""
         assert isinstance(operand, int), operand
-        return self if target == "version" or not self.counts else self.numbered(key, _COUNTED[target], operand)
+        return self if target == "version" or not self.counts else self.with_known_revision(key, _TARGET_INDEXES[target], operand)
 
     @staticmethod
     def decide(holds: bool | None, answer: bool | None, reason: str) -> bool:
@@ -221,19 +223,21 @@ class Store(NamedTuple):
             raise Contradiction
         return holds
 
-    def with_item(self, item: Item) -> "Store":
+    def with_item(self, item: Item) -> "StoreState":
         position = bisect_left(self.items, (item[0],))
         is_there = position < len(self.items) and self.items[position][0] == item[0]
-        return Store((*self.items[:position], item, *self.items[position + is_there :]), self.floor, self.counts, self.ceilings, self.start)
+        return StoreState(
+            (*self.items[:position], item, *self.items[position + is_there :]), self.floor, self.counts, self.ceilings, self.start
+        )
 
-    def without(self, key: bytes) -> "Store":
-        return Store(tuple(item for item in self.items if item[0] != key), self.floor, self.counts, self.ceilings, self.start)
+    def without(self, key: bytes) -> "StoreState":
+        return StoreState(tuple(item for item in self.items if item[0] != key), self.floor, self.counts, self.ceilings, self.start)
 
     def _contradiction(self, answer: object) -> Contradiction:
         """Returns the exception for a mismatched response, which is Impossible if the store has already passed its revision."""
         return Impossible() if isinstance(answer, tuple) and answer[1] <= self.floor else Contradiction()
 
-    def _learned(self, found: Item, value: object, revision: int, version: int) -> "Store":
+    def _with_observed_entry(self, found: Item, value: object, revision: int, version: int) -> "StoreState":
         key, held, held_revision, held_version, _ = found
         low, high = self._span(held_revision)
         may_be = low <= revision and (high is None or revision <= high)
@@ -241,9 +245,9 @@ class Store(NamedTuple):
             raise self._contradiction((value, revision, version))
         if held_revision == revision and held_version is not None:
             return self
-        store = self.numbered(key, 2, revision)
+        store = self.with_known_revision(key, 2, revision)
         made = (store.find(key) or found)[4]
-        return store.with_item((key, value, revision, version, revision if version == 1 else made)).tidied()
+        return store.with_item((key, value, revision, version, revision if version == 1 else made)).normalized()
 
 
 def _renumbered(items: tuple[Item, ...], change: Callable[[int], int]) -> tuple[Item, ...]:
@@ -258,7 +262,7 @@ def _renumbered(items: tuple[Item, ...], change: Callable[[int], int]) -> tuple[
 class Write:
     """A write in progress. All of its changes share one revision."""
 
-    def __init__(self, base: Store, revision: object) -> None:
+    def __init__(self, base: StoreState, revision: object) -> None:
         """Starts a write. `revision` is the revision in the response, or None."""
         self.store = self._base = base
         self._returned_revisions = revision if isinstance(revision, int) else None
@@ -284,7 +288,7 @@ class Write:
         self.store = self.store.without(key)
         return True
 
-    def observe(self, read: Callable[[Store], Store]) -> None:
+    def observe(self, read: Callable[[StoreState], StoreState]) -> None:
         """Applies a read within the write. Once the write has raised the floor, a read that fails here may succeed in another state."""
         try:
             self.store = read(self.store)
@@ -299,7 +303,7 @@ class Write:
             return
         self._has_begun = True
         if self._returned_revisions is None:
-            self.store = Store(store.items, store.floor + 1, True, store.ceilings, store.start)
+            self.store = StoreState(store.items, store.floor + 1, True, store.ceilings, store.start)
         elif self._returned_revisions > store.floor:
             self.store = store.closed(self._returned_revisions, self._returned_revisions - store.floor - 1)
 
@@ -319,7 +323,7 @@ class Write:
             self.delete(key)
         return len(keys)
 
-    def done(self) -> Store:
+    def done(self) -> StoreState:
         """Returns the state after the write. Raises Contradiction if the write cannot have the revision in the response."""
         store = self.store
         if not any(was or store.find(key) is not None for key, was in self._touched.items()):
@@ -327,7 +331,7 @@ class Write:
             return (self._base if self._has_begun else store).at_least(self._returned_revisions)
         if store.counts and self._returned_revisions is not None and self._returned_revisions <= self._base.floor:
             raise Impossible
-        return store.tidied()
+        return store.normalized()
 
 
 def encoded(key: object) -> bytes:

@@ -15,7 +15,7 @@ from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.results import KeyValue, SwapResult
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.checkers.verdict import Validity, Verdict
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 
 STORES, KEYS, CALLERS, STEPS = 2, 2, 6, 1_500
@@ -163,7 +163,7 @@ def test_transactions_over_several_stores_are_strictly_serializable(seed: int) -
     cluster = Cluster(seed, Rules())
 
     verdict = cluster.run()
-    assert verdict.answer is Answer.VALID, verdict
+    assert verdict.answer is Validity.VALID, verdict
     assert cluster.left == 0
     assert cluster.committed > 50
 
@@ -172,7 +172,7 @@ def test_transactions_over_several_stores_are_strictly_serializable(seed: int) -
 def test_without_one_of_the_rules_some_order_of_steps_is_not_serializable(rules: Rules) -> None:
     answers = [Cluster(seed, rules).run().answer for seed in SEEDS]
 
-    assert Answer.INVALID in answers
+    assert Validity.INVALID in answers
 
 
 def test_without_the_memory_of_rollbacks_late_preparations_leave_locks() -> None:

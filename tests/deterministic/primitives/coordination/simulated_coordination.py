@@ -15,7 +15,7 @@ from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
-from quorate.testkit.checkers.verdict import Answer, Budget
+from quorate.testkit.checkers.verdict import Budget, Validity
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
@@ -148,7 +148,7 @@ class QueueWorld(World):
         history = self.history.history()
         self.wrong += overtakings(history)
         self.verdict = check(history, "queue", BUDGET).answer
-        if self.verdict is Answer.INVALID:
+        if self.verdict is Validity.INVALID:
             self.wrong.append("no order of all requests explains what was answered")
 
 
@@ -401,7 +401,7 @@ def run_counter(seed: int, faults: int, keeps: Holds | None = None) -> CounterWo
         disturb(world, faults)
         cluster.run_for(SECOND)
         verdict = check(world.history.history(), "counter", BUDGET)
-        assert verdict.answer is Answer.VALID, verdict
+        assert verdict.answer is Validity.VALID, verdict
         return world
 
 

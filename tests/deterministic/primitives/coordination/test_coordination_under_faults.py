@@ -6,7 +6,7 @@ import pytest
 
 from quorate.cluster.kv_api.commands import Relation, Target
 from quorate.primitives.coordination.queue import CLAIM
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.deterministic.primitives.coordination.simulated_coordination import (
     Holds,
     World,
@@ -48,7 +48,7 @@ def test_each_job_is_done_once_in_its_turn() -> None:
     """The linearizability checker may give up on a long run, so a short one is judged too. Every run has other checks as well."""
     worlds = [run_queue(seed, faults=20) for seed in (3, 5)]
 
-    assert Answer.VALID is run_queue(1, faults=6).verdict
+    assert Validity.VALID is run_queue(1, faults=6).verdict
     assert all(world.done_count > 50 for world in worlds)
 
 

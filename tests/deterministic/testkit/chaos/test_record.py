@@ -27,7 +27,7 @@ from quorate.testkit.chaos.record import (
 )
 from quorate.testkit.checkers.histories import files
 from quorate.testkit.checkers.histories.history import Operation, Outcome
-from quorate.testkit.checkers.verdict import Answer, Edge, Finding, Verdict
+from quorate.testkit.checkers.verdict import Edge, Finding, Validity, Verdict
 from tests.support.paths import ROOT
 from tests.support.testkit.chaos.made_records import passed, violated
 
@@ -41,7 +41,7 @@ counted = some.dictionaries(words, counts, max_size=2)
 facts = some.dictionaries(words, words | counts | times, max_size=2)
 nodes = some.sampled_from(NODES)
 links = some.sampled_from(("n1>n2", "n2>n1", "client>n1", "n2>client"))
-keys = some.none() | words | some.integers() | some.binary(max_size=3).map(files.plain)
+keys = some.none() | words | some.integers() | some.binary(max_size=3).map(files.normalize)
 plain = some.recursive(keys | some.booleans(), lambda inner: some.lists(inner, max_size=2).map(tuple), max_leaves=4)
 
 
@@ -67,7 +67,7 @@ def verdicts(draw):
     finding = some.builds(
         Finding, words, words, keys, some.just(operations), several(counts), several(words), several(counts), edges, counts
     )
-    return draw(some.builds(Verdict, words, some.sampled_from(Answer), words, several(finding), facts))
+    return draw(some.builds(Verdict, words, some.sampled_from(Validity), words, several(finding), facts))
 
 
 def _operation(key, argument, result, outcome):

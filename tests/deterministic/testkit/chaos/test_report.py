@@ -16,7 +16,7 @@ from quorate.testkit.chaos.checks.resource_growth import RULE
 from quorate.testkit.chaos.record import CLIENTS, PROXY, Ending, Held, RunRecord, RunVerdict
 from quorate.testkit.chaos.report import page
 from quorate.testkit.chaos.report.page import render
-from quorate.testkit.checkers.verdict import Answer as CheckAnswer
+from quorate.testkit.checkers.verdict import Validity as CheckAnswer
 from quorate.testkit.checkers.verdict import Verdict
 from tests.support.testkit.chaos.made_records import evil, passed, said, violated
 from tests.support.testkit.checkers.html_checks import EVIL, faint, read

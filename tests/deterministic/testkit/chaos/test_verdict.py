@@ -7,11 +7,11 @@ import pytest
 
 from quorate.testkit.chaos.checks.verdict import Evidence, judge
 from quorate.testkit.chaos.record import Ending, FaultBand, Replica, RunVerdict
-from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.checkers.verdict import Validity, Verdict
 
-VALID = Verdict("kv", Answer.VALID, "there is an order.")
-INVALID = Verdict("session", Answer.INVALID, "a write was applied twice.")
-OPEN = Verdict("kv", Answer.UNKNOWN, "the time limit of 60 s ran out.")
+VALID = Verdict("kv", Validity.VALID, "there is an order.")
+INVALID = Verdict("session", Validity.INVALID, "a write was applied twice.")
+OPEN = Verdict("kv", Validity.UNKNOWN, "the time limit of 60 s ran out.")
 KILLED = FaultBand("1", "kill", "kill leader (n1)", ("n1",), (), 0, 10, {"processes": 1})
 SOUND = Evidence(
     checks=(VALID,),

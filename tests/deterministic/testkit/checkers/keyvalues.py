@@ -7,8 +7,17 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.decoding import decode_delete, decode_get, decode_put, decode_range, decode_swap, decode_transaction
-from quorate.testkit.checkers.histories.files import plain
-from quorate.testkit.checkers.histories.recorded_client import RELATIONS, TARGETS, branch, compared, deleted, item, ranged, transacted
+from quorate.testkit.checkers.histories.files import normalize
+from quorate.testkit.checkers.histories.recorded_client import (
+    RELATIONS,
+    TARGETS,
+    encode_comparison,
+    encode_delete_result,
+    encode_item,
+    encode_operation,
+    encode_range_result,
+    encode_txn_result,
+)
 from tests.deterministic.cluster.kv.keyvalues import World
 from tests.deterministic.testkit.checkers.oracle import Asked
 
@@ -28,7 +37,7 @@ class Service:
             result = decode(self._world.machine.query(encode(operation)))
         else:
             result = decode(self._world.apply(operation))
-        return plain(result if self._revisions else without_revisions(asked, result))
+        return normalize(result if self._revisions else without_revisions(asked, result))
 
 
 def translated(asked: Asked) -> tuple[Operation, Callable[[bytes], object]]:
@@ -39,24 +48,24 @@ def translated(asked: Asked) -> tuple[Operation, Callable[[bytes], object]]:
         case "put", str(value):
             return commands.put(name, value.encode()), lambda data: decode_put(data).revision
         case "get", _:
-            return commands.get(name), lambda data: item(decode_get(data).item)
+            return commands.get(name), lambda data: encode_item(decode_get(data).item)
         case "delete", _:
-            return commands.delete(name), lambda data: deleted(decode_delete(data))
+            return commands.delete(name), lambda data: encode_delete_result(decode_delete(data))
         case "cas" | "cas_revision", (expected, new):
             wanted = expected.encode() if isinstance(expected, str) else expected
             swap = commands.compare_and_swap(name, wanted, None if new is None else new.encode())
             return swap, lambda data: decode_swap(data)[:2]
         case "range", (start, end, limit):
-            return commands.range(start.encode(), end.encode(), limit=limit), lambda data: ranged(decode_range(data))
+            return commands.range(start.encode(), end.encode(), limit=limit), lambda data: encode_range_result(decode_range(data))
         case "prefix", (beginning, limit):
-            return commands.range(*commands.prefix(beginning.encode()), limit=limit), lambda data: ranged(decode_range(data))
+            return commands.range(*commands.prefix(beginning.encode()), limit=limit), lambda data: encode_range_result(decode_range(data))
         case "delete_range", (start, end, limit):
-            return commands.delete_range(start.encode(), end.encode(), limit=limit), lambda data: deleted(decode_delete(data))
+            return commands.delete_range(start.encode(), end.encode(), limit=limit), lambda data: encode_delete_result(decode_delete(data))
         case "txn", (comparisons, then, otherwise):
             told = commands.transaction(
                 [_comparison(each) for each in comparisons], [_nested(*each) for each in then], [_nested(*each) for each in otherwise]
             )
-            return told, lambda data: transacted(decode_transaction(data))
+            return told, lambda data: encode_txn_result(decode_transaction(data))
     raise AssertionError(asked)
 
 
@@ -123,5 +132,5 @@ def ask(rng: Random) -> Asked:
     return "txn", None, (tuple(comparisons[rng.randrange(2) :]), tuple(rng.sample(nested, 2)), tuple(rng.sample(nested, rng.randrange(3))))
 
 
-assert branch(commands.get(b"a")) == ("get", b"a"), "what the recorder writes is what `translated` reads"
-assert compared(commands.absent(b"a")) == ("version", b"a", "=", 0)
+assert encode_operation(commands.get(b"a")) == ("get", b"a"), "what the recorder writes is what `translated` reads"
+assert encode_comparison(commands.absent(b"a")) == ("version", b"a", "=", 0)

@@ -9,7 +9,7 @@ import pytest
 from quorate.testkit.checkers import checks
 from quorate.testkit.checkers.bank import check_bank
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
-from quorate.testkit.checkers.verdict import FINDINGS_MAX, Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import FINDINGS_MAX, Budget, Validity, Verdict
 
 OK, FAILED, UNKNOWN = Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN
 OPENING = (("a", 10), ("b", 10), ("c", 10))
@@ -38,7 +38,7 @@ def test_a_read_that_saw_money_leave_and_not_arrive_names_the_transfer() -> None
     verdict = check(moved, other, read(3, 6, 10, 10, 2, 3))
 
     (finding,) = verdict.findings
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
     assert "wrong total" == finding.name
     assert (
         "process 3 read a total of 26, but it was 30 at first: -4. "
@@ -85,7 +85,7 @@ def test_debts_and_accounts_that_come_and_go_are_told() -> None:
     more = Operation(0, "read", None, None, (*OPENING, ("d", 0)), OK, 0, 1)
 
     assert ["negative balance"] == names(check(*owing))
-    assert Answer.VALID is check(*owing, negative_balances=True).answer
+    assert Validity.VALID is check(*owing, negative_balances=True).answer
     assert ["account disappeared"] == names(check(less))
     assert "process 0 read no account 'c', which was there at first." == check(less).findings[0].why
     assert ["account appeared"] == names(check(more))
@@ -95,18 +95,18 @@ def test_debts_and_accounts_that_come_and_go_are_told() -> None:
 def test_a_stale_read_adds_up_and_is_found_by_the_order() -> None:
     verdict = check(transfer(1, "a", "b", 4, 0, 1), read(2, 10, 10, 10, 2, 3))
 
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
     assert "In every read the accounts, their total and their signs are right, but no order explains" in verdict.reason
     (finding,) = verdict.findings
     assert "not linearizable" == finding.name and 2 == len(finding.operations)
     assert finding.why.endswith("it reads as the opening balances, but there were transfers in between.")
-    assert Answer.VALID is check(transfer(1, "a", "b", 4, 0, 2), read(2, 10, 10, 10, 1, 3)).answer
+    assert Validity.VALID is check(transfer(1, "a", "b", 4, 0, 2), read(2, 10, 10, 10, 1, 3)).answer
 
 
 def test_unknown_transfers_may_and_failed_ones_must_not_show() -> None:
     for seen in (read(2, 6, 14, 10, 2, 3), read(2, 10, 10, 10, 2, 3)):
-        assert Answer.VALID is check(transfer(1, "a", "b", 4, 0, 1, UNKNOWN), seen).answer
-    assert Answer.INVALID is check(transfer(1, "a", "b", 4, 0, 1, FAILED), read(2, 6, 14, 10, 2, 3)).answer
+        assert Validity.VALID is check(transfer(1, "a", "b", 4, 0, 1, UNKNOWN), seen).answer
+    assert Validity.INVALID is check(transfer(1, "a", "b", 4, 0, 1, FAILED), read(2, 6, 14, 10, 2, 3)).answer
 
 
 def test_findings_beyond_the_first_few_are_counted() -> None:
@@ -121,7 +121,7 @@ def test_out_of_budget_is_unknown_and_says_what_holds() -> None:
     operations = (*many, read(99, 8, 12, 10, 50, 60), read(99, 9, 11, 10, 70, 80))
     verdict = check_bank(History(operations, {"initial": OPENING}), Budget(seconds=-1))
 
-    assert Answer.UNKNOWN is verdict.answer
+    assert Validity.UNKNOWN is verdict.answer
     assert "the accounts, their total and their signs are right" in verdict.reason
 
 
@@ -130,9 +130,9 @@ def test_too_many_unknown_transfers_to_tell_are_unknown_and_not_invalid() -> Non
     unknown = [transfer(number, *pairs[number % 4], 2, number, number, UNKNOWN) for number in range(40)]
     verdict = check(*unknown, read(99, 11, 9, 10, 50, 51))
 
-    assert Answer.UNKNOWN is verdict.answer
+    assert Validity.UNKNOWN is verdict.answer
     assert "40 transfers under way at once, or unknown, leave too many choices" in verdict.reason
-    assert Answer.VALID is check(*unknown, read(99, 12, 8, 10, 50, 51)).answer
+    assert Validity.VALID is check(*unknown, read(99, 12, 8, 10, 50, 51)).answer
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ def test_nothing_is_found_in_what_a_serial_bank_did() -> None:
         random = Random(seed)
         verdict = check_bank(random_history(random, random.randint(2, 25), bent=False), Budget())
 
-        assert Answer.VALID is verdict.answer, (seed, verdict)
+        assert Validity.VALID is verdict.answer, (seed, verdict)
 
 
 def test_the_verdict_is_that_of_trying_all_orders() -> None:
@@ -246,5 +246,5 @@ def test_the_verdict_is_that_of_trying_all_orders() -> None:
         expected = oracle(made)
         answers[expected] += 1
 
-        assert expected == (Answer.VALID is check_bank(made, Budget()).answer), (seed, made)
+        assert expected == (Validity.VALID is check_bank(made, Budget()).answer), (seed, made)
     assert min(answers.values()) > 300, answers

@@ -12,7 +12,7 @@ from quorate.testkit.checkers.histories.history import History, Operation, Outco
 from quorate.testkit.checkers.linearizability import check_linearizable
 from quorate.testkit.checkers.models import MODELS
 from quorate.testkit.checkers.search import STEPS_PER_TURN, Search
-from quorate.testkit.checkers.verdict import Answer, Budget
+from quorate.testkit.checkers.verdict import Budget, Validity
 from tests.deterministic.testkit.checkers.keyvalues import Service
 from tests.deterministic.testkit.checkers.operations import at, did
 from tests.deterministic.testkit.checkers.oracle import Asked, generate
@@ -44,7 +44,7 @@ class Turns:
 def test_out_of_time_is_unknown_with_the_keys_that_are_open() -> None:
     verdict = check_linearizable(History((*hard("h"), *easy("e"))), MODEL, Budget(seconds=10), now_ms=Turns())
 
-    assert Answer.UNKNOWN is verdict.answer
+    assert Validity.UNKNOWN is verdict.answer
     assert "27 operations in 2 partitions: not decided for key 'h', because a budget ran out" in verdict.reason
     assert "time: 10 s" in verdict.reason
     assert (1, 1) == (verdict.facts["partitions_valid"], verdict.facts["partitions_open"])
@@ -53,7 +53,7 @@ def test_out_of_time_is_unknown_with_the_keys_that_are_open() -> None:
 def test_a_hard_key_does_not_hide_an_easy_violation() -> None:
     verdict = check_linearizable(History((*hard("g"), *hard("h"), *easy("e", wrong=True))), MODEL, Budget(seconds=1000), now_ms=Turns())
 
-    assert (Answer.INVALID, "e") == (verdict.answer, verdict.findings[0].key)
+    assert (Validity.INVALID, "e") == (verdict.answer, verdict.findings[0].key)
     assert isinstance(verdict.facts["steps"], int) and verdict.facts["steps"] < 4 * STEPS_PER_TURN
 
 
@@ -63,7 +63,7 @@ def test_a_violation_counts_even_if_another_key_ran_out_of_memory() -> None:
     budget = Budget(seconds=1000, states_max=3 * STEPS_PER_TURN)
     verdict = check_linearizable(History((*hard("h"), *slow)), MODEL, budget, now_ms=Turns())
 
-    assert (Answer.INVALID, "s") == (verdict.answer, verdict.findings[0].key)
+    assert (Validity.INVALID, "s") == (verdict.answer, verdict.findings[0].key)
     assert 1 == verdict.facts["partitions_open"]
 
 
@@ -71,7 +71,7 @@ def test_out_of_memory_is_unknown_and_the_memory_was_kept_within_bounds() -> Non
     budget = Budget(seconds=1000, states_max=20_000)
     verdict = check_linearizable(History((*hard("g"), *hard("h"), *easy("e"))), MODEL, budget, now_ms=Turns())
 
-    assert Answer.UNKNOWN is verdict.answer
+    assert Validity.UNKNOWN is verdict.answer
     assert "memory: more than 20,000 states at once" in verdict.reason
     assert "key 'g'" in verdict.reason and "key 'h'" in verdict.reason
     assert isinstance(verdict.facts["states_max"], int)
@@ -81,7 +81,7 @@ def test_out_of_memory_is_unknown_and_the_memory_was_kept_within_bounds() -> Non
 def test_what_is_hard_is_decided_where_the_budget_allows() -> None:
     verdict = check_linearizable(History(tuple(hard("h", 12))), MODEL, now_ms=Turns())
 
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
 
 
 def test_a_search_pauses_after_a_turn() -> None:
@@ -108,7 +108,7 @@ def test_a_state_costs_the_same_in_a_long_history() -> None:
 def test_no_budget_makes_an_invalid_history_valid() -> None:
     for seconds in range(1, 8):
         verdict = check_linearizable(History(tuple(hard("h", 13))), MODEL, Budget(seconds=seconds), now_ms=Turns())
-        assert Answer.VALID is not verdict.answer, seconds
+        assert Validity.VALID is not verdict.answer, seconds
 
 
 def ask(numbers: "count[int]") -> Callable[[Random], Asked]:
@@ -137,7 +137,7 @@ def test_two_thousand_operations_of_fifty_clients_over_ten_keys(revisions: bool,
     ended = perf_counter()
     print(f"good: {middle - began:.3f} s, {good.facts['steps']} steps; bad: {ended - middle:.3f} s, {bad.facts['steps']} steps")
 
-    assert (Answer.VALID, Answer.INVALID) == (good.answer, bad.answer)
+    assert (Validity.VALID, Validity.INVALID) == (good.answer, bad.answer)
     assert isinstance(good.facts["steps"], int) and good.facts["steps"] < 50_000
     assert isinstance(bad.facts["steps"], int) and bad.facts["steps"] < 50_000
     assert len(bad.findings[0].operations) < 20

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.testkit.checkers.checks import CHECKS, check
 from quorate.testkit.checkers.histories.history import BadHistory, History
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.deterministic.testkit.checkers.operations import did, failed, line
 
 
@@ -14,12 +14,12 @@ from tests.deterministic.testkit.checkers.operations import did, failed, line
 def test_a_history_without_operations_proves_nothing(model: str, level: str | None) -> None:
     verdict = check(History(()), model, level=level)
 
-    assert Answer.UNKNOWN is verdict.answer
+    assert Validity.UNKNOWN is verdict.answer
     assert "no operations: nothing was checked." == verdict.reason
 
 
 def test_where_all_operations_failed_something_was_checked() -> None:
-    assert Answer.VALID is check(line(failed(did(1, "write", "x", 1))), "register").answer
+    assert Validity.VALID is check(line(failed(did(1, "write", "x", 1))), "register").answer
 
 
 @pytest.mark.parametrize(
@@ -61,6 +61,6 @@ def test_true_is_not_1_in_what_was_there_before_and_in_keys() -> None:
 
 
 def test_answers_that_are_true_do_not_meet_values_that_are_1() -> None:
-    assert Answer.VALID is check(line(did(1, "write", "x", 1), did(1, "cas", "x", (1, 0), True)), "cas").answer
-    assert Answer.VALID is check(line(did(1, "enqueue", "x", 1, True), did(1, "dequeue", "x", None, 1)), "queue").answer
-    assert Answer.VALID is check(line(did(1, "acquire", "x", 1, True), did(1, "release", "x", 1, True)), "lock").answer
+    assert Validity.VALID is check(line(did(1, "write", "x", 1), did(1, "cas", "x", (1, 0), True)), "cas").answer
+    assert Validity.VALID is check(line(did(1, "enqueue", "x", 1, True), did(1, "dequeue", "x", None, 1)), "queue").answer
+    assert Validity.VALID is check(line(did(1, "acquire", "x", 1, True), did(1, "release", "x", 1, True)), "lock").answer

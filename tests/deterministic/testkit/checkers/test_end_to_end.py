@@ -10,7 +10,7 @@ import pytest
 from quorate.protocols.core import Entry
 from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.checkers.checks import check
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
@@ -56,7 +56,7 @@ def judged(model: str, seed: int, without: str | None = None) -> Verdict:
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_sound_cluster_gives_a_history_that_is_accepted(model: str, seed: int) -> None:
-    assert Answer.VALID is judged(model, seed).answer
+    assert Validity.VALID is judged(model, seed).answer
 
 
 @pytest.mark.parametrize(
@@ -70,4 +70,4 @@ def test_a_sound_cluster_gives_a_history_that_is_accepted(model: str, seed: int)
     ],
 )
 def test_a_broken_cluster_gives_one_that_is_refused(model: str, without: str) -> None:
-    assert any(judged(model, seed, without).answer is Answer.INVALID for seed in range(80))
+    assert any(judged(model, seed, without).answer is Validity.INVALID for seed in range(80))

@@ -7,10 +7,10 @@ import pytest
 
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.edn import BadEdn, forms
-from quorate.testkit.checkers.histories.files import from_json, plain, read, to_json
+from quorate.testkit.checkers.histories.files import from_json, normalize, read, to_json
 from quorate.testkit.checkers.histories.history import BadHistory, Operation, Outcome
 from quorate.testkit.checkers.histories.jepsen import edn_events
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 
 FIXTURES = Path(__file__).parent / "fixtures"
 HEADER = '{"quorate": "history", "version": 1, "model": "register", "seed": 7, "facts": {"initial": 0}}\n'
@@ -51,9 +51,9 @@ def test_our_own_lines(tmp_path: Path) -> None:
     ],
 )
 def test_a_value_has_one_form_and_comes_back(value: object, expected: object) -> None:
-    assert expected == to_json(plain(value))
-    assert plain(value) == from_json(to_json(plain(value)))
-    assert plain(value) == plain(plain(value))
+    assert expected == to_json(normalize(value))
+    assert normalize(value) == from_json(to_json(normalize(value)))
+    assert normalize(value) == normalize(normalize(value))
 
 
 def test_bytes_that_were_written_as_bytes_are_text_if_they_can_be() -> None:
@@ -62,7 +62,7 @@ def test_bytes_that_were_written_as_bytes_are_text_if_they_can_be() -> None:
 
 def test_a_value_that_no_history_can_hold() -> None:
     with pytest.raises(TypeError, match=r"a history holds .* not 1\.5"):
-        plain((1, 1.5))
+        normalize((1, 1.5))
 
 
 def test_a_crash_of_the_recorder_leaves_a_history(tmp_path: Path) -> None:
@@ -193,7 +193,7 @@ def test_jepsens_operations_with_a_timeout_a_nemesis_and_an_open_write() -> None
     assert expected == [told(operation) for operation in history.operations]
     read_by_4 = history.operations[4]
     assert (8, 9, 10, 11) == (read_by_4.called, read_by_4.returned, read_by_4.line, read_by_4.returned_line)
-    assert Answer.VALID is check(history, "cas").answer
+    assert Validity.VALID is check(history, "cas").answer
 
 
 def test_jepsens_vector_of_independent_keys() -> None:
@@ -202,7 +202,7 @@ def test_jepsens_vector_of_independent_keys() -> None:
     expected = [(0, "write", 7, 1, None, "ok"), (1, "write", 8, 5, None, "ok"), (0, "cas", 7, (1, 2), True, "ok")]
     assert expected == [told(operation) for operation in history.operations[:3]]
     verdict = check(history, "cas")
-    assert (Answer.INVALID, 7) == (verdict.answer, verdict.findings[0].key)
+    assert (Validity.INVALID, 7) == (verdict.answer, verdict.findings[0].key)
     assert "process 1 read 1 (line 9) of key 7,\nbut 2 was written after 1" in verdict.findings[0].why
 
 
@@ -220,7 +220,7 @@ def test_jepsens_older_log() -> None:
     expected = [(1, "cas", None, (2, 3), None, "info"), (4, "cas", None, (1, 2), None, "fail"), (2, "read", None, None, None, "fail")]
     assert expected == [told(operation) for operation in history.operations[2:5]]
     verdict = check(history, "cas")
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
     assert "the object then is 3, and process 0 read 2 (line 15) does not fit." in verdict.findings[0].why
 
 

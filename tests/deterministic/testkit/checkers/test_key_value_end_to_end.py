@@ -13,8 +13,15 @@ from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.decoding import decode_delete, decode_get, decode_put, decode_range, decode_swap, decode_transaction
 from quorate.protocols.core import Entry, StateMachine
 from quorate.testkit.checkers.checks import check
-from quorate.testkit.checkers.histories.recorded_client import branch, compared, deleted, item, ranged, transacted
-from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.checkers.histories.recorded_client import (
+    encode_comparison,
+    encode_delete_result,
+    encode_item,
+    encode_operation,
+    encode_range_result,
+    encode_txn_result,
+)
+from quorate.testkit.checkers.verdict import Validity, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.world.application import Call
@@ -26,12 +33,12 @@ EVENTS = 4_000
 KEYS = ("a", "b", "c")
 TOLD: dict[str, Callable[[bytes], object]] = {
     "put": lambda payload: decode_put(payload).revision,
-    "get": lambda payload: item(decode_get(payload).item),
-    "delete": lambda payload: deleted(decode_delete(payload)),
+    "get": lambda payload: encode_item(decode_get(payload).item),
+    "delete": lambda payload: encode_delete_result(decode_delete(payload)),
     "cas": lambda payload: tuple(decode_swap(payload)[:2]),
     "cas_revision": lambda payload: tuple(decode_swap(payload)[:2]),
-    "range": lambda payload: ranged(decode_range(payload)),
-    "txn": lambda payload: transacted(decode_transaction(payload)),
+    "range": lambda payload: encode_range_result(decode_range(payload)),
+    "txn": lambda payload: encode_txn_result(decode_transaction(payload)),
 }
 
 
@@ -71,7 +78,11 @@ class KeyValues:
                 comparisons = [commands.compare(name, commands.Target.VERSION, commands.Relation.GREATER, 0)]
                 then = [commands.put(rng.choice(KEYS).encode(), value), commands.get(name)]
                 otherwise = [commands.put(name, value), commands.range(b"a", b"c")]
-                argument = (tuple(map(compared, comparisons)), tuple(map(branch, then)), tuple(map(branch, otherwise)))
+                argument = (
+                    tuple(map(encode_comparison, comparisons)),
+                    tuple(map(encode_operation, then)),
+                    tuple(map(encode_operation, otherwise)),
+                )
                 return Call("txn", None, argument, commands.encode(commands.transaction(comparisons, then, otherwise)))
             case _:
                 return Call("put", key, value, commands.encode(commands.put(name, value)))
@@ -95,7 +106,7 @@ def judged(seed: int, application: KeyValues) -> Verdict:
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_the_service_on_a_sound_engine_gives_histories_that_are_accepted(seed: int) -> None:
-    assert Answer.VALID is judged(seed, KeyValues()).answer
+    assert Validity.VALID is judged(seed, KeyValues()).answer
 
 
 class AnswersFromBefore(Service):
@@ -134,4 +145,4 @@ class SwapsWithoutComparing(Service):
 @pytest.mark.parametrize("machine", [AnswersFromBefore, SwapsWithoutComparing])
 def test_a_service_that_lacks_a_safeguard_gives_histories_that_are_refused(machine: type[Service]) -> None:
     """The engine is whole and the nodes agree: only the clients' words can tell."""
-    assert Answer.INVALID in [judged(seed, KeyValues(machine)).answer for seed in range(4)]
+    assert Validity.INVALID in [judged(seed, KeyValues(machine)).answer for seed in range(4)]

@@ -10,7 +10,7 @@ from quorate.testkit.checkers.histories.history import BadHistory, History, Oper
 from quorate.testkit.checkers.linearizability import check_linearizable
 from quorate.testkit.checkers.models import MODELS
 from quorate.testkit.checkers.models.keyvalue.partitions import partition
-from quorate.testkit.checkers.verdict import Answer, Finding
+from quorate.testkit.checkers.verdict import Finding, Validity
 from tests.deterministic.testkit.checkers.keyvalues import Service, ask
 from tests.deterministic.testkit.checkers.operations import at, did, failed, line
 from tests.deterministic.testkit.checkers.oracle import explained, generate, spoil
@@ -26,8 +26,8 @@ def test_whatever_the_state_machine_does_the_model_explains(revisions: bool) -> 
         history = generate(rng, ask, service.answer, count=40, clients=4, unknown=0.1, failed=0.05)
         verdict = check_linearizable(history, MODEL)
 
-        assert Answer.INVALID is not verdict.answer, (seed, verdict)
-        assert Answer.VALID is verdict.answer or "unknown outcome" in verdict.reason, (seed, verdict)
+        assert Validity.INVALID is not verdict.answer, (seed, verdict)
+        assert Validity.VALID is verdict.answer or "unknown outcome" in verdict.reason, (seed, verdict)
 
 
 @pytest.mark.parametrize("revisions", [True, False])
@@ -43,18 +43,18 @@ def test_the_checker_agrees_with_every_permutation(revisions: bool) -> None:
             verdict = check_linearizable(spoiled, MODEL)
         except BadHistory:
             continue  # one transaction heard the answers of another that has other operations
-        if verdict.answer is Answer.UNKNOWN:
+        if verdict.answer is Validity.UNKNOWN:
             continue
         expected = explained(MODEL, spoiled.operations, MODEL.initial(spoiled.operations, {}))
         answers[expected] += 1
-        assert (Answer.VALID if expected else Answer.INVALID) is verdict.answer, (seed, verdict, spoiled.operations)
+        assert (Validity.VALID if expected else Validity.INVALID) is verdict.answer, (seed, verdict, spoiled.operations)
 
     assert min(answers.values()) > 50, answers
 
 
 def found(*operations: Operation, **facts: object) -> Finding | None:
     verdict = check(line(*operations, **facts), "kv")
-    assert bool(verdict.findings) == (verdict.answer is Answer.INVALID)
+    assert bool(verdict.findings) == (verdict.answer is Validity.INVALID)
     return verdict.findings[0] if verdict.findings else None
 
 
@@ -137,12 +137,12 @@ def test_a_put_that_nobody_heard_of_has_a_revision_above_those_before_it() -> No
     unknown = at(did(2, "put", "x", "2"), 2, None)
     after = [at(did(1, "put", "x", "1", 5), 0, 1), unknown]
 
-    def verdict(revision: int) -> Answer:
+    def verdict(revision: int) -> Validity:
         return check(History((*after, at(did(3, "get", "x", None, ("2", revision, 2)), 3, 4))), "kv").answer
 
-    assert Answer.VALID is verdict(6)
-    assert Answer.VALID is verdict(60)
-    assert Answer.INVALID is verdict(5)
+    assert Validity.VALID is verdict(6)
+    assert Validity.VALID is verdict(60)
+    assert Validity.INVALID is verdict(5)
 
 
 UNTOLD_X, UNTOLD_Y = did(1, "put", "x", "1"), did(1, "put", "y", "1")
@@ -210,7 +210,7 @@ def test_what_a_transaction_reads_after_its_own_put_says_nothing_of_other_states
         )
     )
 
-    assert Answer.VALID is check(history, "kv").answer
+    assert Validity.VALID is check(history, "kv").answer
 
 
 def test_what_depends_on_a_revision_that_nobody_knows_is_unknown_and_never_invalid() -> None:
@@ -225,7 +225,7 @@ def test_what_depends_on_a_revision_that_nobody_knows_is_unknown_and_never_inval
     )
     verdict = check(history, "kv")
 
-    assert Answer.UNKNOWN is verdict.answer
+    assert Validity.UNKNOWN is verdict.answer
     assert "key 'x'" in verdict.reason and "a revision that may or may not be the key's" in verdict.reason
 
 

@@ -13,7 +13,7 @@ from quorate.testkit.checkers.histories.history import BadHistory, History
 from quorate.testkit.checkers.list_append.checker import check_list_append
 from quorate.testkit.checkers.list_append.cycles import CYCLES_MAX
 from quorate.testkit.checkers.list_append.isolation import LEVELS
-from quorate.testkit.checkers.verdict import FINDINGS_MAX, Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import FINDINGS_MAX, Budget, Validity, Verdict
 from tests.deterministic.testkit.checkers.transactional import (
     FAILED,
     OK,
@@ -84,7 +84,7 @@ PLANTED = [
 def test_a_planted_anomaly_is_found_by_its_name_and_by_no_other(expected: set[str], planted: History) -> None:
     verdict = check(planted)
 
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
     assert expected == {finding.name for finding in verdict.findings}
 
 
@@ -100,7 +100,7 @@ def test_what_looks_odd_and_is_not_wrong_is_not_found() -> None:
         History((txn(0, "ax1", 0, outcome=UNKNOWN), txn(1, "rx", 1, 2), txn(1, "rx1", 3, 4))),
         History(()),
     ):
-        assert Answer.VALID is check(fine).answer, fine
+        assert Validity.VALID is check(fine).answer, fine
 
 
 def test_an_unknown_transaction_of_which_one_append_was_seen_must_show_the_others() -> None:
@@ -163,7 +163,7 @@ def test_a_worse_cycle_is_shown_in_the_place_of_a_shorter_one_that_it_is_tied_to
     # T1 and T5 miss each other's appends; the four of a long fork are no anomaly that snapshots allow.
     fork = history("rx ry1 rw aq1", "ax1", "rx1 rz", "az1 ay1", "rq aw1")
     assert {"G-nonadjacent"} == names(fork)
-    assert Answer.INVALID is check(fork, "snapshot-isolation").answer
+    assert Validity.INVALID is check(fork, "snapshot-isolation").answer
 
 
 def test_the_way_through_time_costs_no_length() -> None:
@@ -181,16 +181,16 @@ def test_the_way_through_time_costs_no_length() -> None:
 def test_levels_differ_in_what_they_allow() -> None:
     skew, stale, torn = history("rx ay1", "ry ax1"), history("ax1", "rx", serial=True), history("ax1 ry1", "ay1 rx1")
 
-    assert [False, False, False, True, True, True, True] == [Answer.VALID is check(skew, level).answer for level in LEVELS]
-    assert [False, True, True, False, True, True, True] == [Answer.VALID is check(stale, level).answer for level in LEVELS]
-    assert [False] * 7 == [Answer.VALID is check(torn, level).answer for level in LEVELS]
+    assert [False, False, False, True, True, True, True] == [Validity.VALID is check(skew, level).answer for level in LEVELS]
+    assert [False, True, True, False, True, True, True] == [Validity.VALID is check(stale, level).answer for level in LEVELS]
+    assert [False] * 7 == [Validity.VALID is check(torn, level).answer for level in LEVELS]
     fact = "strongest level not contradicted"
     assert "strong-snapshot-isolation" == check(skew).facts[fact]
     assert "strong-session-serializable" == check(stale).facts[fact]
     assert "none, not even read-committed" == check(torn).facts[fact]
     both = check(History((*skew.operations, txn(7, "az1", 20, 21), txn(8, "rz", 22, 23))), "read-committed")
     assert "strong-session-snapshot-isolation" == both.facts[fact]
-    assert Answer.VALID is both.answer and "G2" in both.reason
+    assert Validity.VALID is both.answer and "G2" in both.reason
 
 
 def test_two_incomparable_levels_may_both_be_the_strongest() -> None:
@@ -239,11 +239,11 @@ def test_a_read_that_was_told_nothing_found_an_empty_list() -> None:
 def test_out_of_budget_is_unknown_and_what_was_found_by_then_counts() -> None:
     fine, bad = history("ax1", "rx1", "rx1"), history("ax1", "rx1", "ay1 ry")
 
-    assert Answer.UNKNOWN is check_list_append(fine, Budget(states_max=3)).answer
-    assert Answer.UNKNOWN is (late := check_list_append(fine, Budget(seconds=-1))).answer and "-1 s were over" in late.reason
+    assert Validity.UNKNOWN is check_list_append(fine, Budget(states_max=3)).answer
+    assert Validity.UNKNOWN is (late := check_list_append(fine, Budget(seconds=-1))).answer and "-1 s were over" in late.reason
     assert "strongest level not contradicted" not in late.facts
     verdict = check_list_append(bad, Budget(states_max=3))
-    assert Answer.INVALID is verdict.answer and "Not all was searched" in verdict.reason
+    assert Validity.INVALID is verdict.answer and "Not all was searched" in verdict.reason
     assert {"internal"} == {finding.name for finding in verdict.findings}
 
 
@@ -267,7 +267,7 @@ def test_nothing_is_found_in_what_a_serial_executor_did() -> None:
         random = Random(seed)
         verdict = check(serial_history(random, random.randint(2, 30), random.randint(1, 4), random.randint(1, 6)))
 
-        assert Answer.VALID is verdict.answer, (seed, verdict)
+        assert Validity.VALID is verdict.answer, (seed, verdict)
 
 
 def test_a_snapshot_executor_shows_nothing_but_what_snapshot_isolation_allows() -> None:
@@ -279,7 +279,7 @@ def test_a_snapshot_executor_shows_nothing_but_what_snapshot_isolation_allows() 
         level = "strong-snapshot-isolation" if real_time else "snapshot-isolation"
         verdict = check(made, level)
 
-        assert Answer.VALID is verdict.answer, (seed, verdict)
+        assert Validity.VALID is verdict.answer, (seed, verdict)
         allowed.update(str(verdict.facts.get("found, but allowed at this level", "")).split(", "))
     assert allowed["G2"] > 50 and allowed["G-single-realtime"] > 50, allowed
 
@@ -296,7 +296,7 @@ def test_the_verdict_is_that_of_trying_all_serial_orders() -> None:
             expected = serializable(made, order)
             answers[level, expected] += 1
 
-            assert expected == (Answer.VALID is check(made, level).answer), (seed, level, made)
+            assert expected == (Validity.VALID is check(made, level).answer), (seed, level, made)
     assert min(answers.values()) > 150, answers
 
 
@@ -308,7 +308,7 @@ def test_the_verdict_is_that_of_trying_all_snapshots_when_all_keys_are_read_at_t
             expected = snapshot_isolated(made, order)
             answers[level, expected] += 1
 
-            assert expected == (Answer.VALID is check(made, level).answer), (seed, level, made)
+            assert expected == (Validity.VALID is check(made, level).answer), (seed, level, made)
     assert min(answers.values()) > 100, answers
 
 
@@ -318,11 +318,11 @@ def test_one_changed_read_changes_the_verdict_as_the_oracle_says() -> None:
         random = Random(seed)
         made = serial_history(random, 5, 2, 3, unknown=0, failed=0)
         bent = mutated(random, made)
-        assert Answer.VALID is check(made).answer
+        assert Validity.VALID is check(made).answer
         if bent is not made:
             verdict = check(bent)
-            assert serializable(bent) == (Answer.VALID is verdict.answer), (seed, verdict)
-            changed += Answer.INVALID is verdict.answer
+            assert serializable(bent) == (Validity.VALID is verdict.answer), (seed, verdict)
+            changed += Validity.INVALID is verdict.answer
     assert changed > 500
 
 

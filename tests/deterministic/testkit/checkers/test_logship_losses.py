@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from quorate.testkit.checkers.checks import check
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.engines.logship_view import LOGSHIP, options
@@ -53,7 +53,7 @@ def test_acknowledged_writes_are_lost_and_the_history_checkers_say_so(model: str
 
     assert MANUAL_PROMOTION in faults
     assert checker.lost
-    assert Answer.INVALID is verdict.answer, verdict
+    assert Validity.INVALID is verdict.answer, verdict
 
 
 @pytest.mark.parametrize("model", APPLICATIONS)
@@ -65,7 +65,7 @@ def test_the_same_world_without_a_promotion_by_hand_loses_nothing(model: str, mo
     assert faults
     assert MANUAL_PROMOTION not in faults
     assert not checker.lost
-    assert Answer.VALID is verdict.answer, verdict
+    assert Validity.VALID is verdict.answer, verdict
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation
 from quorate.testkit.checkers.linearizability import check_linearizable
 from quorate.testkit.checkers.models import MODELS
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.deterministic.testkit.checkers.operations import at, did, failed, line
 from tests.deterministic.testkit.checkers.oracle import Asked, explained, generate, spoil
 
@@ -110,12 +110,12 @@ def test_the_checker_agrees_with_every_permutation(name: str) -> None:
     for seed in range(SEEDS):
         rng = Random(seed)
         history = generate(rng, ask, kind().answer, count=rng.randint(3, 6), clients=3, unknown=0.15, failed=0.1, facts=FACTS)
-        assert Answer.VALID is check_linearizable(history, model).answer, seed
+        assert Validity.VALID is check_linearizable(history, model).answer, seed
         spoiled = spoil(rng, history)
         ((_, operations),) = model.partition(spoiled.operations)
         expected = explained(model, operations, model.initial(operations, FACTS))
         answers[expected] += 1
-        assert (Answer.VALID if expected else Answer.INVALID) is check_linearizable(spoiled, model).answer, seed
+        assert (Validity.VALID if expected else Validity.INVALID) is check_linearizable(spoiled, model).answer, seed
 
     assert min(answers.values()) > SEEDS // 20, answers
 
@@ -125,12 +125,12 @@ def test_long_histories_are_explained(name: str) -> None:
     ask, kind = OBJECTS[name]
     for seed in range(20):
         history = generate(Random(seed), ask, kind().answer, count=80, clients=3, unknown=0.02, failed=0.05, facts=FACTS)
-        assert Answer.VALID is check(history, name).answer, seed
+        assert Validity.VALID is check(history, name).answer, seed
 
 
 def why(model: str, *operations: Operation, **facts: object) -> str:
     verdict = check(line(*operations, **facts), model)
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
     return verdict.findings[0].why
 
 
@@ -151,18 +151,18 @@ def test_a_lock_that_was_released_is_not_taken() -> None:
     refused = did(3, "acquire", "l", None, False)
 
     assert "process 3 found it taken (line 3)" in why("lock", ACQUIRED, released, refused)
-    assert Answer.VALID is check(line(ACQUIRED, refused, released, ALSO), "lock").answer
+    assert Validity.VALID is check(line(ACQUIRED, refused, released, ALSO), "lock").answer
 
 
 def test_a_lock_released_by_another() -> None:
     assert "process 2 released (line 2) does not fit" in why("lock", ACQUIRED, did(2, "release", "l", None, True))
-    assert Answer.VALID is check(line(ACQUIRED, did(2, "release", "l", None, False)), "lock").answer
+    assert Validity.VALID is check(line(ACQUIRED, did(2, "release", "l", None, False)), "lock").answer
 
 
 def test_a_lock_has_the_owner_that_is_named() -> None:
     taken = did(1, "acquire", "l", "worker-1", True)
 
-    assert Answer.VALID is check(line(taken, did(2, "release", "l", "worker-1", True), ALSO), "lock").answer
+    assert Validity.VALID is check(line(taken, did(2, "release", "l", "worker-1", True), ALSO), "lock").answer
     assert "process 1 acquired for 'worker-1'" in why("lock", taken, ALSO)
 
 
@@ -177,8 +177,8 @@ def test_a_fencing_token_that_falls() -> None:
 def test_a_lock_that_ends_by_itself_may_go_to_another_with_a_higher_token() -> None:
     operations = did(1, "acquire", "l", None, 7), did(2, "acquire", "l", None, 8), did(1, "release", "l", None, False)
 
-    assert Answer.VALID is check(line(*operations, expires=True), "lock").answer
-    assert Answer.INVALID is check(line(*operations), "lock").answer
+    assert Validity.VALID is check(line(*operations, expires=True), "lock").answer
+    assert Validity.INVALID is check(line(*operations), "lock").answer
 
 
 def test_a_semaphore_with_one_too_many() -> None:
@@ -190,7 +190,7 @@ def test_a_semaphore_with_one_too_many() -> None:
         "but all 2 permits were taken all the while (process 1, line 1) (process 2, line 2)."
     )
     assert expected == why("semaphore", first, second, third, permits=2)
-    assert Answer.VALID is check(line(first, second, released, third, permits=2), "semaphore").answer
+    assert Validity.VALID is check(line(first, second, released, third, permits=2), "semaphore").answer
 
 
 def test_a_release_without_an_answer_may_have_given_the_permit_back() -> None:
@@ -198,14 +198,14 @@ def test_a_release_without_an_answer_may_have_given_the_permit_back() -> None:
     first, second = (at(did(process, "acquire", "s", None, True), 4 * process, 4 * process + 1) for process in (0, 2))
     history = History((replace(first, process=1), unknown, second), {"permits": 1})
 
-    assert Answer.VALID is check(history, "semaphore").answer
-    assert Answer.INVALID is check(replace(history, operations=(history.operations[0], second)), "semaphore").answer
+    assert Validity.VALID is check(history, "semaphore").answer
+    assert Validity.INVALID is check(replace(history, operations=(history.operations[0], second)), "semaphore").answer
 
 
 def test_a_release_without_an_answer_may_have_freed_the_lock() -> None:
     unknown = at(did(1, "release", "l", None), 2, None)
 
-    assert Answer.VALID is check(History((at(ACQUIRED, 0, 1), unknown, at(ALSO, 3, 4))), "lock").answer
+    assert Validity.VALID is check(History((at(ACQUIRED, 0, 1), unknown, at(ALSO, 3, 4))), "lock").answer
 
 
 def test_a_lost_increment() -> None:
@@ -226,7 +226,7 @@ def test_a_counter_that_tells_the_same_value_twice() -> None:
     adds = did(1, "add", "c", 5, 5), did(2, "add", "c", 5, 5)
 
     assert "process 1 added 5 and heard 5 (line 1); then process 2 added 5 and heard 5 (line 2)" in why("counter", *adds)
-    assert Answer.VALID is check(line(adds[0], did(2, "add", "d", -5, 5), initial_by_key=(("d", 10),)), "counter").answer
+    assert Validity.VALID is check(line(adds[0], did(2, "add", "d", -5, 5), initial_by_key=(("d", 10),)), "counter").answer
 
 
 ENQUEUED = did(1, "enqueue", "q", 1), did(1, "enqueue", "q", 2)
@@ -259,11 +259,11 @@ def test_a_dequeue_without_an_answer_may_have_taken_one() -> None:
     enqueued = [at(each, 2 * number, 2 * number + 1) for number, each in enumerate(ENQUEUED)]
 
     for value in (1, 2):
-        assert Answer.VALID is check(History((*enqueued, unknown, at(did(3, "dequeue", "q", None, value), 5, 6))), "queue").answer
+        assert Validity.VALID is check(History((*enqueued, unknown, at(did(3, "dequeue", "q", None, value), 5, 6))), "queue").answer
 
 
 def test_a_queue_that_was_not_empty_at_first() -> None:
-    assert Answer.VALID is check(line(did(1, "dequeue", None, None, 5), did(1, "dequeue", None, None), initial=(5,)), "queue").answer
+    assert Validity.VALID is check(line(did(1, "dequeue", None, None, 5), did(1, "dequeue", None, None), initial=(5,)), "queue").answer
 
 
 @pytest.mark.parametrize(

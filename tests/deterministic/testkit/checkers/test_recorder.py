@@ -18,7 +18,7 @@ from quorate.testkit.checkers.histories.files import read
 from quorate.testkit.checkers.histories.history import History, Outcome
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 
 
 class Clock:
@@ -68,7 +68,7 @@ def test_a_file_and_the_memory_hold_the_same(tmp_path: Path) -> None:
     assert {**in_memory.history().facts, "format": "json"} == on_disk.history().facts
     times = [(each.called, each.returned, each.called_ns, each.returned_ns) for each in in_memory.history().operations]
     assert times == [(each.called, each.returned, each.called_ns, each.returned_ns) for each in on_disk.history().operations]
-    assert Answer.VALID is check(on_disk.history(), "kv").answer
+    assert Validity.VALID is check(on_disk.history(), "kv").answer
 
 
 def test_every_line_is_on_the_disk_before_anything_is_sent(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from quorate.testkit.checkers.histories.history import BadHistory, History, Oper
 from quorate.testkit.checkers.linearizability import check_linearizable
 from quorate.testkit.checkers.models import MODELS
 from quorate.testkit.checkers.models.register import CasRegister
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.deterministic.testkit.checkers.operations import at
 from tests.deterministic.testkit.checkers.oracle import Asked, explained, generate, in_time, spoil
 
@@ -53,11 +53,11 @@ def test_the_checker_agrees_with_every_permutation(name: str, ask: Callable[[Ran
     for seed in range(SEEDS):
         rng = Random(seed)
         history = generate(rng, ask, Value().answer, count=rng.randint(3, 6), clients=3, unknown=0.15, failed=0.1, facts={"initial": 0})
-        assert Answer.VALID is check_linearizable(history, model).answer, seed
+        assert Validity.VALID is check_linearizable(history, model).answer, seed
         spoiled = spoil(rng, history)
         expected = explained(model, spoiled.operations, 0)
         answers[expected] += 1
-        assert (Answer.VALID if expected else Answer.INVALID) is check_linearizable(spoiled, model).answer, seed
+        assert (Validity.VALID if expected else Validity.INVALID) is check_linearizable(spoiled, model).answer, seed
 
     assert min(answers.values()) > SEEDS // 20, answers
 
@@ -76,7 +76,7 @@ def test_what_an_explanation_shows_is_true(seed: int) -> None:
     model = WithoutHints()
     history = spoil(rng, generate(rng, ask_cas, Value().answer, count=14, clients=3, unknown=0.1, failed=0.1, facts={"initial": 0}))
     verdict = check_linearizable(history, model)
-    assert bool(verdict.findings) == (verdict.answer is Answer.INVALID)
+    assert bool(verdict.findings) == (verdict.answer is Validity.INVALID)
     for finding in verdict.findings:
         shown = finding.operations
         order = [shown[position] for position in finding.order]
@@ -98,7 +98,7 @@ def test_what_an_explanation_shows_is_true(seed: int) -> None:
         others = [each for each in history.operations if each not in shown and each.outcome is not Outcome.FAILED]
         writes = [at(each, each.called, None) for each in others if not model.is_read(each)]
         everything = tuple(sorted((*shown, *writes), key=lambda operation: operation.called))
-        assert Answer.INVALID is check_linearizable(History(everything, history.facts), model).answer, finding
+        assert Validity.INVALID is check_linearizable(History(everything, history.facts), model).answer, finding
 
 
 def history(*operations: Operation, **facts: object) -> History:
@@ -114,7 +114,7 @@ def one(process: int, function: str, argument: object, result: object, called: i
 def why(*operations: Operation) -> str:
     """The sentence of the one finding."""
     verdict = check_linearizable(History(operations, {"initial": 0}), MODELS["cas"])
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
     return verdict.findings[0].why
 
 
@@ -163,10 +163,10 @@ def test_a_write_of_unknown_outcome_may_take_effect_much_later_or_never() -> Non
     unknown = one(1, "write", 1, None, 0, None)
     reads = [one(2, "read", None, value, 2 * number + 1, 2 * number + 2) for number, value in enumerate((0, 0, 1, 1))]
 
-    assert Answer.VALID is check_linearizable(history(unknown, *reads, initial=0), MODELS["register"]).answer
-    assert Answer.VALID is check_linearizable(history(unknown, *reads[:2], initial=0), MODELS["register"]).answer
+    assert Validity.VALID is check_linearizable(history(unknown, *reads, initial=0), MODELS["register"]).answer
+    assert Validity.VALID is check_linearizable(history(unknown, *reads[:2], initial=0), MODELS["register"]).answer
     assert (
-        Answer.INVALID
+        Validity.INVALID
         is check_linearizable(history(unknown, *reads, one(2, "read", None, 0, 20, 21), initial=0), MODELS["register"]).answer
     )
 
@@ -174,14 +174,14 @@ def test_a_write_of_unknown_outcome_may_take_effect_much_later_or_never() -> Non
 def test_each_key_has_an_initial_value() -> None:
     reads = [replace(one(1, "read", None, 5, 0, 1), key="x"), replace(one(1, "read", None, 6, 2, 3), key="y")]
 
-    assert Answer.VALID is check_linearizable(history(*reads, initial=6, initial_by_key=(("x", 5),)), MODELS["register"]).answer
-    assert Answer.INVALID is check_linearizable(history(*reads, initial=6), MODELS["register"]).answer
+    assert Validity.VALID is check_linearizable(history(*reads, initial=6, initial_by_key=(("x", 5),)), MODELS["register"]).answer
+    assert Validity.INVALID is check_linearizable(history(*reads, initial=6), MODELS["register"]).answer
 
 
 def test_the_check_is_found_by_the_name_of_its_model() -> None:
     verdict = check(history(one(1, "read", None, None, 0, 1)), "register")
 
-    assert ("register", Answer.VALID, 1) == (verdict.model, verdict.answer, verdict.facts["operations"])
+    assert ("register", Validity.VALID, 1) == (verdict.model, verdict.answer, verdict.facts["operations"])
 
 
 def test_an_unknown_model_lists_the_known_ones() -> None:

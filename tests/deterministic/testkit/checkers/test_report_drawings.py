@@ -40,7 +40,7 @@ def findings(draw: st.DrawFn) -> Finding:
 
 @given(findings())
 def test_labels_never_overlap_and_points_stand_in_order_on_their_bars(finding: Finding) -> None:
-    ranked = timeline._by_interest(finding)
+    ranked = timeline._by_relevance(finding)
     layout = timeline._layout(finding, ranked, {})
     layout.stretch()
 
@@ -82,7 +82,7 @@ def test_the_bars_of_the_timeline_keep_the_order_of_calls_and_returns() -> None:
 def test_what_is_stuck_and_the_end_of_the_order_come_before_all_else() -> None:
     _, verdict = stale_read()
 
-    assert [6, 4, 7, 2, 3, 0, 1] == timeline._by_interest(verdict.findings[0])[:7]
+    assert [6, 4, 7, 2, 3, 0, 1] == timeline._by_relevance(verdict.findings[0])[:7]
 
 
 def test_a_process_that_goes_on_after_an_unknown_outcome_has_a_second_row() -> None:
@@ -105,7 +105,7 @@ def test_the_boxes_of_a_cycle_do_not_touch_and_each_has_an_arrow(length: int) ->
     _, verdict = write_skew(length)
     edges = verdict.findings[0].cycle
     boxes = [cycle._box(f"T{number}", each) for number, each in enumerate(cycle.members(edges))]
-    width, height = cycle._place(boxes)
+    width, height = cycle._position_boxes(boxes)
 
     assert length == len(boxes)
     assert all(0 <= box.x and box.x + box.width <= width and 0 <= box.y and box.y + box.height <= height for box in boxes)

@@ -7,9 +7,9 @@ import pytest
 
 from quorate.cluster.http import templating
 from quorate.testkit.checkers.histories.history import History
-from quorate.testkit.checkers.verdict import Answer, Edge, Finding, Verdict
+from quorate.testkit.checkers.verdict import Edge, Finding, Validity, Verdict
 from quorate.testkit.reports import page
-from quorate.testkit.reports.page import Checked, render
+from quorate.testkit.reports.page import CheckedHistory, render
 from tests.support.testkit.checkers.html_checks import EVIL, faint, read
 from tests.support.testkit.checkers.made import history, operation, stale_read, write_skew
 
@@ -23,7 +23,7 @@ TEXTS = (
 
 
 def made(recorded: History, verdict: Verdict) -> str:
-    return render([Checked(recorded, verdict, f"quorate verify {recorded.source} --model {verdict.model}")])
+    return render([CheckedHistory(recorded, verdict, f"quorate verify {recorded.source} --model {verdict.model}")])
 
 
 def words(text: str) -> str:
@@ -32,7 +32,7 @@ def words(text: str) -> str:
 
 def valid(count: int = 3) -> tuple[History, Verdict]:
     operations = [operation(0, "write", number, called=2 * number, returned=2 * number + 1, key="x") for number in range(count)]
-    return history(operations), Verdict("register", Answer.VALID, f"{count} operations: all fit", (), {"seconds": 0.5})
+    return history(operations), Verdict("register", Validity.VALID, f"{count} operations: all fit", (), {"seconds": 0.5})
 
 
 def test_a_failing_key_is_told_in_words_drawn_and_listed() -> None:
@@ -71,14 +71,14 @@ def test_an_unknown_verdict_is_said_to_be_no_pass() -> None:
     recorded, _ = valid()
     reason = "Not decided for keys x and y (time: 60 s)"
 
-    said = words(made(recorded, Verdict("register", Answer.UNKNOWN, reason)))
+    said = words(made(recorded, Verdict("register", Validity.UNKNOWN, reason)))
     assert "? UNKNOWN" in said
     assert reason in said
     assert "UNKNOWN is not a pass" in said
 
 
 def test_several_histories_share_a_page_and_links_lead_to_what_is_there() -> None:
-    checked = [Checked(*each, "quorate verify") for each in (stale_read(), valid(), write_skew(), stale_read("y"))]
+    checked = [CheckedHistory(*each, "quorate verify") for each in (stale_read(), valid(), write_skew(), stale_read("y"))]
 
     reader = read(render(checked))
     assert len(reader.ids) == len(set(reader.ids))
@@ -113,8 +113,8 @@ def test_whatever_a_history_holds_stays_text(evil: str) -> None:
     plain = Finding("x", "x", "x", operations, (0,), ("x",), (1,), edges)
 
     def tags(finding: Finding, words: str) -> list[str]:
-        verdict = Verdict(words, Answer.INVALID, words, (finding,) * (page.DRAWN_MAX + 1), {words: words})
-        return read(render([Checked(History(operations, {words: words}, words), verdict, words)])).tags
+        verdict = Verdict(words, Validity.INVALID, words, (finding,) * (page.DRAWN_MAX + 1), {words: words})
+        return read(render([CheckedHistory(History(operations, {words: words}, words), verdict, words)])).tags
 
     assert tags(plain, "x") == tags(finding, evil)
 
@@ -124,7 +124,7 @@ def test_findings_that_are_not_drawn_are_listed_or_counted() -> None:
     count = page.DRAWN_MAX + page.ROWS_MAX + 7
     findings = tuple(Finding("G1a", f"why {number}.") for number in range(count))
 
-    said = words(made(recorded, Verdict("list-append", Answer.INVALID, "no", findings)))
+    said = words(made(recorded, Verdict("list-append", Validity.INVALID, "no", findings)))
     assert all(f"Why {number}." in said for number in range(count - 7))
     assert f"Why {count - 7}." not in said
     assert "7 further findings not listed." in said
@@ -136,7 +136,7 @@ def test_operations_that_have_no_room_are_counted_exactly() -> None:
     order, stuck = tuple(range(count - 100)), (count - 100,)
     finding = Finding("not linearizable", "why", "x", operations, order, tuple("s" for _ in order), stuck, omitted=4000)
 
-    text = made(history(operations), Verdict("register", Answer.INVALID, "no", (finding,)))
+    text = made(history(operations), Verdict("register", Validity.INVALID, "no", (finding,)))
     said = words(text)
     bars = text.count('class="operation ')
     match = re.search(r"Drawn: (\d+) of 800 operations, those nearest to the failure\. Not drawn: ([\d,]+) earlier, (\d+) later\.", said)
@@ -191,6 +191,6 @@ def test_a_value_of_any_size_leaves_a_page_that_opens() -> None:
     each = operation(0, "read", None, huge, called=0, returned=1, key="x")
     finding = Finding("not linearizable", "why", "x", (each,), (), (), (0,))
 
-    text = made(history([each]), Verdict("register", Answer.INVALID, "no", (finding,)))
+    text = made(history([each]), Verdict("register", Validity.INVALID, "no", (finding,)))
     assert len(text) < 50_000
     assert "…" in words(text)

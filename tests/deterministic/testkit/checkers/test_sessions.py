@@ -7,7 +7,7 @@ import pytest
 from quorate.testkit.checkers import checks
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
 from quorate.testkit.checkers.sessions import check_sessions
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from tests.deterministic.testkit.checkers.observed_store import observed
 
 OK, FAILED, UNKNOWN = Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN
@@ -84,7 +84,7 @@ def deletion(process: int, at: int, outcome: Outcome = UNKNOWN) -> Operation:
 def test_each_broken_promise_is_found_by_its_name(name: str, operations: tuple[Operation, ...]) -> None:
     verdict = check(*operations)
 
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
     assert name in {finding.name for finding in verdict.findings}
 
 
@@ -107,7 +107,7 @@ def test_each_broken_promise_is_found_by_its_name(name: str, operations: tuple[O
     ],
 )
 def test_what_a_session_may_see_is_not_found(operations: tuple[Operation, ...]) -> None:
-    assert Answer.VALID is (verdict := check(*operations)).answer, verdict.findings
+    assert Validity.VALID is (verdict := check(*operations)).answer, verdict.findings
 
 
 def test_operations_of_one_session_that_overlap_have_no_order() -> None:
@@ -115,9 +115,9 @@ def test_operations_of_one_session_that_overlap_have_no_order() -> None:
     writes = put(9, "a", 1, 0), put(9, "b", 2, 2)
     one_client = ((0, "c"), (1, "c"))
 
-    assert Answer.VALID is check(*writes, *reads, sessions=one_client).answer
+    assert Validity.VALID is check(*writes, *reads, sessions=one_client).answer
     after = do(1, "get", "x", None, ("a", 1, 1), 10)
-    assert Answer.VALID is check(*writes, reads[0], after).answer
+    assert Validity.VALID is check(*writes, reads[0], after).answer
     (finding,) = check(*writes, reads[0], after, sessions=one_client).findings
     assert "monotonic reads" == finding.name
     assert (
@@ -128,7 +128,7 @@ def test_operations_of_one_session_that_overlap_have_no_order() -> None:
 
 def test_a_write_says_itself_to_which_session_its_process_belongs() -> None:
     assert (
-        Answer.INVALID
+        Validity.INVALID
         is check(write(0, 1, "a", 3, 0), write(1, 2, "b", None, 2, UNKNOWN), do(1, "range", None, ("a", "z", 0), ((), 0, 2), 4)).answer
     )
 
@@ -139,8 +139,8 @@ def test_with_other_writers_nothing_is_said_of_effects_and_of_keys_that_are_gone
         (put(0, "a", 1, 0), get(0, None, 0, 2)),
         (put(0, "a", 1, 0), state(1, 3, 2)),
     ):
-        assert Answer.INVALID is check(*operations).answer
-        assert Answer.VALID is check(*operations, other_writers=True).answer
+        assert Validity.INVALID is check(*operations).answer
+        assert Validity.VALID is check(*operations, other_writers=True).answer
 
 
 def test_answers_without_revisions_say_nothing_and_are_no_mistake() -> None:
@@ -153,15 +153,15 @@ def test_answers_without_revisions_say_nothing_and_are_no_mistake() -> None:
         do(0, "delete_range", None, ("a", "z", 0), None, 10),
     )
 
-    assert Answer.VALID is check(*silent).answer
-    assert Answer.VALID is check(*silent, put(1, "c", 7, 12), get(1, "c", 7, 14), get(1, None, 0, 16), deletion(2, 13)).answer
+    assert Validity.VALID is check(*silent).answer
+    assert Validity.VALID is check(*silent, put(1, "c", 7, 12), get(1, "c", 7, 14), get(1, None, 0, 16), deletion(2, 13)).answer
 
 
 def test_a_value_that_was_there_before_is_not_counted() -> None:
     operations = get(1, "a", 1, 0), put(0, "a", 2, 2), get(1, "a", 2, 4)
 
-    assert Answer.INVALID is check(*operations).answer
-    assert Answer.VALID is check(*operations, initial=(("x", "a"),)).answer
+    assert Validity.INVALID is check(*operations).answer
+    assert Validity.VALID is check(*operations, initial=(("x", "a"),)).answer
 
 
 def test_one_name_for_two_commands_is_refused_with_both_lines() -> None:
@@ -170,14 +170,14 @@ def test_one_name_for_two_commands_is_refused_with_both_lines() -> None:
 
 
 def test_out_of_budget_is_unknown() -> None:
-    assert Answer.UNKNOWN is check_sessions(History((put(0, "a", 1, 0),)), Budget(seconds=-1)).answer
+    assert Validity.UNKNOWN is check_sessions(History((put(0, "a", 1, 0),)), Budget(seconds=-1)).answer
 
 
 def test_nothing_is_found_in_what_a_correct_store_answered() -> None:
     for seed in range(300):
         verdict = check_sessions(observed(Random(seed), 400), Budget())
 
-        assert Answer.VALID is verdict.answer, (seed, verdict.findings)
+        assert Validity.VALID is verdict.answer, (seed, verdict.findings)
 
 
 @pytest.mark.parametrize(

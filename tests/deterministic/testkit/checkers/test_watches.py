@@ -6,7 +6,7 @@ import pytest
 
 from quorate.testkit.checkers import checks
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.checkers.watches import check_watches
 from tests.deterministic.testkit.checkers.observed_store import observed
 
@@ -69,7 +69,7 @@ WHOLE = ("1 x=1", "2 y=2", "3 x=3")
 def test_each_broken_promise_is_found_by_its_name(name: str, operations: tuple[Operation, ...]) -> None:
     verdict = check(*WRITES, *operations)
 
-    assert Answer.INVALID is verdict.answer
+    assert Validity.INVALID is verdict.answer
     assert name in {finding.name for finding in verdict.findings}
 
 
@@ -95,7 +95,7 @@ def test_each_broken_promise_is_found_by_its_name(name: str, operations: tuple[O
     ],
 )
 def test_what_a_watcher_may_hear_is_not_found(operations: tuple[Operation, ...]) -> None:
-    assert Answer.VALID is (verdict := check(*WRITES, *operations)).answer, verdict
+    assert Validity.VALID is (verdict := check(*WRITES, *operations)).answer, verdict
 
 
 def test_two_watchers_must_agree_on_what_nobody_acknowledged() -> None:
@@ -103,7 +103,7 @@ def test_two_watchers_must_agree_on_what_nobody_acknowledged() -> None:
     one, other = watch("v", 4, 4, "4 z=1", at=10), watch("w", 4, 4, "4 z=2", at=12)
     deaf = watch("d", 4, 4, at=14)
 
-    assert Answer.VALID is check(*two, one).answer
+    assert Validity.VALID is check(*two, one).answer
     assert {"disagreement"} == {finding.name for finding in check(*two, one, other).findings}
     (finding,) = check(*two, one, deaf).findings
     assert "missing event" == finding.name
@@ -114,7 +114,7 @@ def test_the_changes_of_one_revision_come_in_one_order() -> None:
     both = Operation(0, "txn", None, ((), (("put", "x", "1"), ("put", "y", "1")), ()), (True, (None, None), 1), OK, 0, 1)
     one, other = watch("v", 1, 1, "1 x=1", "1 y=1", at=10), watch("w", 1, 1, "1 y=1", "1 x=1", at=12)
 
-    assert Answer.VALID is check(both, one, watch("w", 1, 1, "1 y=1", at=12, selector=("key", "y"))).answer
+    assert Validity.VALID is check(both, one, watch("w", 1, 1, "1 y=1", at=12, selector=("key", "y"))).answer
     assert {"out of order"} == {finding.name for finding in check(both, one, other).findings}
 
 
@@ -125,7 +125,7 @@ def test_a_phantom_is_no_witness_against_other_watchers() -> None:
 
 
 def test_with_other_writers_an_event_may_come_from_nowhere_but_not_for_one_watcher_alone() -> None:
-    assert Answer.VALID is check(watch("v", 1, 1, "1 x=9", at=10), other_writers=True).answer
+    assert Validity.VALID is check(watch("v", 1, 1, "1 x=9", at=10), other_writers=True).answer
     verdict = check(watch("v", 1, 1, "1 x=9", at=10), watch("w", 1, 1, at=12), other_writers=True)
     assert ["missing event"] == [finding.name for finding in verdict.findings]
 
@@ -134,8 +134,8 @@ def test_an_event_may_come_before_the_repetition_that_was_answered() -> None:
     first = Operation(0, "write", "x", ("s", 1, "1"), None, UNKNOWN, 0, None)
     repeated = Operation(1, "write", "x", ("s", 1, "1"), 1, OK, 8, 9)
 
-    assert Answer.VALID is check(first, watch("w", 1, 1, "1 x=1", at=4), repeated).answer
-    assert Answer.INVALID is check(watch("w", 1, 1, "1 x=1", at=4), repeated).answer
+    assert Validity.VALID is check(first, watch("w", 1, 1, "1 x=1", at=4), repeated).answer
+    assert Validity.INVALID is check(watch("w", 1, 1, "1 x=1", at=4), repeated).answer
 
 
 def test_bytes_that_are_no_text_are_keys_too() -> None:
@@ -168,14 +168,14 @@ def test_a_watcher_cannot_go_on_with_another_range_or_twice_at_once() -> None:
 
 
 def test_out_of_budget_is_unknown() -> None:
-    assert Answer.UNKNOWN is check_watches(History((*WRITES, watch("w", 1, 3, *WHOLE, at=6))), Budget(states_max=2)).answer
+    assert Validity.UNKNOWN is check_watches(History((*WRITES, watch("w", 1, 3, *WHOLE, at=6))), Budget(states_max=2)).answer
 
 
 def test_nothing_is_found_in_what_a_correct_store_told_its_watchers() -> None:
     for seed in range(300):
         verdict = check_watches(observed(Random(seed), 400), Budget())
 
-        assert Answer.VALID is verdict.answer, (seed, verdict.findings)
+        assert Validity.VALID is verdict.answer, (seed, verdict.findings)
         assert verdict.facts["events"]
 
 

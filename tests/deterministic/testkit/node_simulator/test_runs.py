@@ -24,7 +24,7 @@ from quorate.protocols.core import Configuration, Core, Recovered
 from quorate.protocols.raft import Raft, Rules
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History
-from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.engine_simulator.ablations.raft import AcksBeforeSync, CountsItselfBeforeSync
 from quorate.testkit.engine_simulator.ablations.row import with_rules as engine_without
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
@@ -87,7 +87,7 @@ def results(request: pytest.FixtureRequest) -> list[Result]:
 
 def test_histories_of_the_runtime_are_accepted(results: list[Result]) -> None:
     assert [] == [(result.violation, result.replay) for result in results if result.violation]
-    assert {Answer.VALID} == {result.verdict.answer for result in results if result.verdict is not None}
+    assert {Validity.VALID} == {result.verdict.answer for result in results if result.verdict is not None}
 
 
 @pytest.mark.full
@@ -137,7 +137,7 @@ def test_the_runtime_keeps_its_word_on_every_engine(engine: EngineName, seed: in
     result = run(seed, swarm(seed, engine), check=judged)
 
     assert "" == result.violation, result.replay
-    assert result.verdict is not None and Answer.VALID is result.verdict.answer
+    assert result.verdict is not None and Validity.VALID is result.verdict.answer
     assert f"--engine {engine} " in result.replay
 
 
@@ -189,7 +189,7 @@ def rejected(one_run: Callable[[int], Result], first: int = 0) -> bool:
     """Whether a seed's history is rejected. `first`: one that was when this was written; the search goes on from there."""
     for seed in range(first, first + ABLATED_SEEDS_MAX):
         verdict = one_run(seed).verdict
-        if verdict is not None and verdict.answer is Answer.INVALID:
+        if verdict is not None and verdict.answer is Validity.INVALID:
             return True
     return False
 

@@ -16,7 +16,7 @@ from quorate.testkit.chaos.workloads.naive import NaiveClient
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer, Budget
+from quorate.testkit.checkers.verdict import Budget, Validity
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.disk import MemoryFiles
@@ -55,7 +55,7 @@ def new_recorder(cluster: SimulatedCluster) -> Recorder:
     return Recorder(now_ns=lambda: cluster.loop.now_ns, model="kv", seed=cluster.seed)
 
 
-def verdict_of(recorder: Recorder) -> Answer:
+def verdict_of(recorder: Recorder) -> Validity:
     return check(recorder.history(), "kv", Budget(seconds=inf)).answer
 
 
@@ -66,7 +66,7 @@ def cut_all_power(cluster: SimulatedCluster) -> None:
     cluster.start()
 
 
-def verdict_after_a_power_cut(seed: int, *, disks_lie: bool) -> Answer:
+def verdict_after_a_power_cut(seed: int, *, disks_lie: bool) -> Validity:
     with quiet_cluster(seed) as cluster:
         recorder = new_recorder(cluster)
         witness = Witness(cluster, recorder, "c1")
@@ -80,16 +80,16 @@ def verdict_after_a_power_cut(seed: int, *, disks_lie: bool) -> Answer:
 
 
 def test_acknowledged_writes_survive_a_power_cut() -> None:
-    assert {Answer.VALID} == {verdict_after_a_power_cut(seed, disks_lie=False) for seed in POWER_CUT_SEEDS}
+    assert {Validity.VALID} == {verdict_after_a_power_cut(seed, disks_lie=False) for seed in POWER_CUT_SEEDS}
 
 
 def test_disks_that_lie_about_fsync_lose_acknowledged_writes_and_the_checker_finds_it() -> None:
-    assert any(verdict_after_a_power_cut(seed, disks_lie=True) is Answer.INVALID for seed in POWER_CUT_SEEDS)
+    assert any(verdict_after_a_power_cut(seed, disks_lie=True) is Validity.INVALID for seed in POWER_CUT_SEEDS)
 
 
-@pytest.mark.parametrize(("ignores_errors", "expected"), [(False, Answer.VALID), (True, Answer.INVALID)])
+@pytest.mark.parametrize(("ignores_errors", "expected"), [(False, Validity.VALID), (True, Validity.INVALID)])
 def test_a_write_whose_fsync_fails_is_not_acknowledged_unless_the_log_ignores_the_error(
-    ignores_errors: bool, expected: Answer, monkeypatch: pytest.MonkeyPatch
+    ignores_errors: bool, expected: Validity, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append = Wal.append
 
@@ -115,8 +115,8 @@ def test_a_write_whose_fsync_fails_is_not_acknowledged_unless_the_log_ignores_th
     assert (expected, ignores_errors) == (verdict_of(recorder), is_acknowledged)
 
 
-@pytest.mark.parametrize(("has_session", "expected"), [(True, Answer.VALID), (False, Answer.INVALID)])
-def test_a_retried_write_takes_effect_once_unless_the_client_has_no_session(has_session: bool, expected: Answer) -> None:
+@pytest.mark.parametrize(("has_session", "expected"), [(True, Validity.VALID), (False, Validity.INVALID)])
+def test_a_retried_write_takes_effect_once_unless_the_client_has_no_session(has_session: bool, expected: Validity) -> None:
     """The leader commits a write and dies before its reply arrives. Another client overwrites the value before the first one retries."""
     with quiet_cluster(1) as cluster:
         recorder = new_recorder(cluster)
@@ -191,4 +191,4 @@ def test_two_wiped_nodes_form_no_second_cluster_unless_they_do_not_wait_for_the_
             Witness(cluster, recorder, "c2").get()
 
         assert [True, True] == [cluster.hosts[name].is_up for name in ("n2", "n3")]
-    assert (Answer.VALID if waits_for_all_members else Answer.INVALID) is verdict_of(recorder)
+    assert (Validity.VALID if waits_for_all_members else Validity.INVALID) is verdict_of(recorder)

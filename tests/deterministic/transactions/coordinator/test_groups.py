@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from quorate.testkit.engine_simulator.world.schedule import MICROSECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
@@ -21,7 +21,7 @@ POLL_NS = 50 * MICROSECOND
 def test_transactions_are_strictly_serializable_and_nothing_stays_locked_whatever_fails(seed: int, model: str) -> None:
     world, verdict = run_transactions(seed, model, faults=15)
 
-    assert verdict.answer is Answer.VALID, verdict
+    assert verdict.answer is Validity.VALID, verdict
     assert world.committed_count > 50
 
 
@@ -31,7 +31,7 @@ def test_transactions_are_strictly_serializable_and_nothing_stays_locked_whateve
 def test_they_are_in_long_runs_too(seed: int, model: str) -> None:
     _, verdict = run_transactions(seed, model, faults=40)
 
-    assert verdict.answer is Answer.VALID, verdict
+    assert verdict.answer is Validity.VALID, verdict
 
 
 @pytest.mark.parametrize("is_decided", [False, True])

@@ -19,7 +19,7 @@ from quorate.testkit.chaos.record import RunRecord, RunVerdict
 from quorate.testkit.chaos.run import LOAD_S_MAX, ChaosRun, RunOptions
 from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.chaos.schedule import ends_s, schedule
-from quorate.testkit.checkers.verdict import Answer, Budget
+from quorate.testkit.checkers.verdict import Budget, Validity
 from tests.full.testkit.chaos.scripts import play
 from tests.support.cluster.processes import running_cluster
 from tests.support.runs import CONCLUSIVE_S, require_passed
@@ -46,7 +46,7 @@ def test_killed_leaders_cost_nothing_that_was_acknowledged(tmp_path: Path) -> No
     assert (made.verdict.value, made.counts.operations, len(made.faults)) == (row["verdict"], row["operations"], row["faults"])
     assert 2 <= len(made.faults), "the first and the last fault are never skipped"
     assert len(schedule(scenario_files.named("leader-kill-loop"), 5, CONCLUSIVE_S)) == len(made.faults) + len(made.left_out)
-    assert ["kv", "session", "compaction"] == [check.model for check in made.checks if check.answer is Answer.VALID]
+    assert ["kv", "session", "compaction"] == [check.model for check in made.checks if check.answer is Validity.VALID]
     assert {"n1", "n2", "n3"} == set(made.convergence)
     assert 1 == len({replica.digest for replica in made.convergence.values()})
     assert all(gap.unavailable_ms is not None for gap in made.gaps)
@@ -68,7 +68,7 @@ async def test_what_must_fail_does(tmp_path: Path, control: str) -> None:
         (directory := tmp_path / f"seed-{seed}").mkdir()
         made = await run(scenario_files.named(control), directory, seed=seed)
         answers = {check.model: check.answer for check in made.checks}
-        if {"kv": Answer.INVALID, "session": Answer.INVALID}.items() <= answers.items():
+        if {"kv": Validity.INVALID, "session": Validity.INVALID}.items() <= answers.items():
             break
     else:
         raise TimedOut(f"in no run did both checkers find a violation; the last gave {answers}: {made.reasons}")

@@ -11,7 +11,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.shared.sessions import Sessions, Status
 from quorate.testkit.chaos.checks.compaction import Compactor
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.support.cluster.client.fake import FakeCluster
 
 
@@ -42,7 +42,7 @@ class Bench:
     def found(self) -> list[str]:
         verdict = self.compactor.verdict
         assert verdict is not None
-        assert (Answer.INVALID if verdict.findings else Answer.VALID) is verdict.answer
+        assert (Validity.INVALID if verdict.findings else Validity.VALID) is verdict.answer
         return [finding.name for finding in verdict.findings]
 
     def forget_everything(self) -> None:

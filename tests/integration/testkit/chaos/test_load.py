@@ -13,7 +13,7 @@ from quorate.testkit.chaos.workloads.load import HOT, READ_S, ROUND_S, Workers
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Answer
+from quorate.testkit.checkers.verdict import Validity
 from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import PATIENCE_S, until
 
@@ -62,7 +62,7 @@ async def test_clients_ask_and_are_recorded_and_their_history_holds() -> None:
     assert {"get", "put", "cas"} == set(functions)
     assert set(touched) <= set(keys) and {f"{HOT}.0", f"{HOT}.1", "c5.1"} <= set(touched)
     assert touched[f"{HOT}.0"] > touched["k1.0"]
-    assert Answer.VALID is check(history, "kv").answer
+    assert Validity.VALID is check(history, "kv").answer
 
 
 async def test_two_runs_on_one_cluster_with_one_seed_share_no_key_and_touch_no_other() -> None:
@@ -77,7 +77,7 @@ async def test_two_runs_on_one_cluster_with_one_seed_share_no_key_and_touch_no_o
                 workers.start()
                 await until(lambda: workers.meter.acknowledged >= 100, "operations are answered")
                 await workers.stop()
-            assert Answer.VALID is check(recorder.history(), "kv").answer
+            assert Validity.VALID is check(recorder.history(), "kv").answer
 
         async with connect(cluster.endpoints) as client:
             found = await client.get(f"{HOT}.0")

@@ -14,7 +14,7 @@ from quorate.testkit.chaos.record import Gap, LinkState, Progress, Span
 from quorate.testkit.chaos.recording import PROGRESS_MAX, away, progress, violation_ms
 from quorate.testkit.chaos.workloads.load import Workers
 from quorate.testkit.checkers.histories.history import Operation, Outcome
-from quorate.testkit.checkers.verdict import Answer, Budget, Finding, Verdict
+from quorate.testkit.checkers.verdict import Budget, Finding, Validity, Verdict
 from quorate.testkit.proxy.api.payloads import FaultPayload
 from quorate.testkit.proxy.api.views import fault_view
 from quorate.testkit.proxy.fault import Fault, Mode
@@ -130,10 +130,10 @@ def operation(called_ns: int, returned_ns: int | None) -> Operation:
 
 def test_a_violation_shows_with_the_answer_that_no_order_has_room_for() -> None:
     operations = (operation(1_000_000, 2_000_000), operation(3_000_000, 9_000_000), operation(4_000_000, None))
-    stuck = Verdict("kv", Answer.INVALID, "", (Finding("x", "y", operations=operations, stuck=(1,)),))
-    listed = Verdict("session", Answer.INVALID, "", (Finding("x", "y", operations=operations),))
+    stuck = Verdict("kv", Validity.INVALID, "", (Finding("x", "y", operations=operations, stuck=(1,)),))
+    listed = Verdict("session", Validity.INVALID, "", (Finding("x", "y", operations=operations),))
 
-    assert (9.0, 4.0, None) == (violation_ms([stuck, listed]), violation_ms([listed]), violation_ms([Verdict("kv", Answer.VALID, "")]))
+    assert (9.0, 4.0, None) == (violation_ms([stuck, listed]), violation_ms([listed]), violation_ms([Verdict("kv", Validity.VALID, "")]))
 
 
 async def test_a_checker_without_a_verdict_is_unknown_with_the_reason(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ async def test_a_checker_without_a_verdict_is_unknown_with_the_reason(tmp_path: 
     history.write_text("nonsense\n")
     verdicts = await checked(history, Workers.models, Budget(5.0, 1_000))
 
-    assert [(model, Answer.UNKNOWN) for model in Workers.models] == [(verdict.model, verdict.answer) for verdict in verdicts]
+    assert [(model, Validity.UNKNOWN) for model in Workers.models] == [(verdict.model, verdict.answer) for verdict in verdicts]
     assert "cannot tell what this is" in verdicts[0].reason
 
 

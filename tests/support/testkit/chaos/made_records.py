@@ -22,7 +22,7 @@ from quorate.testkit.chaos.record import (
     Span,
 )
 from quorate.testkit.checkers.histories.history import Operation, Outcome
-from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
+from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 from tests.support.testkit.checkers.html_checks import EVIL, read
 from tests.support.testkit.checkers.made import write_skew
 
@@ -105,7 +105,7 @@ def passed() -> RunRecord:
         checks=(
             Verdict(
                 "kv",
-                Answer.VALID,
+                Validity.VALID,
                 "18250 operations in 12 partitions: there is an order that explains every answer.",
                 (),
                 {"steps": 40_112},
@@ -153,7 +153,7 @@ def violated() -> RunRecord:
             "verdict": RunVerdict.VIOLATED,
             "reasons": ("An acknowledged write of key hot was lost.", "n1 did not converge: its digest differs."),
             "checks": (
-                Verdict("kv", Answer.INVALID, "no order explains key hot", (finding,), {"steps": 812, "seconds": 0.25}),
+                Verdict("kv", Validity.INVALID, "no order explains key hot", (finding,), {"steps": 812, "seconds": 0.25}),
                 write_skew(3)[1],
             ),
             "convergence": good.convergence | {"n1": Replica(9_120, "2c26b46b68ffc68f")},

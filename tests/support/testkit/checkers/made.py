@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
-from quorate.testkit.checkers.verdict import Answer, Edge, Finding, Verdict
+from quorate.testkit.checkers.verdict import Edge, Finding, Validity, Verdict
 
 MS = 1_000_000
 
@@ -66,7 +66,7 @@ def stale_read(key: str | bytes | int | None = "x") -> tuple[History, Verdict]:
     )
     reason = "no order of the 9 operations of key x explains what they returned"
     facts: dict[str, int | float | str] = {"operations": 9, "unknown outcomes": 1, "partitions": 1, "steps": 23, "seconds": 0.0012}
-    return history(operations, model="register", seed=7), Verdict("register", Answer.INVALID, reason, (finding,), facts)
+    return history(operations, model="register", seed=7), Verdict("register", Validity.INVALID, reason, (finding,), facts)
 
 
 def transactions() -> tuple[Operation, ...]:
@@ -99,4 +99,4 @@ def write_skew(length: int = 2) -> tuple[History, Verdict]:
     )
     finding = Finding("G2", "Each read what was there before the other's append, so each must come first.", operations=members, cycle=edges)
     facts: dict[str, int | float | str] = {"transactions": length, "edges": length}
-    return history(members), Verdict("list-append", Answer.INVALID, "the transactions depend on each other in a cycle", (finding,), facts)
+    return history(members), Verdict("list-append", Validity.INVALID, "the transactions depend on each other in a cycle", (finding,), facts)
