@@ -66,7 +66,7 @@ async def test_a_change_that_stops_half_way_says_where_and_what_to_do() -> None:
     with pytest.raises(HintedError) as stopped:
         await in_every_group(cluster, "", change, is_done)  # type: ignore[arg-type]
 
-    assert "done in orders, but not in users: no" == str(stopped.value.error)
+    assert "the change was applied in orders, but not in users: no" == str(stopped.value.error)
     assert "the same command again" in stopped.value.hint
     assert ["orders", "users"] == cluster.asked
 

@@ -29,7 +29,7 @@ def test_seeds_that_hold_are_summed_up(quorate: Command) -> None:
     ran = quorate("sim", "--seeds", "3", "--first-seed", "7", "--steps", "200", "--workers", "1")
 
     assert (0, "") == (ran.code, ran.err)
-    assert re.search(r"^raft: 3 seeds from 7: all held; [\d,]+ events in [\d.]+ s, [\d,]+ a second$", ran.out, re.MULTILINE)
+    assert re.search(r"^raft: 3 seeds from 7: all passed; [\d,]+ events in [\d.]+ s, [\d,]+ per second$", ran.out, re.MULTILINE)
     assert re.search(r"^fault +hits +leader ", ran.out, re.MULTILINE)
     assert "Never reached: " in ran.out
 
@@ -121,7 +121,7 @@ def test_one_seed_is_told_line_by_line(quorate: Command, tmp_path: Path) -> None
     assert file.read_text() in whole.out
     assert end.out.splitlines()[-1] == whole.out.splitlines()[-1]
     assert re.match(
-        r"raft: seed 7 held: [\d,]+ events, \d+ strikes?, 3 nodes, 2 clients; fingerprint [0-9a-f]{16}$", whole.out.splitlines()[-1]
+        r"raft: seed 7 passed: [\d,]+ events, \d+ faults?, 3 nodes, 2 clients; fingerprint [0-9a-f]{16}$", whole.out.splitlines()[-1]
     )
 
 
@@ -148,8 +148,8 @@ def test_a_seed_that_holds_cannot_be_shrunk_and_that_is_no_failure(quorate: Comm
     ran = quorate("sim", "--seed", "3", "--steps", "100", "--shrink")
 
     assert 0 == ran.code
-    assert "held" in ran.out
-    assert "seed 3 holds: there was nothing to shrink" == ran.out.splitlines()[-1]
+    assert "seed 3 passed:" in ran.out
+    assert "seed 3 passed, so there is nothing to shrink" == ran.out.splitlines()[-1]
 
 
 # --- a safeguard less ---
@@ -193,7 +193,7 @@ def test_failures_are_told_with_their_replay_and_their_number(quorate: Command) 
     assert 1 == ran.code
     assert seed_summary.FAILURES_SHOWN == len(re.findall(r"^seed \d+ failed after [\d,]+ events: ", ran.out, re.MULTILINE))
     assert re.search(r"^\.\.\. and \d+ seeds? more; --json lists all$", ran.out, re.MULTILINE)
-    assert re.search(r"^raft without AcksBeforeSync: 60 seeds from 0: \d+ broke; ", ran.out, re.MULTILINE)
+    assert re.search(r"^raft without AcksBeforeSync: 60 seeds from 0: \d+ failed; ", ran.out, re.MULTILINE)
 
 
 def test_the_small_case_is_replayed_exactly_by_its_command(quorate: Command) -> None:
@@ -211,11 +211,11 @@ def test_the_small_case_is_replayed_exactly_by_its_command(quorate: Command) -> 
 
 def test_many_seeds_with_shrink_make_the_first_failure_small(quorate: Command) -> None:
     ran = quorate(*LACKING, "--seeds", "8", "--workers", "2", "--shrink")
-    first = re.search(r"^seed (\d+) broke", ran.out, re.MULTILINE)
+    first = re.search(r"^seed (\d+) failed", ran.out, re.MULTILINE)
 
     assert 1 == ran.code
     assert first
-    assert re.search(rf"^seed {first[1]}: [\d,]+ events, \d+ strikes?, ", ran.out, re.MULTILINE)
+    assert re.search(rf"^seed {first[1]}: [\d,]+ events, \d+ faults?, ", ran.out, re.MULTILINE)
     assert re.search(r"^shrunk in \d+ runs: .*; nothing more can be removed$", ran.out, re.MULTILINE)
 
 
@@ -240,10 +240,10 @@ def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None
     [
         (("--engine", "zeus"), "there is no engine 'zeus'; there are "),
         (("--seed", "1", "--seeds", "2"), "--seeds applies to many seeds and cannot be combined with --seed"),
-        (("--seed", "1", "--first-seed", "2"), "--first-seed runs many seeds"),
-        (("--seed", "1", "--fresh"), "--fresh runs many seeds"),
-        (("--seed", "1", "--for", "2"), "--for runs many seeds"),
-        (("--seed", "1", "--workers", "2"), "--workers runs many seeds"),
+        (("--seed", "1", "--first-seed", "2"), "--first-seed applies to many seeds"),
+        (("--seed", "1", "--fresh"), "--fresh applies to many seeds"),
+        (("--seed", "1", "--for", "2"), "--for applies to many seeds"),
+        (("--seed", "1", "--workers", "2"), "--workers applies to many seeds"),
         (("--trace",), "--trace applies to a single seed and requires --seed"),
         (("--trace-file", "x"), "--trace-file applies to a single seed"),
         (("--only", "3"), "--only applies to a single seed"),
@@ -254,7 +254,10 @@ def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None
         (("--ablations", "--seed", "3"), "--seed cannot be combined with --ablations"),
         (("--fresh", "--first-seed", "3"), "--fresh chooses the first seed"),
         (("--seeds", "0"), "--seeds"),
-        (("--seed", "1", "--trace-file", "/no/such/folder/t", "--steps", "10"), "cannot be written to /no/such/folder/t: No such file"),
+        (
+            ("--seed", "1", "--trace-file", "/no/such/folder/t", "--steps", "10"),
+            "cannot write the trace to /no/such/folder/t: No such file",
+        ),
     ],
 )
 def test_what_makes_no_sense_is_refused_and_says_why(quorate: Command, words: tuple[str, ...], said: str) -> None:

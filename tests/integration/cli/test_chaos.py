@@ -39,7 +39,7 @@ def test_the_help_of_chaos_lists_everything(quorate: Command) -> None:
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [
-        (("melt", "n1"), "no fault 'melt'; there are run, scenarios, report, heal, status, events, partition"),
+        (("melt", "n1"), "unknown fault 'melt'; the commands are run, scenarios, report, heal, status, events, partition"),
         (("drop", "10"), "a share: 10% or 0.1"),
         (("drop", "10%", "--for", "5 parsecs"), "--for: a duration: 250us, 50ms, 3s"),
         (("kill", "n1", "--for", "2h"), "at most 1h"),
@@ -136,7 +136,7 @@ def test_the_status_is_a_table_of_nodes_and_one_of_links(capsys: pytest.CaptureF
     assert "n1    running  leader     3  slow by 20ms (4 s left)  -5 s, +200 ppm (900 ms left)" == out[1]
     assert "n2    paused" == out[2]
     assert ["FROM \\ TO  n1   n2", "n1 >            open", "n2 >       cut"] == out[4:7]
-    assert "cut-1: rules n2>n1, for another 2 s; `quorate chaos heal cut-1` ends it." == out[7]
+    assert "cut-1: applies to n2>n1, expires in 2 s; run `quorate chaos heal cut-1` to end it." == out[7]
     assert out[8].startswith("old-1: currently applies to no link")
 
 

@@ -18,8 +18,8 @@ BAD = "name: mine\ndoc: x.\nschedule:\n  - {at: 0s, fault: kill n9}\n"
     [
         ([], "SCENARIO is required: specify a name from `quorate chaos scenarios`, or a .yaml file"),
         (["nothing"], "no scenario 'nothing' and no such file; scenarios: all-crash-restart"),
-        (["leader-kill-loop", "--engine", "rafft"], "--engine is one of raft, zab"),
-        (["control-log-shipping", "--engine", "raft"], "control-log-shipping is about logship"),
+        (["leader-kill-loop", "--engine", "rafft"], "--engine must be one of raft, zab"),
+        (["control-log-shipping", "--engine", "raft"], "control-log-shipping requires the logship engine"),
         (["leader-kill-loop", "--duration", "long"], "--duration: a duration: 250us"),
         (["leader-kill-loop", "--duration", "25h"], "from 1s to 24h"),
         (["full-disk", "--duration", "10s"], "--duration: full-disk takes 16s for each of its faults to have its time; 10s would leave"),

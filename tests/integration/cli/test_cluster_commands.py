@@ -19,7 +19,7 @@ def test_a_lease_is_granted_listed_renewed_and_revoked(typed: Command) -> None:
     assert [lease, "30", "s", "k"] == typed("lease", "list", "--keys").out.splitlines()[1].split()
     assert [{"id": int(lease), "ttl_ms": 30_000, "key_count": 1}] == json.loads(typed("lease", "list", "--json").out)
     assert (0, f"lease {lease} is valid for another 30 s\n", "") == typed("lease", "keep-alive", lease, "--once")
-    assert (0, f"lease {lease} ended, 1 key deleted\n", "") == typed("lease", "revoke", lease)
+    assert (0, f"lease {lease} revoked, 1 key deleted\n", "") == typed("lease", "revoke", lease)
     assert "no leases\n" == typed("lease", "list").out
 
 
@@ -55,12 +55,12 @@ def test_a_node_that_calls_itself_otherwise_is_not_added(typed: Command, served:
     ran = typed("member", "add", "n9", "--client", served.cluster["n3"].address)
 
     assert 2 == ran.code
-    assert "calls itself 'n3', not 'n9'" in ran.err
+    assert "is named 'n3', not 'n9'" in ran.err
     assert [] == served.cluster["n1"].asked("reconfigure")
 
 
 def test_members_are_promoted_and_removed(typed: Command, served: Served) -> None:
-    assert (0, "n2 votes now.\n") == typed("member", "promote", "n2")[:2]
+    assert (0, "n2 is now a voter.\n") == typed("member", "promote", "n2")[:2]
     assert 0 == typed("member", "remove", "n2").code
 
     assert [["promote", "n2"], ["remove", "n2"]] == [change for _, change in served.cluster["n1"].asked("reconfigure")]

@@ -50,7 +50,7 @@ def test_elections_are_compared_with_and_without_a_log(quorate: Command, tmp_pat
         (("--quick", "--workload", "keys"), "--workload applies to live nodes"),
         (("--live-only", "--workload", "orders"), "no workload 'orders'; known: keys"),
         (("--quick", "--html", "nowhere/page.html"), "cannot write nowhere/page.html: specify a file in an existing directory"),
-        (("--quick", "--json", "."), ". cannot be written"),
+        (("--quick", "--json", "."), "cannot write .:"),
     ],
 )
 def test_what_cannot_be_done_is_said_before_anything_is_measured(quorate: Command, words: tuple[str, ...], says: str) -> None:

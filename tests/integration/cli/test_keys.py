@@ -106,11 +106,11 @@ def test_a_prefix_and_bounds_exclude_each_other(typed: Command) -> None:
 
 def test_cas_by_value_by_revision_by_absence(typed: Command) -> None:
     assert (0, "swapped, revision 1\n", "") == typed("cas", "lock", "--absent", "me")
-    assert (1, "not swapped: it holds 'me', revision 1\n", "") == typed("cas", "lock", "--absent", "you")
+    assert (1, "not swapped: the value is 'me', revision 1\n", "") == typed("cas", "lock", "--absent", "you")
     assert (0, "swapped, revision 2\n", "") == typed("cas", "lock", "me", "you")
     assert (0, "swapped, revision 3\n", "") == typed("cas", "lock", "--revision", "2", "they")
     assert (0, "deleted, revision 4\n", "") == typed("cas", "lock", "they", "--delete")
-    assert (1, "not swapped: it does not exist\n", "") == typed("cas", "lock", "they", "us")
+    assert (1, "not swapped: the key does not exist\n", "") == typed("cas", "lock", "they", "us")
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ def test_without_a_leader_the_error_says_so_and_the_exit_code_is_3(typed: Comman
 
     assert 3 == ran.code
     assert ran.err.startswith("error: ")
-    assert "next: `quorate status` shows which nodes answer" in ran.err
+    assert "next: `quorate status` shows which nodes respond" in ran.err
 
 
 def test_a_write_without_an_answer_is_uncertain(typed: Command, served: Served) -> None:

@@ -73,7 +73,7 @@ def test_a_listing_that_cannot_be_completed_says_so(typed: Command, served: Serv
     ran = typed("range", "--keys")
 
     assert (5, RANGE_ITEMS_MAX) == (ran.code, len(ran.out.splitlines()))
-    assert "only 5,000 of 5,003 keys are listed" in ran.err
+    assert "only 5,000 of 5,003 keys were listed" in ran.err
 
 
 def test_a_prefix_with_more_keys_than_one_write_may_delete_goes_in_several(typed: Command, served: Served) -> None:

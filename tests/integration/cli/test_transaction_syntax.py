@@ -53,7 +53,7 @@ def test_a_transaction_is_read_section_by_section() -> None:
 def test_an_error_names_the_line() -> None:
     with pytest.raises(UsageError, match="line 3: not an operation: 'frobnicate x'"):
         parse(["then", "  put a 1", "  frobnicate x"])
-    with pytest.raises(UsageError, match="line 1: 'put a 1' stands before `if`, `then` or `else`"):
+    with pytest.raises(UsageError, match="line 1: 'put a 1' must come after `if`, `then` or `else`"):
         parse(["put a 1"])
 
 

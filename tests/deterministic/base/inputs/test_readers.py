@@ -148,8 +148,8 @@ def test_endpoints_are_read_in_their_usual_forms(given: str | list[str]) -> None
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("a", "lacks a host or a port"),
-        ("[::1]", "lacks a host or a port"),
+        ("a", "is missing a host or a port"),
+        ("[::1]", "is missing a host or a port"),
         ("a:0", "from 1 to 65535"),
         ("::1:7001", "in brackets"),
         ("10.0.0.256:1", "neither a host name nor an IP address"),

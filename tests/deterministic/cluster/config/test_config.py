@@ -220,7 +220,7 @@ def test_a_check_of_a_right_configuration_says_so_and_starts_nothing(
     path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert 0 == main(["node", "--check", "--config", str(path)])
-    assert "The configuration of n1 in cluster demo is right.\n" == capsys.readouterr().out
+    assert "The configuration of n1 in cluster demo is valid.\n" == capsys.readouterr().out
 
     monkeypatch.setenv("QUORATE_ENGIN", "zab")
 
