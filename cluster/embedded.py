@@ -18,7 +18,7 @@ from typing import TypeVar
 from quorate import logs
 from quorate.cluster.client.client import TIMEOUT_S, Client
 from quorate.cluster.client.connection import Connection
-from quorate.cluster.client.scheduling import wait_until_ended
+from quorate.cluster.client.scheduling import wait_until_done
 from quorate.cluster.config.data_location import DataLocation, data_path, has_data, location_warning
 from quorate.cluster.config.setting_values import load_values
 from quorate.cluster.config.settings import (
@@ -42,7 +42,7 @@ from quorate.protocols.raft import RaftOptions, raft
 
 NAME = "embedded"
 """The name of the cluster and of its node. It is stored in data directories and must never change."""
-PLACE = f"{NAME}:1"
+PLACEHOLDER_ADDRESS = f"{NAME}:1"
 """A placeholder for the addresses that the configuration requires. Nothing listens on it."""
 LOG = LogConfig(segment_mib=4, snapshot_mib=8, keep_mib=0)
 """Small log settings, because segments are preallocated and a program's own data is small. No entries are retained for followers."""
@@ -95,7 +95,12 @@ class EmbeddedClient(Client):
         except ValueError as error:
             raise BadRequest(str(error)) from None
         super().__init__(
-            [PLACE], timeout=timeout, exactly_once=exactly_once, resolve=_resolve, connect=self._connect_pair, credentials=Credentials()
+            [PLACEHOLDER_ADDRESS],
+            timeout=timeout,
+            exactly_once=exactly_once,
+            resolve=_resolve,
+            connect=self._connect_pair,
+            credentials=Credentials(),
         )
         self._starts_on_enter = True
         self._data = data
@@ -158,7 +163,7 @@ class EmbeddedClient(Client):
             )
             self.abort()
             node.stop()
-            await wait_until_ended(running)
+            await wait_until_done(running)
         try:
             running.result()
         except ExceptionGroup as group:
@@ -169,7 +174,7 @@ class EmbeddedClient(Client):
         running, self._running = self._running, None
         if running is not None and self._node is not None:
             self._node.stop()
-            await wait_until_ended(running)
+            await wait_until_done(running)
             if not running.cancelled():
                 running.exception()  # Any error has already been reported to the task that was waiting for the node.
 
@@ -219,10 +224,10 @@ def _configuration(data: Path, store: StoreConfig) -> NodeConfig:
         cluster=NAME,
         node=NAME,
         data=data,
-        peer=Listener(listen=PLACE),
-        client=Listener(listen=PLACE),
+        peer=Listener(listen=PLACEHOLDER_ADDRESS),
+        client=Listener(listen=PLACEHOLDER_ADDRESS),
         http=HttpConfig(enabled=False),
-        members={NAME: MemberConfig(number=1, peer=PLACE, client=PLACE)},
+        members={NAME: MemberConfig(number=1, peer=PLACEHOLDER_ADDRESS, client=PLACEHOLDER_ADDRESS)},
         log=LOG,
         store=store,
         disk=DiskConfig(reserve_mib=0),

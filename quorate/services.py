@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 from quorate import _renamed
 from quorate.cluster.http.samples import Distribution, Sample
 from quorate.cluster.node.services import HostingNode, Service
-from quorate.cluster.wire.needs import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Permission, Verb, audited
+from quorate.cluster.wire.permissions import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
 

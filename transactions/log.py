@@ -10,7 +10,7 @@ from msgpack import unpackb
 
 from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import wait_until_ended
+from quorate.cluster.client.scheduling import wait_until_done
 from quorate.cluster.client.subscription import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.shared.sessions import Status
@@ -289,7 +289,7 @@ async def run_to_completion(work: Coroutine[object, object, None]) -> None:
     """
     task = asyncio.create_task(work)
     try:
-        await wait_until_ended(task)
+        await wait_until_done(task)
     except asyncio.CancelledError as cancellation:
         if not task.cancelled():
             raise cancellation from task.exception()

@@ -17,8 +17,8 @@ from quorate.cli.output import Column, Json
 from quorate.clock import unix_ms
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.access.changes import Change
-from quorate.cluster.security.access.rights import Grant, Rights
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.security.access.grants import Grant, PermissionSet
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import Forbidden
 from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, read_lines
 from quorate.inputs.values import split_list
@@ -27,7 +27,7 @@ from quorate.units import format_duration
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.cluster.client.access import AccessAdministration, Answers, UserInfo
+    from quorate.cluster.client.access import AccessAdministration, NodeResponses, UserInfo
 
 T = TypeVar("T")
 
@@ -405,7 +405,7 @@ def check(
 
     asked = _grants(invocation, verbs, prefix, key, None, group)
     administrators, users, roles = _administer(invocation, _read_access_state)
-    rights = Rights([grant for role in users[name].roles for grant in roles[role]] if name in users else [], tag_of(name))
+    rights = PermissionSet([grant for role in users[name].roles for grant in roles[role]] if name in users else [], tag_of(name))
     allowed = {each: name in administrators or rights.allow(Permission(*each)) for each in asked}
     if invocation.json:
         output.document({"name": name, "allowed": all(allowed.values())})
@@ -460,17 +460,17 @@ def refused(invocation: Invocation) -> None:
     exit_if_incomplete(answers)
 
 
-def query_all_nodes(invocation: Invocation, method: str) -> "Answers":
+def query_all_nodes(invocation: Invocation, method: str) -> "NodeResponses":
     """Calls a method on every node and returns the responses. Raises an error if no node responds."""
-    from quorate.cluster.client.access import ask_every_node
+    from quorate.cluster.client.access import call_all_nodes
 
-    answers = invocation.with_client(lambda client: ask_every_node(client, method))
+    answers = invocation.with_client(lambda client: call_all_nodes(client, method))
     if not answers.given:
         raise next(iter(answers.missing.values()))
     return answers
 
 
-def exit_if_incomplete(answers: "Answers") -> None:
+def exit_if_incomplete(answers: "NodeResponses") -> None:
     for node, error in answers.missing.items():
         output.error_line(f"uncertain: {node} is missing from the result: {error.message}")
     if answers.missing:

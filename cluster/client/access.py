@@ -9,7 +9,7 @@ from msgpack import packb, unpackb
 from quorate.cluster.client.client import Client
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.changes import Change, grant_of
-from quorate.cluster.security.access.rights import Grant
+from quorate.cluster.security.access.grants import Grant
 from quorate.errors import BadRequest, ProtocolError, QuorateError
 
 
@@ -41,14 +41,14 @@ class SecurityStatus(NamedTuple):
         return SecurityStatus(*(reply[name] for name in SecurityStatus._fields))
 
 
-class Answers(NamedTuple):
+class NodeResponses(NamedTuple):
     """The result or the error from each node, keyed by node name."""
 
     given: Mapping[str, object]
     missing: Mapping[str, QuorateError]
 
 
-async def ask_every_node(client: Client, method: str, nodes: Sequence[str] = ()) -> Answers:
+async def call_all_nodes(client: Client, method: str, nodes: Sequence[str] = ()) -> NodeResponses:
     """Calls a method concurrently on the given nodes, or on all members if `nodes` is empty."""
     given: dict[str, object] = {}
     missing: dict[str, QuorateError] = {}
@@ -60,7 +60,7 @@ async def ask_every_node(client: Client, method: str, nodes: Sequence[str] = ())
             missing[node] = error
 
     await asyncio.gather(*map(ask, nodes or [member.name for member in await client.members()]))
-    return Answers(dict(sorted(given.items())), dict(sorted(missing.items())))
+    return NodeResponses(dict(sorted(given.items())), dict(sorted(missing.items())))
 
 
 class AccessAdministration:
@@ -111,4 +111,4 @@ class AccessAdministration:
         nodes = [member.name for member in await self._client.members()]
         if refusal := await self._group.propose(packb((change, name, *arguments)), timeout=self._timeout):
             raise BadRequest(refusal.decode())
-        return list((await ask_every_node(self._client, "access_catch_up", nodes)).missing)
+        return list((await call_all_nodes(self._client, "access_catch_up", nodes)).missing)

@@ -75,7 +75,7 @@ class Administration:
         if isinstance(change, ForcePrimary):
             await self._promote_by_hand(change, deadline_ms)
             return
-        await self._to_leader_once("reconfigure", (self._requests.group, _row(change)), deadline_ms)
+        await self._to_leader_once("reconfigure", (self._requests.group, _encode_change(change)), deadline_ms)
 
     async def _promote_by_hand(self, change: ForcePrimary, deadline_ms: int) -> None:
         """Sends the change to the node being promoted. Other requests go to the primary, but in this case the primary has failed."""
@@ -86,7 +86,7 @@ class Administration:
                 f"{change.name} runs {engine}, which elects its leader automatically; to change the leader, run: quorate leader transfer"
             )
         try:
-            await self._requests.send(connection, "reconfigure", (self._requests.group, _row(change)), deadline_ms)
+            await self._requests.send(connection, "reconfigure", (self._requests.group, _encode_change(change)), deadline_ms)
         except (DeadlinePassed, ConnectionLost) as error:
             why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
             raise Uncertain(f"{change.name} may have become the primary: {why}; check `quorate status` before retrying") from None
@@ -188,7 +188,7 @@ def _free_number(group: GroupStatus) -> int:
     return group.free_number
 
 
-def _row(change: MembershipChange) -> list[object]:
+def _encode_change(change: MembershipChange) -> list[object]:
     """Returns the wire representation of a membership change."""
     match change:
         case AddLearner(member):

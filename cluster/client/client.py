@@ -69,7 +69,7 @@ LINEARIZABLE = Consistency.LINEARIZABLE
 
 
 @dataclass(frozen=True, slots=True)
-class Shared:
+class SharedState:
     """The connections and settings that the clients for different groups of one cluster share."""
 
     network: Network
@@ -195,10 +195,10 @@ class Client(AwaitableClient):
             credentials=credentials,
         )
         self._groups: dict[str, Client] = {group: self}
-        self._begin(Shared(self._new_network(), to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group)
+        self._begin(SharedState(self._new_network(), to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group)
         call_in_forked_child(self)
 
-    def _begin(self, shared: Shared, group: str) -> None:
+    def _begin(self, shared: SharedState, group: str) -> None:
         """Creates the state that is preserved when the client is reopened."""
         super().__init__(self)
         self._starts_on_enter = False
@@ -219,7 +219,7 @@ class Client(AwaitableClient):
             if name in COMPATIBLE_ATTRIBUTES and hasattr(self, "_internals"):
                 setattr(self._internals, name, value)
 
-    def _use_network(self, shared: Shared) -> None:
+    def _use_network(self, shared: SharedState) -> None:
         """Creates the state that lasts until the client closes."""
         group = self.group_name
         self._shared = shared

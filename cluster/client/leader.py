@@ -18,7 +18,7 @@ STATUS_MS_MAX = 2000
 """The timeout of a status request. A node that takes longer is considered unresponsive."""
 REDIRECTS_MAX = 3
 """The maximum number of redirects between two searches. Without a limit, two nodes could redirect a request to each other forever."""
-REFUSED_ROUNDS = 5
+FORBIDDEN_AFTER_ROUNDS = 5
 """The number of search rounds before Forbidden is reported. The error may be left over from an earlier search, or come from a node that has
 not learned about a new user yet.
 """
@@ -145,7 +145,7 @@ class Leader:
             finally:
                 timer.cancel()
             attempt += 1
-            if attempt >= REFUSED_ROUNDS and isinstance(self._network.refusal, Forbidden):
+            if attempt >= FORBIDDEN_AFTER_ROUNDS and isinstance(self._network.refusal, Forbidden):
                 self._leader_waiters.fail(self.no_leader)
                 self._node_waiters.fail(self.no_leader)
 

@@ -12,7 +12,7 @@ from random import Random
 from quorate.clock import Cancellable, Timing
 from quorate.cluster.client.connection import Connection, ConnectionLost
 from quorate.cluster.client.scheduling import BackgroundTasks, backoff_ms
-from quorate.cluster.security.tls.connecting import CLOSED_AT_ONCE
+from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, NotResolved, Resolve, connect, join_address, resolve
@@ -23,7 +23,7 @@ ENDPOINTS_MAX = 64
 """The maximum number of endpoints. It far exceeds any reasonable cluster size, so a longer list is a mistake."""
 SWEEP_MS = 50
 """The interval between deadline checks. All requests of a client share one timer, which is stopped while nothing is waiting."""
-LATE_MS = 4 * SWEEP_MS
+LATE_SWEEP_MS = 4 * SWEEP_MS
 """A sweep that is this late indicates that the process was paused. Responses may be waiting in the socket, so they are read first."""
 CONNECT_MS_MAX = 1000
 """The timeout of a connection attempt. A host that neither accepts nor refuses the connection is retried later."""
@@ -288,7 +288,7 @@ class Network:
         except OSError as error:
             self._on_unreachable(endpoint, _describe(error))
         except ConnectionLost as error:
-            self._on_unreachable(endpoint, error.message if connection.closing_error else CLOSED_AT_ONCE)
+            self._on_unreachable(endpoint, error.message if connection.closing_error else CLOSED_AFTER_HANDSHAKE)
         except QuorateError as error:
             self._on_unreachable(endpoint, error.message, error if isinstance(error, Forbidden | Overloaded) else None)
         except asyncio.CancelledError:
@@ -360,7 +360,7 @@ class Network:
 
     def _sweep(self) -> None:
         now_ms = self.timing.now_ms()
-        if now_ms - self._sweep_due_ms > LATE_MS:
+        if now_ms - self._sweep_due_ms > LATE_SWEEP_MS:
             for connection in self.open_connections():
                 connection.begin_watching_silence(now_ms)
             self._sweep_after(now_ms, 1)

@@ -11,7 +11,7 @@ import msgpack
 
 from quorate.clock import monotonic
 from quorate.cluster.client.status import NodeStatus, decode_status
-from quorate.cluster.security.tls.connecting import CLOSED_AT_ONCE
+from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, pack
 from quorate.cluster.wire.tcp import NotResolved, connect_blocking
@@ -52,10 +52,10 @@ def call(address: str, method: str, *params: object, timeout_s: float = TIMEOUT_
         with (connector.connect_blocking if connector else connect_blocking)(host, int(port), timeout_s) as connection:
             if isinstance(connection, ssl.SSLSocket):
                 try:
-                    _ask(connection, "login", credentials.login(), deadline)
+                    _request(connection, "login", credentials.login(), deadline)
                 except (EOFError, ConnectionError, ssl.SSLError):
-                    raise Unavailable(f"{address} {CLOSED_AT_ONCE}") from None
-            return _ask(connection, method, params, deadline)
+                    raise Unavailable(f"{address} {CLOSED_AFTER_HANDSHAKE}") from None
+            return _request(connection, method, params, deadline)
     except EOFError:
         raise Unavailable(f"{address} closed the connection without responding") from None
     except TimeoutError:
@@ -70,7 +70,7 @@ def call(address: str, method: str, *params: object, timeout_s: float = TIMEOUT_
         raise Unavailable(f"{address} did not send a valid msgpack-RPC response: {error!r:.100}") from None
 
 
-def _ask(connection: socket.socket, method: str, params: tuple[object, ...], deadline: float) -> object:
+def _request(connection: socket.socket, method: str, params: tuple[object, ...], deadline: float) -> object:
     unpacker = msgpack.Unpacker(max_buffer_size=CLIENT_FRAME_MAX)
     connection.sendall(pack((0, REQUEST_ID, method, params)))
     while True:

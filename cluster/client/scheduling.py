@@ -100,7 +100,7 @@ class Waiters(Generic[T]):
         return bool(keep)
 
 
-async def wait_until_ended(task: "asyncio.Task[T]") -> None:
+async def wait_until_done(task: "asyncio.Task[T]") -> None:
     """Waits for a task to finish even if the caller is cancelled. The cancellation is raised afterwards."""
     cancelled: asyncio.CancelledError | None = None
     while not task.done():

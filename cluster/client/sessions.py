@@ -21,7 +21,7 @@ from quorate.protocols.shared.sessions import NONCE_BYTES, RESULTS_MAX, Status, 
 
 OPEN_MS_MAX = 5_000
 """The minimum timeout for opening a session. Callers with a later deadline start another attempt."""
-TOUCHES_PER_TTL = 3
+REFRESHES_PER_TTL = 3
 """The number of times that an idle session is refreshed per TTL, which allows for failed refreshes."""
 WINDOW = RESULTS_MAX - 256
 """The maximum distance from the low-water mark to the newest sequence number. The nodes keep a result for each number in between."""
@@ -151,7 +151,7 @@ class SessionKeeper:
 
     async def _keep(self, session: Session) -> None:
         """Refreshes the session while it has no writes."""
-        interval_ms = max(1, session.ttl_ms // TOUCHES_PER_TTL)
+        interval_ms = max(1, session.ttl_ms // REFRESHES_PER_TTL)
         written = session.sequence
         while self.current is session:
             await sleep(self._requests.timing, interval_ms)

@@ -14,9 +14,9 @@ from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.status import decode_status
 from quorate.errors import BadRequest, Overloaded, QuorateError, Unavailable, Uncertain
 
-WAITING_MAX = 10_000
+BUFFERED_MAX = 10_000
 """The maximum number of notifications that are buffered for a slow reader."""
-QUIET_MS = 1_500
+LEADER_CHECK_MS = 1_500
 """After this long without a notification, the client checks that the node is still the leader, because a partitioned node sends nothing."""
 
 
@@ -67,7 +67,7 @@ class Subscription:
             if self._failure is not None:
                 raise self._failure
             self._arrived.clear()
-            timer = self._requests.timing.call_later(QUIET_MS, self._arrived.set)
+            timer = self._requests.timing.call_later(LEADER_CHECK_MS, self._arrived.set)
             try:
                 await self._arrived.wait()
             finally:
@@ -100,7 +100,7 @@ class Subscription:
         connection = self._connection
         if connection is None:
             raise BadRequest("a subscription can only be iterated inside its `async with` block")
-        deadline_ms = self._requests.timing.now_ms() + QUIET_MS
+        deadline_ms = self._requests.timing.now_ms() + LEADER_CHECK_MS
         try:
             reply = await self._requests.send(connection, "status_of", (self._requests.group,), deadline_ms)
             group = decode_status(reply).groups.get(self._requests.group)
@@ -115,8 +115,8 @@ class Subscription:
     def _on_notification(self, connection: Connection, method: str, params: list[object]) -> None:
         if connection is not self._connection or method != self._method or not params or params[0] != self._id or self._failure is not None:
             return
-        if len(self._waiting) >= WAITING_MAX:
-            self._fail(Overloaded(f"{WAITING_MAX} notifications from {self._method} are unread; subscribe again and read them faster"))
+        if len(self._waiting) >= BUFFERED_MAX:
+            self._fail(Overloaded(f"{BUFFERED_MAX} notifications from {self._method} are unread; subscribe again and read them faster"))
             return
         self._waiting.append(params[1:])
         self._arrived.set()

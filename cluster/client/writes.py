@@ -16,7 +16,7 @@ from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.errors import BadRequest, Overloaded, QuorateError, SessionExpired, Unavailable, Uncertain
 from quorate.protocols.shared.sessions import Status
 
-WINDOW_PAUSE_MS = 5
+WINDOW_POLL_MS = 5
 """The interval for rechecking a full session. A session is full only when one write is stuck and thousands of later writes have
 completed.
 """
@@ -81,7 +81,7 @@ class Writes:
         while session.is_full:
             if self._now_ms() >= deadline_ms:
                 raise Overloaded("one write from this client is stuck, and thousands of later writes are waiting for its outcome")
-            await sleep(self._requests.timing, WINDOW_PAUSE_MS)
+            await sleep(self._requests.timing, WINDOW_POLL_MS)
             session = await self._sessions.wait(deadline_ms)
         return session
 

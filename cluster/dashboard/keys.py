@@ -17,7 +17,7 @@ from quorate.cluster.http.application import status_of
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.cluster.node.services import HostingNode
-from quorate.cluster.wire.needs import describe_range
+from quorate.cluster.wire.permissions import describe_range
 from quorate.errors import Forbidden
 
 SEPARATOR = b"/"

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from quorate.cluster.http.application import status_of
 from quorate.cluster.http.caller import CALLER
-from quorate.cluster.wire.needs import OPERATOR
+from quorate.cluster.wire.permissions import OPERATOR
 from quorate.errors import QuorateError
 from quorate.text import visible
 from quorate.units import format_size

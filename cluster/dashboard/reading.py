@@ -14,7 +14,7 @@ from quorate.cluster.kv_api.results import RangeResult
 from quorate.cluster.node.rpc.client import ServingNode
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import BadRequest, Forbidden, QuorateError
 
 BARRIER_S = 1.0

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorate.cluster.http.caller import current_caller
 from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.wire.needs import ANY_USER, OPERATOR, Permission
+from quorate.cluster.wire.permissions import ANY_USER, OPERATOR, Permission
 from quorate.errors import QuorateError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from quorate.cluster.security.access.audit import Request
 from quorate.cluster.security.access.control import AccessControl
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import Forbidden
 
 

@@ -19,7 +19,7 @@ from quorate.cluster.security.access.audit import Request
 from quorate.cluster.security.access.control import AccessControl, Login
 from quorate.cluster.security.tls.names import certificate_of, covers
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.wire.needs import OPERATOR, Permission
+from quorate.cluster.wire.permissions import OPERATOR, Permission
 from quorate.errors import Forbidden
 
 if TYPE_CHECKING:

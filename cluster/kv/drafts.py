@@ -7,9 +7,9 @@ discarded.
 from collections.abc import Callable, Sequence
 from itertools import islice
 
-from quorate.cluster.kv.answers import Answer, get_answer, pack_pair, pack_pairs, range_answer, result_of
+from quorate.cluster.kv.encoding import PartialResult, get_result, pack_pair, pack_pairs, range_result, result_of
 from quorate.cluster.kv.queues import Queues
-from quorate.cluster.kv.store import Past, Store, fields, make_record, pack
+from quorate.cluster.kv.store import Overlay, Store, fields, make_record, pack
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.codes import LEASE_NOT_FOUND, LIMIT_REACHED, TOO_LARGE
 from quorate.cluster.kv_api.commands import Relation, Target
@@ -19,14 +19,14 @@ from quorate.cluster.kv_api.limits import (
     RANGE_BYTES_MAX,
     TXN_OPERATIONS_MAX,
     Refusal,
-    bad,
+    bad_request,
     checked_bound,
     checked_key,
     checked_number,
     checked_value,
 )
 
-_DELETED: list[Answer] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
+_DELETED: list[PartialResult] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
 """The partial result of a plain delete, indexed by the number of deleted keys."""
 
 
@@ -37,16 +37,16 @@ class Draft:
         self._queues = queues
         self._store = store
         self._revision = store.revision + 1
-        self.changes: Past = {}
+        self.changes: Overlay = {}
         self._attached: dict[int, set[bytes]] = {}
         self._deleted = 0
         self._answered = 0
 
-    def run(self, operation: Sequence[object]) -> Answer:
+    def run(self, operation: Sequence[object]) -> PartialResult:
         """Stages one put, delete, delete_range, get or range operation."""
         step = _STEPS.get((operation[0], len(operation)))
         if step is None:
-            raise _no_operation()
+            raise _invalid_operation()
         return step(self, *operation[1:])
 
     def record(self, key: bytes) -> bytes | None:
@@ -71,9 +71,9 @@ class Draft:
         self.changes[key] = None
         return True
 
-    def _put(self, key: object, value: object, lease: object = 0, flags: object = 0) -> Answer:
+    def _put(self, key: object, value: object, lease: object = 0, flags: object = 0) -> PartialResult:
         if not isinstance(flags, int):
-            raise _no_operation()
+            raise _invalid_operation()
         key, value, lease = checked_key(key), checked_value(value), checked_number(lease, "a lease id")
         if not flags:
             self.put(key, value, lease)
@@ -84,28 +84,28 @@ class Draft:
         self.put(key, value, lease)
         return self._answer((3, pack_pair(key, old))) if flags & codes.PREVIOUS else (2, b"")
 
-    def _get(self, key: object) -> Answer:
+    def _get(self, key: object) -> PartialResult:
         key = checked_key(key)
-        return self._answer(get_answer(key, self.record(key)))
+        return self._answer(get_result(key, self.record(key)))
 
-    def _range(self, start: object, end: object, limit: object, revision: object, flags: object) -> Answer:
+    def _range(self, start: object, end: object, limit: object, revision: object, flags: object) -> PartialResult:
         if revision != 0 or not isinstance(flags, int):
-            raise _no_operation()
+            raise _invalid_operation()
         start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
         if flags == codes.QUEUE_ENDS and self._queues is not None and not self.changes and (ends := self._queues.ends(start, end)):
             return self._answer(ends)
-        return self._answer(range_answer(self._store, start, end, limit, flags, self._within(start, end)))
+        return self._answer(range_result(self._store, start, end, limit, flags, self._within(start, end)))
 
-    def _delete_key(self, key: object, flags: object = 0) -> Answer:
+    def _delete_key(self, key: object, flags: object = 0) -> PartialResult:
         if not isinstance(flags, int):
-            raise _no_operation()
+            raise _invalid_operation()
         if not flags:
             return self._answer(_DELETED[self.delete(checked_key(key))])
         return self._delete([checked_key(key)], flags)
 
-    def _delete_range(self, start: object, end: object, limit: object, flags: object) -> Answer:
+    def _delete_range(self, start: object, end: object, limit: object, flags: object) -> PartialResult:
         if not isinstance(flags, int):
-            raise _no_operation()
+            raise _invalid_operation()
         start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
         # Without a limit, take one key more than the maximum so that `delete` rejects the command.
         most = min(limit, DELETED_KEYS_MAX) if limit else DELETED_KEYS_MAX + 1
@@ -114,7 +114,7 @@ class Draft:
         keys = list(islice(self._store.keys(start, end, overlay), most))
         return self._delete(keys, flags, more=len(keys) < total)
 
-    def _delete(self, keys: list[bytes], flags: int, *, more: bool = False) -> Answer:
+    def _delete(self, keys: list[bytes], flags: int, *, more: bool = False) -> PartialResult:
         found: list[bytes] = []
         deleted = 0
         for key in keys:
@@ -123,7 +123,7 @@ class Draft:
             deleted += self.delete(key)
         return self._answer((5, pack(deleted) + pack(more) + pack_pairs(found)))
 
-    def _within(self, start: bytes, end: bytes) -> Past:
+    def _within(self, start: bytes, end: bytes) -> Overlay:
         if not self.changes:
             return self.changes
         return {key: record for key, record in self.changes.items() if start <= key and (not end or key < end)}
@@ -139,7 +139,7 @@ class Draft:
         if len(lease.keys) + len(attached) > LEASE_KEYS_MAX:
             raise Refusal(LIMIT_REACHED, f"lease {id} has {LEASE_KEYS_MAX} keys, the most there may be", LEASE_KEYS_MAX)
 
-    def _answer(self, answer: Answer) -> Answer:
+    def _answer(self, answer: PartialResult) -> PartialResult:
         """Checks that the results of a transaction still fit in one response. The first result is always accepted."""
         size = len(answer[1])
         if self._answered and self._answered + size > RANGE_BYTES_MAX:
@@ -148,7 +148,7 @@ class Draft:
         return answer
 
 
-_STEPS: dict[tuple[object, int], Callable[..., Answer]] = {
+_STEPS: dict[tuple[object, int], Callable[..., PartialResult]] = {
     (codes.PUT, 3): Draft._put,
     (codes.PUT, 5): Draft._put,
     (codes.GET, 2): Draft._get,
@@ -160,19 +160,19 @@ _STEPS: dict[tuple[object, int], Callable[..., Answer]] = {
 """The handler for each combination of operation code and array length."""
 
 
-def _no_operation() -> Refusal:
-    return bad("an operation is a put, delete, delete_range, or a get or range without a revision")
+def _invalid_operation() -> Refusal:
+    return bad_request("an operation is a put, delete, delete_range, or a get or range without a revision")
 
 
 def transact(store: Store, queues: Queues | None, comparisons: object, then: object, otherwise: object) -> bytes:
     """Executes a transaction and returns the encoded TxnResult. `queues` is None while an older release may still replay the log."""
     if type(comparisons) is not list or type(then) is not list or type(otherwise) is not list:
-        raise bad("a transaction is three lists: comparisons, operations, and operations otherwise")
+        raise bad_request("a transaction is three lists: comparisons, operations, and operations otherwise")
     count = len(comparisons) + len(then) + len(otherwise)
     if count > TXN_OPERATIONS_MAX:
         raise Refusal(TOO_LARGE, f"a transaction of {count} operations; at most {TXN_OPERATIONS_MAX}", TXN_OPERATIONS_MAX)
     # Evaluate every comparison, so that a malformed one is an error regardless of the results of the others.
-    outcomes = [_holds(store, comparison) for comparison in comparisons]
+    outcomes = [_evaluate(store, comparison) for comparison in comparisons]
     succeeded = all(outcomes)
     draft = Draft(store, queues)
     operations = then if succeeded else otherwise
@@ -195,7 +195,7 @@ def swap(store: Store, key: bytes, expected: object, value: object, lease: int) 
         case bytes():
             succeeded = current is not None and fields(current)[0] == expected
         case _:
-            raise bad("what a swap expects is a value, a mod revision, or nil for absent")
+            raise bad_request("what a swap expects is a value, a mod revision, or nil for absent")
     if succeeded and value is None:
         draft.delete(key)
     elif succeeded:
@@ -209,18 +209,18 @@ def swap(store: Store, key: bytes, expected: object, value: object, lease: int) 
 
 def _is_operation(operation: object) -> bool:
     if type(operation) is not list or not operation or type(operation[0]) is not int:
-        raise bad("an operation is an array that begins with its number")
+        raise bad_request("an operation is an array that begins with its number")
     return True
 
 
-def _holds(store: Store, comparison: object) -> bool:
+def _evaluate(store: Store, comparison: object) -> bool:
     match comparison:
         case [int(target), key, int(relation), (bytes() | int()) as operand] if target in _TARGETS and relation in _RELATIONS:
             record = store.records.get(checked_key(key))
         case _:
-            raise bad("a comparison is (target, key, relation, operand)")
+            raise bad_request("a comparison is (target, key, relation, operand)")
     if (target == Target.VALUE) != isinstance(operand, bytes):
-        raise bad("a value is compared with bytes, everything else with an integer")
+        raise bad_request("a value is compared with bytes, everything else with an integer")
     if target == Target.VALUE and record is None:
         return relation == Relation.NOT_EQUAL
     held = _target(record, target)

@@ -13,8 +13,8 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from msgpack import unpackb
 
 from quorate.cluster.kv import queues
-from quorate.cluster.kv.answers import get_answer, range_answer, result_of
 from quorate.cluster.kv.drafts import Draft, swap, transact
+from quorate.cluster.kv.encoding import get_result, range_result, result_of
 from quorate.cluster.kv.history import History
 from quorate.cluster.kv.leases import Deadlines, Lease, Leases
 from quorate.cluster.kv.locks import Rules
@@ -35,7 +35,7 @@ from quorate.cluster.kv_api.limits import (
     RANGE_ITEMS_MAX,
     VALUE_BYTES_MAX,
     Refusal,
-    bad,
+    bad_request,
     checked_bound,
     checked_key,
     checked_number,
@@ -50,7 +50,7 @@ _PUT, _DELETE, _GET = codes.PUT, codes.DELETE, codes.GET
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
 """The memory overhead of a key beyond its name and record, the overhead of a lease, and the extra overhead of a key that has a lease."""
 
-NO_COMMAND = "not a command: unknown operation, or the wrong number or types of arguments"
+INVALID_COMMAND = "not a command: unknown operation, or the wrong number or types of arguments"
 
 
 class KeyValueMachine:
@@ -87,7 +87,7 @@ class KeyValueMachine:
             try:
                 command = unpackb(entry.data)
             except MALFORMED:
-                raise bad("not a msgpack value") from None
+                raise bad_request("not a msgpack value") from None
             if type(command) is list and len(command) == 3 and command[0] == _PUT:
                 _, key, value = command
                 if type(key) is bytes and 0 < len(key) <= KEY_BYTES_MAX and type(value) is bytes and len(value) <= VALUE_BYTES_MAX:
@@ -107,7 +107,7 @@ class KeyValueMachine:
             if asked[0] == _GET and len(asked) == 2:
                 key = checked_key(asked[1])
                 store = self.store
-                return result_of(get_answer(key, store.records.shards[hash(key) & SHARD_MASK].get(key)), store.revision)
+                return result_of(get_result(key, store.records.shards[hash(key) & SHARD_MASK].get(key)), store.revision)
             return self._read(asked)
         except Refusal as refusal:
             return refusal.result
@@ -176,7 +176,7 @@ class KeyValueMachine:
                 raise UnknownCommands(
                     f"the log contains an operation that does not exist in command version {in_force}: {entry.data[:2]!r}"
                 )
-            raise bad(NO_COMMAND)
+            raise bad_request(INVALID_COMMAND)
         match command:
             case [codes.TXN, comparisons, then, otherwise]:
                 has_queues = in_force is None or in_force >= queues.VERSION
@@ -211,18 +211,18 @@ class KeyValueMachine:
             case [codes.COMPACT, revision]:
                 return self._compact(checked_number(revision, "a revision"))
             case _:
-                raise bad(NO_COMMAND)
+                raise bad_request(INVALID_COMMAND)
 
     def _read(self, query: list[object]) -> bytes:
         store = self.store
         match query:
             case [codes.GET, key, revision]:
                 key, revision = checked_key(key), self._at(revision)
-                return result_of(get_answer(key, store.record_at(key, revision)), store.revision)
+                return result_of(get_result(key, store.record_at(key, revision)), store.revision)
             case [codes.RANGE, start, end, limit, revision, int(flags)]:
                 start, end = checked_bound(start), checked_bound(end)
                 past = store.past(start, end, self._at(revision))
-                return result_of(range_answer(store, start, end, checked_number(limit, "a limit"), flags, past), store.revision)
+                return result_of(range_result(store, start, end, checked_number(limit, "a limit"), flags, past), store.revision)
             case [codes.LEASE, id, with_keys]:
                 lease = self._lease(id)
                 keys = sorted(lease.keys) if with_keys else []
@@ -239,14 +239,14 @@ class KeyValueMachine:
                 sizes = (len(store.records), store.byte_count, len(store.leases), history.event_count, history.byte_count)
                 return _packed(OK, store.revision, history.compacted, *sizes)
             case _:
-                raise bad("invalid query: unknown operation, or the wrong number or types of arguments")
+                raise bad_request("invalid query: unknown operation, or the wrong number or types of arguments")
 
     def _grant(self, index: int, ttl_ms: int, id: int, owner: bytes = b"") -> bytes:
         leases = self.store.leases
         if not LEASE_TTL_MS_MIN <= ttl_ms <= LEASE_TTL_MS_MAX:
-            raise bad(f"a TTL is {LEASE_TTL_MS_MIN} to {LEASE_TTL_MS_MAX} ms")
+            raise bad_request(f"a TTL is {LEASE_TTL_MS_MIN} to {LEASE_TTL_MS_MAX} ms")
         if id and not CHOSEN_LEASE_ID_MIN <= id <= CHOSEN_LEASE_ID_MAX:
-            raise bad(f"a lease id of your own is at least {CHOSEN_LEASE_ID_MIN}; smaller ones are the log's")
+            raise bad_request(f"a lease id of your own is at least {CHOSEN_LEASE_ID_MIN}; smaller ones are the log's")
         if leases.get(id) is not None:
             raise Refusal(LEASE_EXISTS, f"lease {id} is alive; choose another id, or 0", id)
         if len(leases) >= LEASES_MAX:

@@ -17,7 +17,7 @@ from quorate.clock import Clock
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine, is_coordination
 from quorate.cluster.kv.leases import Renewal
-from quorate.cluster.kv.needs import claim, needs, of_using_lease, redacted, restricted, written_key
+from quorate.cluster.kv.permissions import claim, permissions_to_use_lease, redacted, required_permissions, restricted, written_key
 from quorate.cluster.kv.watches import Watcher, WatchHub
 from quorate.cluster.kv_api.commands import compact, encode
 from quorate.cluster.kv_api.decoding import error_of
@@ -25,7 +25,7 @@ from quorate.cluster.kv_api.limits import INTEGER_MAX, WATCHERS_MAX, Refusal, ch
 from quorate.cluster.kv_api.results import FutureRevision
 from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.needs import ANY_USER, Permission, Verb
+from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, Method, ServerConnection
 from quorate.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
 from quorate.protocols.core import HearsPrimary
@@ -41,7 +41,7 @@ PROGRESS_S = 1.0
 """The interval at which idle watches receive the current revision when the store changes slowly."""
 PROGRESS_WATCHES_MAX = 1_000
 """A group with more watches than this reports progress less often, so that it sends about this many batches per PROGRESS_S."""
-WATCHES_OF_USER_MAX = WATCHERS_MAX // 2
+WATCHES_PER_USER_MAX = WATCHERS_MAX // 2
 """The maximum number of watches per user, so that one user cannot exhaust the node's limit."""
 GAUGES = {
     "quorate_keys": "number of keys in the store",
@@ -66,23 +66,25 @@ class KeyValueService(Service):
     def __init__(self, node: HostingNode, settings: BaseModel) -> None:
         super().__init__(node, settings)
         self._keep_alives: dict[str, KeepAlives] = {}
-        self._watching: dict[str, Watching] = {}
+        self._watching: dict[str, GroupWatches] = {}
 
     def methods(self) -> Mapping[str, Method]:
         return {
-            "keep_alive": Method(self._keep_alive, (str, int), lambda group, id: of_using_lease(self.node.replica(group), id)),
+            "keep_alive": Method(self._keep_alive, (str, int), lambda group, id: permissions_to_use_lease(self.node.replica(group), id)),
             "watch": Method(
-                self._watch, (str, int, bytes), lambda group, _, request: (Permission(Verb.READ, group, *_checked(request)[:2]),)
+                self._watch,
+                (str, int, bytes),
+                lambda group, _, request: (Permission(Verb.READ, group, *_parse_watch_request(request)[:2]),),
             ),
             "unwatch": Method(self._unwatch, (str, int), ANY_USER),
             "watch_progress": Method(self._watch_progress, (str, int), ANY_USER),
         }
 
     def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
-        return needs(replica, command)
+        return required_permissions(replica, command)
 
     def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
-        return needs(replica, query)
+        return required_permissions(replica, query)
 
     written_key = staticmethod(written_key)
     restricted = staticmethod(restricted)
@@ -126,10 +128,10 @@ class KeyValueService(Service):
     def _watch_progress(self, connection: ServerConnection, id: int, group: str, watch_id: int) -> None:
         self._watches(group).progress(connection, id, watch_id)
 
-    def _watches(self, group: str) -> "Watching":
+    def _watches(self, group: str) -> "GroupWatches":
         watching = self._watching.get(group)
         if watching is None:
-            watching = self._watching[group] = Watching(self.node.replica(group))
+            watching = self._watching[group] = GroupWatches(self.node.replica(group))
             if len(self._watching) == 1:
                 self.node.start(self._tick_watches())
         return watching
@@ -193,14 +195,14 @@ class KeepAlives:
                 connection.fail(id, error)
 
 
-class Watching:
+class GroupWatches:
     """Serves the watches of one group on this node."""
 
     def __init__(self, replica: "Replica") -> None:
         self._replica = replica
         self._machine = _machine_of(replica)
         self.hub = WatchHub(self._machine)
-        self._clients: dict[ServerConnection, _Client] = {}
+        self._clients: dict[ServerConnection, _ConnectionWatches] = {}
         self._blocked: dict[_Sink, None] = {}
         self._loop = asyncio.get_running_loop()
         self._advance_due = False
@@ -211,13 +213,13 @@ class Watching:
 
     def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
         """Starts a watch. The response contains the first revision that the watch will see, and the events follow as notifications."""
-        start, end, from_revision, previous = _checked(request)
+        start, end, from_revision, previous = _parse_watch_request(request)
         if not 0 <= watch_id <= INTEGER_MAX:
             raise BadRequest(f"watch ID must be from 0 to 2**63 - 1, got {watch_id}")
         self._check_share(connection)
         client = self._clients.get(connection)
         if client is None:
-            client = self._clients[connection] = _Client({}, {})
+            client = self._clients[connection] = _ConnectionWatches({}, {})
             connection.at_end.append(lambda: self._gone(connection))
         if watch_id in client.beginning or watch_id in client.sinks:
             raise BadRequest(f"watch ID {watch_id} is already in use on this connection")
@@ -235,7 +237,7 @@ class Watching:
             self._soon()
             return sink.watcher.cursor + 1
 
-        beginning = client.beginning[watch_id] = _Beginning(connection, client, watch_id)
+        beginning = client.beginning[watch_id] = _PendingWatch(connection, client, watch_id)
         # A watch that starts at the current revision needs a read barrier, because this node may lag behind the others. So does a watch
         # that starts at a revision that is unknown here, because that revision may exist on other nodes.
         is_known = 0 < from_revision <= self._machine.revision + 1
@@ -247,11 +249,11 @@ class Watching:
 
     def _check_share(self, connection: ServerConnection) -> None:
         caller = connection.caller
-        if caller is None or len(self.hub) < WATCHES_OF_USER_MAX:
+        if caller is None or len(self.hub) < WATCHES_PER_USER_MAX:
             return
         own = [client for other, client in self._clients.items() if other.caller is not None and other.caller.owner == caller.owner]
-        if sum(len(client.sinks) for client in own) >= WATCHES_OF_USER_MAX:
-            raise Overloaded(f"this user has reached the limit of {WATCHES_OF_USER_MAX} watches per node")
+        if sum(len(client.sinks) for client in own) >= WATCHES_PER_USER_MAX:
+            raise Overloaded(f"this user has reached the limit of {WATCHES_PER_USER_MAX} watches per node")
 
     def unwatch(self, connection: ServerConnection, id: int, watch_id: int) -> None:
         """Cancels a watch, even if it has not started yet."""
@@ -332,18 +334,18 @@ class Watching:
         del sink.watcher
 
 
-class _Client(NamedTuple):
+class _ConnectionWatches(NamedTuple):
     """The watches of one connection, keyed by watch ID."""
 
-    beginning: "dict[int, _Beginning]"
+    beginning: "dict[int, _PendingWatch]"
     """The watches that are waiting for their read barrier."""
     sinks: "dict[int, _Sink]"
 
 
-class _Beginning:
+class _PendingWatch:
     """The Responder that receives the outcome of a watch's read barrier."""
 
-    def __init__(self, connection: ServerConnection, client: _Client, watch_id: int) -> None:
+    def __init__(self, connection: ServerConnection, client: _ConnectionWatches, watch_id: int) -> None:
         self._connection = connection
         self._client = client
         self._watch_id = watch_id
@@ -363,7 +365,7 @@ class _Beginning:
 class _Sink:
     """Sends the events of one watch to its client."""
 
-    def __init__(self, watching: Watching, connection: ServerConnection, id: int) -> None:
+    def __init__(self, watching: GroupWatches, connection: ServerConnection, id: int) -> None:
         self._watching = watching
         self.connection = connection
         self.id = id
@@ -381,7 +383,7 @@ class _Sink:
         self.connection.notify("watch_end", [self.id, to_wire(error)])
 
 
-def _checked(request: bytes) -> tuple[bytes, bytes, int, bool]:
+def _parse_watch_request(request: bytes) -> tuple[bytes, bytes, int, bool]:
     try:
         match decoded(request):
             case [start, end, from_revision, bool(previous)]:

@@ -16,7 +16,7 @@ from itertools import islice
 from typing import NamedTuple, TypeVar
 
 from quorate.cluster.kv_api.codes import LOCKED
-from quorate.cluster.kv_api.commands import Seen, SeenRange, Write
+from quorate.cluster.kv_api.commands import KeyRead, RangeRead, Write
 from quorate.cluster.kv_api.limits import Refusal
 
 ENDED_MAX = 20_000
@@ -55,8 +55,8 @@ class Branch(NamedTuple):
 
     began: int
     """The start time of the transaction, by the coordinator's clock. In a conflict, the older transaction may retry for longer."""
-    reads: tuple[Seen, ...]
-    ranges: tuple[SeenRange, ...]
+    reads: tuple[KeyRead, ...]
+    ranges: tuple[RangeRead, ...]
     writes: tuple[Write, ...]
 
     @property
@@ -90,7 +90,7 @@ class Locks:
         self.outcomes = Outcomes()
         self._writers: dict[bytes, str] = {}
         self._readers: dict[bytes, Holders] = {}
-        self._range_readers: dict[str, tuple[SeenRange, ...]] = {}
+        self._range_readers: dict[str, tuple[RangeRead, ...]] = {}
         self._leases: dict[int, Holders] = {}
 
     def add(self, id: str, branch: Branch) -> None:

@@ -14,7 +14,7 @@ from quorate.cluster.kv_api.limits import (
     PREPARED_ITEMS_MAX,
     PREPARED_KEYS_MAX,
     Refusal,
-    bad,
+    bad_request,
     checked_bound,
     checked_key,
     checked_number,
@@ -57,7 +57,7 @@ def finish(store: Store, id: object, began: object, commit: object) -> bytes:
     """Executes FINISH and returns the encoded FinishResult."""
     id, began = _checked_id(id), checked_number(began, "the time at which a transaction began")
     if type(commit) is not bool:
-        raise bad("a branch is committed or not: true or false")
+        raise bad_request("a branch is committed or not: true or false")
     locks = store.locks
     branch = locks.remove(id)
     if branch is not None:
@@ -142,20 +142,20 @@ def _check_lease(store: Store, id: int) -> None:
 
 def _checked_id(id: object) -> str:
     if type(id) is not str or not 0 < len(id) <= BRANCH_ID_LENGTH_MAX:
-        raise bad(f"the id of a branch is text of 1 to {BRANCH_ID_LENGTH_MAX} characters")
+        raise bad_request(f"the id of a branch is text of 1 to {BRANCH_ID_LENGTH_MAX} characters")
     return id
 
 
 def _checked(began: int, reads: object, ranges: object, writes: object) -> Branch:
     if type(reads) is not list or type(ranges) is not list or type(writes) is not list:
-        raise bad("a branch is three lists: keys read, ranges read, and writes")
+        raise bad_request("a branch is three lists: keys read, ranges read, and writes")
     count = len(reads) + len(ranges) + len(writes)
     if count > PREPARED_ITEMS_MAX:
         message = f"a transaction with {count} keys and ranges in one group; at most {PREPARED_ITEMS_MAX}"
         raise Refusal(TOO_LARGE, message, PREPARED_ITEMS_MAX)
     branch = Branch(began, tuple(map(_read, reads)), tuple(map(_range, ranges)), tuple(map(_checked_write, writes)))
     if len(writes) > 1 and len({key for key, _, _ in branch.writes}) < len(branch.writes):
-        raise bad("a branch writes each key once")
+        raise bad_request("a branch writes each key once")
     return branch
 
 
@@ -163,18 +163,18 @@ def _read(read: object) -> tuple[bytes, int]:
     match read:
         case [key, revision]:
             return checked_key(key), checked_number(revision, "a revision")
-    raise bad("a key that was read is [key, mod revision]")
+    raise bad_request("a key that was read is [key, mod revision]")
 
 
 def _range(seen: object) -> tuple[bytes, bytes, int, int]:
     match seen:
         case [start, end, revision, count]:
             return checked_bound(start), checked_bound(end), checked_number(revision, "a revision"), checked_number(count, "a count")
-    raise bad("a range that was read is [start, end, revision, count]")
+    raise bad_request("a range that was read is [start, end, revision, count]")
 
 
 def _checked_write(write: object) -> tuple[bytes, bytes | None, int]:
     match write:
         case [key, value, lease]:
             return checked_key(key), None if value is None else checked_value(value), checked_number(lease, "a lease id")
-    raise bad("a write is [key, value or nil, lease]")
+    raise bad_request("a write is [key, value or nil, lease]")

@@ -4,7 +4,7 @@ The result depends only on the records. The order of a recently read queue is ca
 than rereading the keys. Joining the queue of a contended lock therefore does not read every waiter.
 """
 
-from quorate.cluster.kv.answers import EMPTY_RANGE, Answer, pack_pair, pack_pairs
+from quorate.cluster.kv.encoding import EMPTY_RANGE, PartialResult, pack_pair, pack_pairs
 from quorate.cluster.kv.store import Store, fields, pack
 
 VERSION = 2
@@ -13,7 +13,7 @@ KEYS_MIN, KEYS_MAX = 3, 2_000
 """The flag is ignored for ranges outside these sizes. A smaller range is cheaper to list, and a larger one must be subject to the response
 limits.
 """
-KEPT_MAX = 64
+CACHED_MAX = 64
 """The number of most recently read queues whose order is cached."""
 
 Order = dict[bytes, int]
@@ -28,7 +28,7 @@ class Queues:
         self._kept: dict[tuple[bytes, bytes], tuple[int, Order]] = {}
         """Maps each range to a revision and the order at that revision."""
 
-    def ends(self, start: bytes, end: bytes) -> Answer | None:
+    def ends(self, start: bytes, end: bytes) -> PartialResult | None:
         """Returns a range result with the first and last keys of the queue, and its length as the total. Returns None if the range should
         be listed normally.
         """
@@ -41,7 +41,7 @@ class Queues:
         revision, order = self._kept.pop((start, end), (-1, {}))
         if revision < store.history.compacted or not self._update(order, start, end, revision, key_count):
             order = self._read(start, end)
-        if len(self._kept) >= KEPT_MAX:
+        if len(self._kept) >= CACHED_MAX:
             del self._kept[next(iter(self._kept))]
         self._kept[start, end] = store.revision, order
         keys = [next(iter(order)), next(reversed(order))] if len(order) > 1 else order

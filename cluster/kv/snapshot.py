@@ -19,7 +19,7 @@ from quorate.cluster.kv.history import History, Segment, event_size
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.locks import Branch
 from quorate.cluster.kv.records import SHARD_MASK
-from quorate.cluster.kv.store import HAS_LEASE, Kept, Store, lease_of, pack
+from quorate.cluster.kv.store import HAS_LEASE, SavedRecords, Store, lease_of, pack
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.protocols.core import StateMachine
 
@@ -46,7 +46,7 @@ SLICE_BYTES_MAX = SLICE_BYTES + 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX)
 """The size of the largest array that a reader accepts. A slice includes the item that takes it over SLICE_BYTES."""
 
 
-class View:
+class FrozenView:
     """A point-in-time view of a store. It adds a small cost to every write until it is closed or garbage collected."""
 
     def __init__(self, store: Store) -> None:
@@ -59,7 +59,7 @@ class View:
         self.count = len(store.records)
         self._chunks = store.index.freeze()
         self._store = store
-        self._kept = Kept()
+        self._kept = SavedRecords()
         store.views.append(self._kept)
 
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
@@ -83,7 +83,7 @@ class View:
 
 def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
     """Freezes the state of a store and returns a function that encodes it. The function can be called only once."""
-    view = View(store)
+    view = FrozenView(store)
 
     def encode() -> Iterator[bytes]:
         try:
@@ -189,7 +189,7 @@ def _segment(segment: Segment, *, last: bool) -> Iterator[bytes]:
     yield pack((HISTORY_END, last))
 
 
-def _keys(view: View) -> Iterator[bytes]:
+def _keys(view: FrozenView) -> Iterator[bytes]:
     items: list[bytes] = []
     size = 0
     for key, record in view.pairs():
@@ -203,7 +203,7 @@ def _keys(view: View) -> Iterator[bytes]:
         yield pack((KEYS, items))
 
 
-def _transactions(view: View) -> Iterator[bytes]:
+def _transactions(view: FrozenView) -> Iterator[bytes]:
     """Yields the slices for distributed transactions, or nothing if the store has no such state."""
     for id, branch in view.branches:
         yield pack((PREPARED, id, branch))

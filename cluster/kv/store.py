@@ -24,7 +24,7 @@ HAS_LEASE = 0x95
 Fields = tuple[bytes, int, int, int, int]
 """An unpacked record: (value, create revision, mod revision, version, lease ID)."""
 
-KEYS_FREED_AT_ONCE = 2_000
+KEYS_FREED_PER_STEP = 2_000
 """The number of keys freed per step, which takes about 0.3 ms."""
 
 packer = Packer(autoreset=True, use_bin_type=True)
@@ -56,7 +56,7 @@ def make_record(value: bytes, revision: int, old: bytes | None, lease: int) -> b
     return record
 
 
-class Kept:
+class SavedRecords:
     """The original records of keys that were replaced or deleted after a view was frozen, and that the view has not read yet."""
 
     __slots__ = ("read", "records")
@@ -83,7 +83,7 @@ class Store:
         self.locks = Locks(rules)
         self.byte_count = 0
         """The total size of all keys and records."""
-        self.views: list[Kept] = []
+        self.views: list[SavedRecords] = []
         """The saved records for each frozen view."""
 
     def put(self, key: bytes, value: bytes) -> int:
@@ -159,11 +159,11 @@ class Store:
         changed, previous = self.history.previous(key, revision)
         return previous if changed else record
 
-    def past(self, start: bytes, end: bytes, revision: int) -> "Past":
+    def past(self, start: bytes, end: bytes, revision: int) -> "Overlay":
         """Returns the overlay that restores a range to its state at `revision`."""
         return self.history.before(start, end, revision) if 0 < revision < self.revision else {}
 
-    def keys(self, start: bytes, end: bytes, past: "Past", *, descending: bool = False) -> Iterator[bytes]:
+    def keys(self, start: bytes, end: bytes, past: "Overlay", *, descending: bool = False) -> Iterator[bytes]:
         """Yields the keys in a range in order, with an overlay applied."""
         now = self.index.descending(start, end) if descending else self.index.ascending(start, end)
         return merged(now, past, descending=descending) if past else now
@@ -176,13 +176,13 @@ class Store:
         for shard in self.records.shards:
             freed += len(shard)
             shard.clear()
-            if freed >= KEYS_FREED_AT_ONCE:
+            if freed >= KEYS_FREED_PER_STEP:
                 freed = 0
                 yield
         yield from self.index.free()
         yield from self.history.free()
 
-    def count(self, start: bytes, end: bytes, past: "Past") -> int:
+    def count(self, start: bytes, end: bytes, past: "Overlay") -> int:
         """Returns the number of keys in a range, with an overlay applied."""
         count = self.index.count(start, end)
         if past:
@@ -212,13 +212,13 @@ class Store:
         self.history.tail_bytes += EVENT_OVERHEAD + len(key) + len(record or b"") + len(old or b"")
 
 
-Past = dict[bytes, bytes | None]
+Overlay = dict[bytes, bytes | None]
 """Maps keys to records that override the store's current ones. None means that the key does not exist. Keys that are not in the overlay are
 unchanged.
 """
 
 
-def merged(now: Iterable[bytes], past: Past, *, descending: bool = False) -> Iterator[bytes]:
+def merged(now: Iterable[bytes], past: Overlay, *, descending: bool = False) -> Iterator[bytes]:
     """Merges sorted keys with an overlay. Keys that the overlay marks as missing are omitted, and keys that exist only in the overlay are
     added.
     """

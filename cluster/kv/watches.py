@@ -18,7 +18,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Protocol
 
-from quorate.cluster.kv.answers import NOTHING, pack_pairs
+from quorate.cluster.kv.encoding import NIL, pack_pairs
 from quorate.cluster.kv.history import Event, event_size
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import pack
@@ -98,7 +98,7 @@ class WatchHub:
         """Synced watchers have received all changes up to this revision."""
         self._watchers: dict[Watcher, None] = {}
         """An ordered set, so that a simulation sends batches in the same order in every run."""
-        self._tables = _Tables()
+        self._tables = _WatcherIndex()
         self._behind: deque[Watcher] = deque()
         """The watchers that can catch up from the history. Each appears at most once."""
         self._asking: dict[Watcher, None] = {}
@@ -198,7 +198,7 @@ class WatchHub:
         self._progress_revision = min(self._progress_revision, revision)
         for watcher in [watcher for watcher in self._watchers if watcher.cursor > revision]:
             self._cancel(watcher)
-            watcher.sink.end(_given_up(revision))
+            watcher.sink.end(_rolled_back(revision))
 
     def _catch_up(self) -> None:
         """Reads the history for each lagging watcher in turn, until WATCH_SCAN_MAX changes have been scanned in total."""
@@ -299,7 +299,7 @@ class WatchHub:
             watcher.synced = False
 
 
-class _Tables:
+class _WatcherIndex:
     """An index of the synced watchers. Single keys and prefixes are found by lookup, and other ranges are scanned linearly."""
 
     def __init__(self) -> None:
@@ -383,12 +383,12 @@ def _encoded(events: list[Event], revision: int, with_previous: bool) -> bytes:
     parts: list[bytes] = []
     for at, key, record, previous in events:
         before = previous if with_previous else None
-        parts.append(b"\x94" + pack(at) + pack(key) + (record or NOTHING) + (before or NOTHING))
+        parts.append(b"\x94" + pack(at) + pack(key) + (record or NIL) + (before or NIL))
     head: bytes = b"\x92" + pack(revision)
     return head + pack_pairs(parts)
 
 
-def _given_up(revision: int) -> Compacted:
+def _rolled_back(revision: int) -> Compacted:
     message = (
         f"this node rolled back to revision {revision}, so the later changes that this watch received were lost; read the "
         "current state and watch from there"

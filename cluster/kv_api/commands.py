@@ -247,15 +247,15 @@ def leases(*, after: int = 0) -> Operation:
 
 # Branches of distributed transactions
 
-Seen = tuple[bytes, int]
+KeyRead = tuple[bytes, int]
 """A key that was read and its mod revision at that time, which is 0 if the key did not exist."""
-SeenRange = tuple[bytes, bytes, int, int]
+RangeRead = tuple[bytes, bytes, int, int]
 """A range that was read: its start, its end, the revision of the read, and the number of keys that it contained."""
 Write = tuple[bytes, bytes | None, int]
 """A write: the key, the new value (None to delete the key), and the lease ID (0 for no lease)."""
 
 
-def prepare(id: str, began: int, reads: list[Seen], ranges: list[SeenRange], writes: list[Write]) -> Operation:
+def prepare(id: str, began: int, reads: list[KeyRead], ranges: list[RangeRead], writes: list[Write]) -> Operation:
     """Returns a command that validates the reads of a branch and then locks its reads and writes until `finish`.
 
     `id` identifies the branch. `began` is the start time of its transaction, and the older transaction has priority in a conflict. The

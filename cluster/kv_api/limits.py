@@ -100,7 +100,7 @@ class Refusal(Exception):
         self.result = refusal(status, message, number)
 
 
-def bad(message: str) -> Refusal:
+def bad_request(message: str) -> Refusal:
     return Refusal(BAD_REQUEST, message)
 
 
@@ -109,15 +109,15 @@ def decoded(data: bytes) -> list[object]:
     try:
         command = unpackb(data)
     except MALFORMED:
-        raise bad("not a msgpack value") from None
+        raise bad_request("not a msgpack value") from None
     if type(command) is not list or not command:
-        raise bad("a command is an array that begins with its operation number")
+        raise bad_request("a command is an array that begins with its operation number")
     return command
 
 
 def checked_key(key: object) -> bytes:
     if type(key) is not bytes or not key:
-        raise bad("a key is bytes, at least one")
+        raise bad_request("a key is bytes, at least one")
     if len(key) > KEY_BYTES_MAX:
         raise Refusal(TOO_LARGE, f"a key of {len(key)} bytes; at most {KEY_BYTES_MAX}", KEY_BYTES_MAX)
     return key
@@ -125,7 +125,7 @@ def checked_key(key: object) -> bytes:
 
 def checked_value(value: object) -> bytes:
     if type(value) is not bytes:
-        raise bad("a value is bytes")
+        raise bad_request("a value is bytes")
     if len(value) > VALUE_BYTES_MAX:
         raise Refusal(TOO_LARGE, f"a value of {len(value)} bytes; at most {VALUE_BYTES_MAX}", VALUE_BYTES_MAX)
     return value
@@ -136,11 +136,11 @@ def checked_bound(bound: object) -> bytes:
     after that key.
     """
     if type(bound) is not bytes or len(bound) > KEY_BYTES_MAX + 1:
-        raise bad(f"the bounds of a range are bytes, at most {KEY_BYTES_MAX + 1}")
+        raise bad_request(f"the bounds of a range are bytes, at most {KEY_BYTES_MAX + 1}")
     return bound
 
 
 def checked_number(number: object, name: str) -> int:
     if type(number) is not int or not 0 <= number <= INTEGER_MAX:
-        raise bad(f"{name} is an integer from 0 to 2**63 - 1")
+        raise bad_request(f"{name} is an integer from 0 to 2**63 - 1")
     return number

@@ -32,12 +32,12 @@ from quorate.cluster.local.directory import (
     Settings,
     new_node,
     node_settings,
-    remove_at_once,
+    remove_atomically,
 )
-from quorate.cluster.local.endings import Endings
+from quorate.cluster.local.exits import ExitMonitor
 from quorate.cluster.local.logs import readable, tail
 from quorate.cluster.local.ports import free_ports
-from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, reap, send, spawn, wait_gone
+from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, reap, send, spawn, wait_for_exit
 from quorate.cluster.local.proxy import LocalProxy, new_proxy, ports_needed
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.contexts import TlsFiles
@@ -57,7 +57,7 @@ POLL_S = 0.05
 """The interval between status requests to nodes that are not ready yet."""
 PAUSE_POLL_S = 0.001
 """The interval for checking whether a process has paused. SIGSTOP takes effect within a scheduler tick."""
-SILENT_S = 10.0
+HUNG_S = 10.0
 """A node that does not respond for this long is considered hung, even on a busy machine."""
 LOG_TAIL_LINES = 5
 """The number of log lines to include in the error when a node fails to start."""
@@ -94,7 +94,7 @@ class LocalCluster:
         self._attached = attached
         self._children: dict[str, subprocess.Popen[bytes]] = {}
         self.proxy = LocalProxy(directory, attached=attached)
-        self.endings = Endings(directory.log_path)
+        self.endings = ExitMonitor(directory.log_path)
         self._wanted: set[str] = set()
         """The nodes that this object started and has not stopped or killed. If one of them is not running, it has failed."""
         self._command = command or (lambda config: node_command(config, attached=attached))
@@ -331,7 +331,7 @@ class LocalCluster:
                 started.append(name)
         return tuple(started)
 
-    def bring_back(self, *names: str, silent_s: float = SILENT_S) -> tuple[str, ...]:
+    def bring_back(self, *names: str, silent_s: float = HUNG_S) -> tuple[str, ...]:
         """Starts stopped nodes, resumes paused nodes, and restarts nodes that are hung or have a failed replica.
 
         It does not wait for the nodes to become ready.
@@ -388,7 +388,7 @@ class LocalCluster:
         deadline = monotonic() + timeout_s
         for name in chosen:
             identity = self._node(name).identity
-            if identity is not None and not wait_gone(identity, self._children.get(name), deadline):
+            if identity is not None and not wait_for_exit(identity, self._children.get(name), deadline):
                 self.kill(name)
         self._close(chosen)
         if not names:
@@ -410,7 +410,7 @@ class LocalCluster:
         deadline = monotonic() + KILL_S
         for name in chosen:
             identity = self._node(name).identity
-            if identity is not None and not wait_gone(identity, self._children.get(name), deadline):
+            if identity is not None and not wait_for_exit(identity, self._children.get(name), deadline):
                 raise LocalError(f"{name} (pid {identity.pid}) did not exit after SIGKILL; it may be blocked on disk I/O")
         self._close(chosen)
 
@@ -479,7 +479,7 @@ class LocalCluster:
         """
         if self._node(name).running:
             raise LocalError(f"{name} is running; stop it first with `quorate kill {name}`")
-        remove_at_once(self.data_path(name))
+        remove_atomically(self.data_path(name))
 
     def destroy(self) -> None:
         """Kills all processes and removes the cluster's files. Other files in the directory are kept."""

@@ -357,7 +357,7 @@ def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
     return merged(merged(base, record.settings), node.settings)
 
 
-def remove_at_once(folder: Path) -> None:
+def remove_atomically(folder: Path) -> None:
     """Removes a directory atomically, even if this process is killed, because a partly deleted data directory would be corrupt."""
     leaving = folder.with_name(f"{folder.name}.leaving")
     shutil.rmtree(leaving, ignore_errors=True)

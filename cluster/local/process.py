@@ -96,7 +96,7 @@ def send(identity: Identity | None, number: signal.Signals) -> bool:
     return True
 
 
-def wait_gone(identity: Identity, child: "subprocess.Popen[bytes] | None", deadline: float) -> bool:
+def wait_for_exit(identity: Identity, child: "subprocess.Popen[bytes] | None", deadline: float) -> bool:
     """Waits for a process to exit, and reaps it if it is a child. Returns False if the `monotonic()` deadline passes first."""
     ours = child if child is not None and child.pid == identity.pid else None
     while True:

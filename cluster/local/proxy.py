@@ -16,7 +16,7 @@ import tomli_w
 from quorate.clock import monotonic
 from quorate.cluster.local.directory import ClusterRecord, Directory, ProxyRecord, Settings
 from quorate.cluster.local.logs import tail
-from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, reap, send, spawn, wait_gone
+from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, reap, send, spawn, wait_for_exit
 from quorate.cluster.security.tls.credentials import VARIABLES
 
 STOP_S = 5.0
@@ -107,9 +107,9 @@ class LocalProxy:
     def _end(self, number: signal.Signals) -> None:
         proxy = self._directory.read().proxy
         identity = proxy.identity if proxy is not None else None
-        if identity is not None and send(identity, number) and not wait_gone(identity, self._child, monotonic() + STOP_S):
+        if identity is not None and send(identity, number) and not wait_for_exit(identity, self._child, monotonic() + STOP_S):
             send(identity, signal.SIGKILL)
-            wait_gone(identity, self._child, monotonic() + STOP_S)
+            wait_for_exit(identity, self._child, monotonic() + STOP_S)
         self._close()
 
     def _close(self) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, ClassVar
 from quorate.cluster.node.services import Service
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.accounts import Accounts, describe
-from quorate.cluster.wire.needs import ADMINISTRATOR, Permission, Verb, audited
+from quorate.cluster.wire.permissions import ADMINISTRATOR, Permission, Verb, audited
 
 if TYPE_CHECKING:  # see quorate.cluster.node.services
     from quorate.cluster.replica.replica import Replica

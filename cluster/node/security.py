@@ -16,7 +16,7 @@ from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.security.tls.node import FailedHandshakes, NodeTls
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR
+from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import BadRequest, QuorateError

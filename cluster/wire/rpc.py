@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol, cast
 import msgpack
 
 from quorate.cluster.wire.meters import RequestMeters, Timing
-from quorate.cluster.wire.needs import Needs
+from quorate.cluster.wire.permissions import RequiredPermissions
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.tcp import descriptor, end_if_silent, join_address
 from quorate.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, to_wire
@@ -45,7 +45,7 @@ could allocate 80 MB.
 """
 IN_FLIGHT_MAX = 8192
 """The maximum number of requests in flight on one connection."""
-CLIENT_SILENT_S = 60
+CLIENT_KEEPALIVE_S = 60
 """A client that acknowledges no data for this long is disconnected, which frees its connection slot, its watches and its unsent
 responses.
 """
@@ -329,7 +329,7 @@ class Method(NamedTuple):
     """
     types: tuple[type, ...]
     """The exact type of each parameter. A request with other types is rejected with `BadRequest`."""
-    needs: Needs | None = None
+    needs: RequiredPermissions | None = None
     """The permissions that a caller must have, as a tuple or as a function of the parameters. A node refuses to start if this is `None`."""
     claim: Callable[..., list[object]] | None = None
     """An optional function, called as `claim(owner, *params)`, that returns the parameters for the handler. It rewrites them so that
@@ -400,7 +400,7 @@ class ServerConnection(Stream):
         :meta private:
         """
         super().connection_made(transport)
-        end_if_silent(transport, CLIENT_SILENT_S)
+        end_if_silent(transport, CLIENT_KEEPALIVE_S)
         if self._opened is not None:
             self._opened(self)
 

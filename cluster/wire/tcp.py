@@ -29,7 +29,7 @@ resolver gives up.
 """
 LOOKUPS_MAX = 256
 """The maximum number of concurrent lookups, including those that have timed out. It is far more than any cluster needs."""
-SILENT = "the DNS server is not responding"
+DNS_TIMEOUT = "the DNS server is not responding"
 PROBE_COUNT = 3
 """The number of unanswered keepalive probes after which the kernel closes a connection."""
 
@@ -66,7 +66,7 @@ class NotResolved(OSError):
     """The host name has no address, or the DNS server is unreachable."""
 
 
-class _LookUps:
+class _Lookups:
     """The DNS lookups in progress, shared by all event loops in this process. Concurrent requests for the same name share one lookup."""
 
     def __init__(self) -> None:
@@ -114,7 +114,7 @@ class _LookUps:
             answer.set_result(found)
 
 
-_look_ups = _LookUps()
+_lookups = _Lookups()
 
 
 async def resolve(host: str, port: int) -> Sequence[Address]:
@@ -126,9 +126,9 @@ async def resolve(host: str, port: int) -> Sequence[Address]:
         return numeric
     try:
         async with asyncio.timeout(LOOKUP_S_MAX):
-            return _with_port(await asyncio.wrap_future(_look_ups.begin(host)), port)
+            return _with_port(await asyncio.wrap_future(_lookups.begin(host)), port)
     except TimeoutError:
-        raise NotResolved(SILENT) from None
+        raise NotResolved(DNS_TIMEOUT) from None
 
 
 async def hosts_to_listen_on(host: str, resolve: Resolve = resolve) -> list[str]:
@@ -157,9 +157,9 @@ def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:
     """Connects without an event loop. The addresses are tried in turn, each with a share of the timeout. Raises OSError on failure."""
     deadline = monotonic() + timeout_s
     try:
-        addresses = _numeric(host, port) or _with_port(_look_ups.begin(host).result(timeout_s), port)
+        addresses = _numeric(host, port) or _with_port(_lookups.begin(host).result(timeout_s), port)
     except TimeoutError:
-        raise NotResolved(SILENT) from None
+        raise NotResolved(DNS_TIMEOUT) from None
     for left in range(len(addresses), 0, -1):
         try:
             at = _host_of(addresses[-left]), port

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from types import TracebackType
 
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import wait_until_ended
+from quorate.cluster.client.scheduling import wait_until_done
 from quorate.errors import BadRequest, Forbidden, QuorateError
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockRequest
@@ -203,7 +203,7 @@ class Candidacy:
         assert self._task is not None, self
         term = self._term
         self._task.cancel()
-        await wait_until_ended(self._task)
+        await wait_until_done(self._task)
         self._on_ended(self._task)  # The event loop may not have run this callback yet.
         if self._failure is None:
             if error is None and term is not None and term.lost.is_set():

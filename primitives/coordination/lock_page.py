@@ -17,7 +17,7 @@ from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.primitives.backends.interface import PREFIX
 from quorate.primitives.coordination.lock_status import KINDS, WaitQueue, wait_queues_of
 from quorate.text import visible

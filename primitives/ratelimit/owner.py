@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorate.clock import LoopTiming
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import ProtocolError
 from quorate.logs import logger

@@ -22,7 +22,7 @@ from quorate.cluster.client.access import AccessAdministration
 from quorate.cluster.kv_api.commands import prefix
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.security.access.changes import Change
-from quorate.cluster.security.access.rights import Grant
+from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.tls import authority
 from quorate.services import Verb
 from quorate.testkit import closed_loop

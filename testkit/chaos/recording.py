@@ -6,7 +6,7 @@ All times are in ms since the start of the run. Values that were not measured ar
 from collections import Counter
 from collections.abc import Collection, Sequence
 
-from quorate.cluster.local import endings as local
+from quorate.cluster.local import exits as local
 from quorate.testkit.chaos.checks.liveness import gaps
 from quorate.testkit.chaos.checks.node_failures import explained
 from quorate.testkit.chaos.faults.injection import Injection
@@ -32,7 +32,7 @@ def costs(meter: Meter, bands: Sequence[FaultBand], observer: Observer, end_ms: 
     return gaps(bands, list(meter), {name: timeline.spans for name, timeline in observer.timelines.items()}, end_ms)
 
 
-def endings(unexpected: Sequence[local.Ending], tried: Sequence[Injection], began_ns: int) -> tuple[Ending, ...]:
+def endings(unexpected: Sequence[local.UnexpectedExit], tried: Sequence[Injection], began_ns: int) -> tuple[Ending, ...]:
     """Returns the nodes that stopped unexpectedly, each with the fault that explains it, if any."""
     return tuple(
         Ending(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explained(each, tried), each.log) for each in unexpected

@@ -13,7 +13,7 @@ from quorate.clock import SkewedClock
 from quorate.cluster.config.settings import FaultConfig
 from quorate.cluster.node.process.termination import kill_self
 from quorate.cluster.storage.files import RealFiles
-from quorate.cluster.wire.needs import OPERATOR, audited
+from quorate.cluster.wire.permissions import OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles

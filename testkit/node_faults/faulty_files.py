@@ -43,7 +43,7 @@ class Faults:
 
 
 @dataclass(slots=True)
-class Suffered:
+class FaultCounts:
     """The number of operations that faults have affected."""
 
     slowed: int = 0
@@ -275,7 +275,7 @@ class FaultyFiles(Files):
         self, files: Files, faults: Faults | None = None, *, sync_below: bool = True, sleep: Callable[[float], None] = sleep_blocking
     ) -> None:
         self.faults = faults or Faults()
-        self.suffered = Suffered()
+        self.suffered = FaultCounts()
         self.lock = RLock()
         self.sync_below = sync_below
         """True if a sync also syncs the underlying file. Tests that never cut the machine's power can turn this off."""

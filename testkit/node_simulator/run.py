@@ -113,7 +113,7 @@ def _phases(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> 
     cluster.start()
     workload.start()
     nemesis.start()
-    cluster.run_until(lambda: _is_broken(cluster, nemesis), cluster.settings.faults_ns)
+    cluster.run_until(lambda: _has_failed(cluster, nemesis), cluster.settings.faults_ns)
     _raise_failures(cluster)
     cluster.trace.say("--", "everything is healed")
     nemesis.stop()
@@ -135,7 +135,7 @@ def _phases(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> 
     _check_watches(workload)
 
 
-def _is_broken(cluster: SimulatedCluster, nemesis: Nemesis) -> bool:
+def _has_failed(cluster: SimulatedCluster, nemesis: Nemesis) -> bool:
     return bool(cluster.loop.problems) or any(host.failure for host in cluster.hosts.values())
 
 

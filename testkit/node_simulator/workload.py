@@ -25,7 +25,7 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster, SimulatedTi
 MODEL = "kv"
 """The model that the histories are checked against."""
 LEASE_TTL_S = 1.0
-START_PAUSE_MS = 100
+RETRY_DELAY_MS = 100
 
 Change = tuple[int, bytes, bytes | None]
 """A change that a watch received: (revision, key, value or None)."""
@@ -168,7 +168,7 @@ class Workload:
                     seen.append((event.revision, event.key, None if event.current is None else event.current.value))
             except QuorateError:
                 assert not seen, "a watch that has started must resume automatically"
-                await sleep(self._timing, START_PAUSE_MS)
+                await sleep(self._timing, RETRY_DELAY_MS)
 
     async def _lease(self, client: Client, name: str) -> None:
         """Alternates between leases that are revoked and leases that are left to expire. The keys of both kinds must be deleted."""
@@ -188,7 +188,7 @@ class Workload:
                 self._count("lease", Outcome.OK)
             except QuorateError:
                 self._count("lease", Outcome.FAILED)
-                await sleep(self._timing, START_PAUSE_MS)
+                await sleep(self._timing, RETRY_DELAY_MS)
         self.running -= 1
 
     def ask(self, what: str, name: NodeId) -> None:

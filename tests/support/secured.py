@@ -10,11 +10,11 @@ from quorate.cluster.client.access import AccessAdministration
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.kv_api.commands import prefix
 from quorate.cluster.security.access.changes import Change
-from quorate.cluster.security.access.rights import Grant
+from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.access.secrets import new_token, token_digest
 from quorate.cluster.security.tls import authority
 from quorate.cluster.security.tls.credentials import connector_to, files_of
-from quorate.cluster.wire.needs import Verb
+from quorate.cluster.wire.permissions import Verb
 from quorate.cluster.wire.tcp import resolve, split_address
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.waiting import PATIENCE_S, until

@@ -20,7 +20,7 @@ from msgpack import packb, unpackb
 from quorate.backoff import Backoff
 from quorate.cluster.client import Client
 from quorate.cluster.node.services import HostingNode
-from quorate.cluster.security.tls.contexts import Reloading, TlsFiles
+from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
 from quorate.cluster.security.tls.credentials import files_of
 from quorate.errors import QuorateError, Unavailable
 from quorate.transactions.administration import Administration
@@ -94,7 +94,7 @@ class Callbacks:
 
     def __init__(self, addresses: Mapping[str, str], tls: TlsFiles | None = None) -> None:
         """With `tls`, the client trusts the cluster's CA and presents the node's certificate to HTTPS services that request one."""
-        self._tls = Reloading(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
+        self._tls = FileReloader(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
         self._addresses = addresses
         self._places = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
         # Each service is limited by its semaphore. aiohttp's default limit of 100 connections is shared, so slow services would use it up.

@@ -15,7 +15,7 @@ from msgpack import packb
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
-from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
+from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import Unavailable
 from quorate.protocols.shared import sessions

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.wire.meters import RequestMeters
-from quorate.cluster.wire.needs import OPERATOR
+from quorate.cluster.wire.permissions import OPERATOR
 from quorate.cluster.wire.rpc import Method
 from quorate.protocols.core import Status
 

@@ -15,7 +15,7 @@ from quorate.clock import thread_time
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP
-from quorate.cluster.wire.needs import OPERATOR, Permission, Verb, audited
+from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded
 

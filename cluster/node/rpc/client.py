@@ -13,7 +13,7 @@ from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR, audited
+from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, TooLarge, Unavailable
 from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember

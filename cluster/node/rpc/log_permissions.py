@@ -9,7 +9,7 @@ from quorate.cluster.replica.applying import Responder
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.owners import MARK, TAG_BYTES, owned_nonce
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.cluster.wire.rpc import Caller, ServerConnection
 from quorate.errors import Overloaded, QuorateError
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status

@@ -12,7 +12,7 @@ from msgpack import Unpacker, packb, unpackb
 from msgpack.exceptions import UnpackException
 
 from quorate.cluster.security.access.changes import NAME, Change, grant_of
-from quorate.cluster.security.access.rights import Grant
+from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
 from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, StateMachine

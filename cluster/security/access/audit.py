@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from quorate.cluster.wire.needs import NeedOfLease, Permission, Verb
+from quorate.cluster.wire.permissions import LeaseKeyPermission, Permission, Verb
 
 LISTED_MAX = 1_000
 """The maximum number of entries in the list of denied requests. The least recently seen entry is evicted first."""
@@ -41,15 +41,15 @@ class Refusals(NamedTuple):
     last_unix_ms: int
 
 
-class _Listed(NamedTuple):
+class _RefusalEntry(NamedTuple):
     refusals: Refusals
     redacted_reason: str
     group: str
 
 
-def without_names(reason: str, need: Permission) -> str:
+def redact_key_names(reason: str, need: Permission) -> str:
     """Returns the reason for a denial with the key names removed."""
-    if isinstance(need, NeedOfLease):
+    if isinstance(need, LeaseKeyPermission):
         keys = "the keys of this lease"
     elif need.verb in (Verb.READ, Verb.WRITE) and (need.start or need.end):
         keys = "certain keys"
@@ -71,7 +71,7 @@ class Audit:
         self._unix_ms = unix_ms
         self._write = write
         self.refusal_count = 0
-        self._refusals: dict[object, _Listed] = {}
+        self._refusals: dict[object, _RefusalEntry] = {}
         self._second = 0
         self._in_second: Counter[str] = Counter()
         self._left_out: Counter[str] = Counter()
@@ -85,8 +85,8 @@ class Audit:
         self.refusal_count += 1
         before = self._refusals.pop(key := (user, request.method, need and need[:2]), None)
         refusals = Refusals(*request, reason[:TEXT_LENGTH_MAX], before.refusals.times + 1 if before else 1, now_ms)
-        redacted, group = (reason, "") if need is None else (without_names(reason, need), need.group)
-        self._refusals[key] = _Listed(refusals, redacted[:TEXT_LENGTH_MAX], group)
+        redacted, group = (reason, "") if need is None else (redact_key_names(reason, need), need.group)
+        self._refusals[key] = _RefusalEntry(refusals, redacted[:TEXT_LENGTH_MAX], group)
         if len(self._refusals) > LISTED_MAX:
             del self._refusals[next(iter(self._refusals))]
         if now_ms // 1000 != self._second:

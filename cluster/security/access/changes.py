@@ -3,8 +3,8 @@
 import re
 from enum import StrEnum
 
-from quorate.cluster.security.access.rights import Grant
-from quorate.cluster.wire.needs import Verb
+from quorate.cluster.security.access.grants import Grant
+from quorate.cluster.wire.permissions import Verb
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 """The pattern for a user or role name."""

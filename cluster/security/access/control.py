@@ -15,12 +15,12 @@ from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 from quorate.cluster.security.access.accounts import Accounts, User
-from quorate.cluster.security.access.audit import Audit, Request, without_names
+from quorate.cluster.security.access.audit import Audit, Request, redact_key_names
+from quorate.cluster.security.access.grants import Grant, PermissionSet
 from quorate.cluster.security.access.owners import tag_of
-from quorate.cluster.security.access.rights import Grant, Rights
 from quorate.cluster.security.access.secrets import SECRET_LENGTH_MAX, PasswordChecker, token_digest
 from quorate.cluster.security.tls.names import USER_URI, Certificate, certificate_of
-from quorate.cluster.wire.needs import ANY_USER, NeedOfLease, Permission, Verb
+from quorate.cluster.wire.permissions import ANY_USER, LeaseKeyPermission, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import Forbidden, Overloaded, QuorateError, Unavailable
 
@@ -28,18 +28,18 @@ NODE = "node:"
 """The name prefix of a node that connects as a client. User names cannot contain a colon."""
 LOGIN_S_MAX = 10.0
 """A connection that has not authenticated after this time is closed. It allows for a password check to wait behind a full queue."""
-COUNTED_APART = {"keep_alive": "lease renewals", "locks_announce": "announcements"}
+SEPARATE_RATE_LIMITS = {"keep_alive": "lease renewals", "locks_announce": "announcements"}
 """The methods that have a separate rate limit. Other requests must not starve a lease renewal, and an announcement must not starve the lock
 release that follows it.
 """
-NO_USER = (
+AUTHENTICATION_REQUIRED = (
     f"this cluster requires authentication: pass --certificate FILE (a certificate with the URI {USER_URI}NAME), --token-file "
     "FILE, or --user NAME with --password-file FILE"
 )
 USERS_UNKNOWN = (
     "this node has not loaded the users since it started; until it does, it accepts only the certificates of access.administrators"
 )
-WRONG_SECRET = "invalid token, user name or password"
+INVALID_CREDENTIALS = "invalid token, user name or password"
 
 
 class Login(NamedTuple):
@@ -58,15 +58,15 @@ class Principal:
         self.owner = tag_of(name)
         self.user = user
         self.grants = grants
-        self.rights = Rights(grants, self.owner)
+        self.rights = PermissionSet(grants, self.owner)
         self.connection_count = 0
-        self._due_ms = dict.fromkeys(("requests", *COUNTED_APART.values()), 0.0)
+        self._due_ms = dict.fromkeys(("requests", *SEPARATE_RATE_LIMITS.values()), 0.0)
 
     def update(self, user: User, grants: list[Grant]) -> bool:
         """Applies changed account data. Returns False if the user has lost a permission or now exceeds the connection limit."""
         before, self.user = self.rights, user
         if grants != self.grants:
-            self.grants, self.rights = grants, Rights(grants, self.owner)
+            self.grants, self.rights = grants, PermissionSet(grants, self.owner)
         return not 0 < user.connections_max < self.connection_count and (self.rights is before or self.rights.include(before))
 
     def count_request(self, now_ms: int, method: str = "") -> None:
@@ -74,7 +74,7 @@ class Principal:
         allowed.
         """
         rate = self.user.rate_max
-        kind = COUNTED_APART.get(method, "requests")
+        kind = SEPARATE_RATE_LIMITS.get(method, "requests")
         due_ms = max(self._due_ms[kind], now_ms)
         if (early_ms := due_ms - now_ms - 1000) >= 0:
             raise Overloaded(f"user {self.name} has exceeded the limit of {rate} {kind} per second", retry_after=(early_ms + 1) / 1000)
@@ -145,7 +145,7 @@ class AccessControl:
                 raise
             return known
         if not proven.user:
-            self._refuse(request, WRONG_SECRET)
+            self._refuse(request, INVALID_CREDENTIALS)
         elif known.user not in ("", proven.user):
             self._refuse(
                 request,
@@ -219,7 +219,7 @@ class AccessControl:
         is_enforced = is_enforced or self.is_required
         self.audit.refused(request, reason, need=need, is_enforced=is_enforced)
         if is_enforced:
-            raise Forbidden(without_names(reason, need) if isinstance(need, NeedOfLease) else reason)
+            raise Forbidden(redact_key_names(reason, need) if isinstance(need, LeaseKeyPermission) else reason)
 
     def _on_changed(self) -> None:
         for name, principal in list(self._principals.items()):
@@ -338,4 +338,4 @@ class ConnectedCaller:
 def _reason(user: str, principal: Principal | None, need: Permission) -> str:
     if principal is not None:
         return f"user {user} is not allowed to {need}"
-    return f"user {user} does not exist; an administrator can create it with `quorate user add {user}`" if user else NO_USER
+    return f"user {user} does not exist; an administrator can create it with `quorate user add {user}`" if user else AUTHENTICATION_REQUIRED

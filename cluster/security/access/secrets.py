@@ -16,7 +16,7 @@ SALT_BYTES = 16
 PASSWORD_LENGTH_MIN, SECRET_LENGTH_MAX = 12, 1_024
 CHECKS_MAX = 32
 """The maximum number of password checks queued for the worker thread. Each takes about a tenth of a second."""
-PROVEN_MAX = 10_000
+VERIFIED_MAX = 10_000
 """The maximum number of cached successful checks, which equals the maximum number of users."""
 
 
@@ -63,7 +63,7 @@ class PasswordChecker:
             check.add_done_callback(lambda _: self._checks.pop(keyed))
         if not hmac.compare_digest(await asyncio.shield(check), digest):
             return False
-        if len(self._proven) >= PROVEN_MAX:
+        if len(self._proven) >= VERIFIED_MAX:
             self._proven.clear()
         self._proven.add(keyed)
         return True

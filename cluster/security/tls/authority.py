@@ -21,13 +21,13 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorate.clock import utc_now
-from quorate.cluster.security.tls.contexts import AUTHORITY, TlsFiles, reason_of, shake_hands
+from quorate.cluster.security.tls.contexts import AUTHORITY, TlsFiles, handshake_in_memory, reason_of
 from quorate.cluster.security.tls.issuer import Issuer, certificates_in, extension_of
 from quorate.cluster.security.tls.names import NODE_URI, USER_URI
 from quorate.errors import BadRequest
 
-AUTHORITY_LIFE = timedelta(days=3_650)
-LIFE = timedelta(days=365)
+AUTHORITY_VALIDITY = timedelta(days=3_650)
+VALIDITY = timedelta(days=365)
 CLOCK_SKEW = timedelta(hours=1)
 """Certificates are backdated by this much, because the clocks of other machines may be behind."""
 KEY_MODE, CERTIFICATE_MODE = 0o600, 0o644
@@ -42,7 +42,12 @@ class _Pair(NamedTuple):
 
 
 def create(
-    directory: Path, *, nodes: Mapping[str, Sequence[str]], users: Sequence[str] = (), life: timedelta = LIFE, signed_by: Path | None = None
+    directory: Path,
+    *,
+    nodes: Mapping[str, Sequence[str]],
+    users: Sequence[str] = (),
+    life: timedelta = VALIDITY,
+    signed_by: Path | None = None,
 ) -> list[Path]:
     """Creates a certificate for each node, including its hosts, and for each user. Returns the new files, or raises BadRequest.
 
@@ -57,7 +62,7 @@ def create(
     if signed_by is not None or TlsFiles.in_directory(directory, AUTHORITY).authority.exists():
         issuer = Issuer.read(source)
     else:
-        pairs[AUTHORITY] = _sign(f"Quorate authority {secrets.token_hex(4)}", None, max(life, AUTHORITY_LIFE), [])
+        pairs[AUTHORITY] = _sign(f"Quorate authority {secrets.token_hex(4)}", None, max(life, AUTHORITY_VALIDITY), [])
         issuer = Issuer(*pairs[AUTHORITY])
     as_client, as_server = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
     for node, hosts in nodes.items():
@@ -178,7 +183,7 @@ def _verify(directory: Path, name: str, issuer: Issuer, *, is_node: bool) -> Non
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | NO_CHECK_TIME
             context.load_verify_locations(cadata=issuer.chain[-1].public_bytes(PEM).decode())
             context.load_cert_chain(directory / f"{name}.pem", directory / f"{name}.key")
-        shake_hands(dialling, accepting)
+        handshake_in_memory(dialling, accepting)
     except ssl.SSLError as error:
         why = f"{reason_of(error)}; {issuer.restrictions()}"
         raise BadRequest(f"the CA cannot sign a certificate for {name}, because the certificate would be rejected: {why}") from None

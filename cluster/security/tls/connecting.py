@@ -12,7 +12,7 @@ from quorate.cluster.security.tls.names import Certificate, certificate_of
 from quorate.cluster.wire import tcp
 from quorate.cluster.wire.tcp import Address, AnyProtocol
 
-CLOSED_AT_ONCE = (
+CLOSED_AFTER_HANDSHAKE = (
     "closed the connection after the TLS handshake: the client certificate may have expired, or the node may not trust its CA; "
     "see the node's log for the reason"
 )
@@ -45,9 +45,9 @@ class Connector(NamedTuple):
     ) -> tuple[asyncio.Transport, AnyProtocol]:
         """The TLS equivalent of `tcp.connect`."""
         connected = await tcp.connect_socket(addresses)
-        checking = Checking(self._admit, make_protocol)
+        checking = VerifyingProtocol(self._admit, make_protocol)
         try:
-            with _explained():
+            with _translate_ssl_errors():
                 transport = await self._shake_hands(connected, checking)
         except NoHandshake:
             if not self.accepts_plain:
@@ -81,7 +81,7 @@ class Connector(NamedTuple):
     def connect_blocking(self, host: str, port: int, timeout_s: float) -> socket.socket:
         """The TLS equivalent of `tcp.connect_blocking`."""
         try:
-            with tcp.connect_blocking(host, port, timeout_s) as plain, _explained():
+            with tcp.connect_blocking(host, port, timeout_s) as plain, _translate_ssl_errors():
                 connected = self.context.wrap_socket(plain, server_hostname=host)
         except NoHandshake:
             if not self.accepts_plain:
@@ -99,7 +99,7 @@ class Connector(NamedTuple):
             raise Untrusted(f"the server presented {shown}, but one for {self.node or 'a node'} or {self.hosts[0]} is required")
 
 
-class Checking(asyncio.Protocol):
+class VerifyingProtocol(asyncio.Protocol):
     """Runs `check` after the handshake. The real protocol is created, and can read or write, only if `check` does not raise Untrusted."""
 
     def __init__(self, check: Callable[[asyncio.Transport], None], make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
@@ -127,7 +127,7 @@ class Checking(asyncio.Protocol):
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
+def _translate_ssl_errors() -> Iterator[None]:
     try:
         yield
     except ssl.SSLCertVerificationError as error:

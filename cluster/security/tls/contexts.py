@@ -52,13 +52,13 @@ class TlsFiles(NamedTuple):
     def load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
         # This flag makes an intermediate a trust anchor, without trusting its root or the root's other intermediates.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        with _naming(f"{self.authority} cannot be used as a CA certificate"):
+        with _as_bad_request(f"{self.authority} cannot be used as a CA certificate"):
             authorities = PemFile.read(self.authority, CERTIFICATE)
             with authorities.for_openssl(authorities.of_kind(CERTIFICATE)) as file:
                 context.load_verify_locations(file)
         if self.certificate is not None:
             key = self.key or self.certificate
-            with _naming(f"the certificate {self.certificate} cannot be used with the key in {key}"):
+            with _as_bad_request(f"the certificate {self.certificate} cannot be used with the key in {key}"):
                 chain, keys = PemFile.read(self.certificate, CERTIFICATE), PemFile.read(key, KEY)
                 with chain.for_openssl(chain.holder_first()) as chain_file, keys.for_openssl(keys.of_kind(KEY)) as key_file:
                     context.load_cert_chain(chain_file, key_file, password=_refuse_passphrase)
@@ -67,7 +67,7 @@ class TlsFiles(NamedTuple):
         return context
 
 
-class Reloading(Generic[T]):
+class FileReloader(Generic[T]):
     """Caches the result of `load` and reloads it when one of the files changes. Raises BadRequest if the initial load fails."""
 
     def __init__(self, files: TlsFiles, load: Callable[[TlsFiles], T]) -> None:
@@ -94,7 +94,7 @@ class Reloading(Generic[T]):
         return [_version(path) for path in self._files if path is not None]
 
 
-def shake_hands(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
+def handshake_in_memory(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
     """Runs a handshake in memory and returns the server side. Raises SSLError if either side rejects the other."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     client, server = dialling.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
@@ -127,7 +127,7 @@ def _refuse_passphrase() -> NoReturn:
 
 
 @contextmanager
-def _naming(what: str) -> Iterator[None]:
+def _as_bad_request(what: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -9,7 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from quorate.cluster.security.tls.connecting import Connector
-from quorate.cluster.security.tls.contexts import Reloading, TlsFiles
+from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
 from quorate.errors import BadRequest
 from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, expand_path, read_text
 
@@ -134,9 +134,9 @@ def connector_to(host: str, credentials: Credentials) -> Connector | None:
 
 
 @lru_cache
-def _context(files: TlsFiles) -> Reloading[ssl.SSLContext]:
+def _context(files: TlsFiles) -> FileReloader[ssl.SSLContext]:
     """Returns the SSL context for these files, which all clients in the process share."""
-    return Reloading(files, lambda files: files.context(is_server=False))
+    return FileReloader(files, lambda files: files.context(is_server=False))
 
 
 def _secret_in(path: str | Path | None) -> str:

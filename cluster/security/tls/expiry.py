@@ -5,12 +5,12 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from quorate.cluster.security.tls.contexts import AUTHORITY, TlsFiles, shake_hands
+from quorate.cluster.security.tls.contexts import AUTHORITY, TlsFiles, handshake_in_memory
 from quorate.cluster.security.tls.names import Certificate
 from quorate.cluster.security.tls.pem import CERTIFICATE, Block, PemFile, authorities_among
 
 
-def chain_ends(files: TlsFiles, verified: Sequence[Certificate], accepting: ssl.SSLContext) -> dict[str, int]:
+def chain_expiries(files: TlsFiles, verified: Sequence[Certificate], accepting: ssl.SSLContext) -> dict[str, int]:
     """Returns the earliest expiry, in Unix seconds, of the "certificate", the "intermediate" certificates (if any) and the "authority".
 
     `verified` is the node's chain up to the trusted CA. `accepting` is a server context that was built from `files`.
@@ -49,7 +49,7 @@ def _verifies(authority: Block, accepting: ssl.SSLContext) -> bool:
     dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     dialling.load_verify_locations(cadata=authority.text)
     try:
-        shake_hands(dialling, accepting)
+        handshake_in_memory(dialling, accepting)
     except ssl.SSLCertVerificationError:
         return False
     except ssl.SSLError:

@@ -14,27 +14,27 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import NamedTuple, cast
 
-from quorate.cluster.security.tls.connecting import Checking
+from quorate.cluster.security.tls.connecting import VerifyingProtocol
 from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
 
 HANDSHAKES_MAX = 4
 """The maximum number of concurrent handshakes per port. The same number of slow handshakes can take a turn in addition."""
-PLACE_S_MAX = 0.05
+SLOT_S_MAX = 0.05
 """The time for which a handshake keeps its slot. A slower handshake is waiting for the network, so the next one starts, and silent clients
 cannot block others.
 """
 TURN_S = 0.001
 """The length of a slow handshake's turn. It is the shortest sleep during which the event loop reads once."""
-HELD_BYTES = 32_768
+PAUSE_LOW_WATER_BYTES = 32_768
 """The low-water mark that pauses a handshake. It is more than a client sends in a handshake, but too small to make the kernel enlarge the
 buffer.
 """
-SILENT_S_MAX = 2.0
+HANDSHAKE_TIMEOUT_S = 2.0
 """The timeout for the first byte, and separately for the handshake."""
 BACKLOG = 1_024
 """The listen backlog. Connections in it use no file descriptors in this process. If it overflows, clients retry a second later."""
-ACCEPT_PAUSE_S = 0.1
+ACCEPT_RETRY_S = 0.1
 """The delay after `accept` fails, which happens when file descriptors or memory run out."""
 
 
@@ -101,7 +101,7 @@ class TlsListener:
                 try:
                     accepted, address = await self._loop.sock_accept(listening)
                 except OSError:
-                    await asyncio.sleep(ACCEPT_PAUSE_S)
+                    await asyncio.sleep(ACCEPT_RETRY_S)
                     continue
                 if self._port.refusal(accepted.fileno()):
                     accepted.close()
@@ -118,7 +118,7 @@ class TlsListener:
                 elif first:  # A connection that closes without sending data is a port probe.
                     await self._serve_plain(accepted, host)
             except TimeoutError:
-                self._on_failed(host, f"timed out after {SILENT_S_MAX:g} s")
+                self._on_failed(host, f"timed out after {HANDSHAKE_TIMEOUT_S:g} s")
             except (ConnectionResetError, BrokenPipeError):
                 pass  # A CLI command that gets its response from another node exits in the middle of its other handshakes.
             except OSError as error:
@@ -129,7 +129,7 @@ class TlsListener:
         is_readable = asyncio.Event()
         self._loop.add_reader(accepted.fileno(), is_readable.set)
         try:
-            async with asyncio.timeout(SILENT_S_MAX):
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await is_readable.wait()
         finally:
             self._loop.remove_reader(accepted.fileno())
@@ -137,21 +137,21 @@ class TlsListener:
 
     async def _shake_hands(self, accepted: socket.socket) -> None:
         await self._places.acquire()
-        if _has_left(accepted):
+        if _has_disconnected(accepted):
             self._places.release()
             return  # In a long queue, handshakes with clients that have disconnected would make the remaining clients time out too.
         taken = _detached(accepted)
         place: asyncio.Future[None] = self._loop.create_future()
         place.add_done_callback(lambda _: self._places.release())
         pacing = self._loop.create_task(self._pace(taken, place))
-        checking = Checking(self._on_connected, self._port.make_protocol)
+        checking = VerifyingProtocol(self._on_connected, self._port.make_protocol)
         try:
             await self._loop.connect_accepted_socket(
                 lambda: checking,
                 taken,
                 ssl=self._context(),
-                ssl_handshake_timeout=SILENT_S_MAX,
-                ssl_shutdown_timeout=SILENT_S_MAX,
+                ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
+                ssl_shutdown_timeout=HANDSHAKE_TIMEOUT_S,
             )
         finally:
             pacing.cancel()
@@ -161,11 +161,11 @@ class TlsListener:
 
     async def _pace(self, shaking: socket.socket, place: asyncio.Future[None]) -> None:
         """Releases the slot of a slow handshake, and then lets it read only in turns. This task is cancelled when the handshake ends."""
-        await asyncio.sleep(PLACE_S_MAX)
+        await asyncio.sleep(SLOT_S_MAX)
         place.cancel()
         while True:
-            _set_low_water_mark(shaking, HELD_BYTES)
-            await asyncio.sleep(PLACE_S_MAX)
+            _set_low_water_mark(shaking, PAUSE_LOW_WATER_BYTES)
+            await asyncio.sleep(SLOT_S_MAX)
             async with self._turns:
                 _set_low_water_mark(shaking, 1)
                 await asyncio.sleep(TURN_S)
@@ -176,10 +176,10 @@ class TlsListener:
             await self._loop.connect_accepted_socket(self._port.make_protocol, _detached(accepted))
         else:
             self._on_failed(host, "the client is not using TLS")
-            await self._loop.connect_accepted_socket(lambda: _Answering(answer), _detached(accepted))
+            await self._loop.connect_accepted_socket(lambda: _FixedResponse(answer), _detached(accepted))
 
 
-class _Answering(asyncio.Protocol):
+class _FixedResponse(asyncio.Protocol):
     """Sends a fixed response after reading the request. Closing a socket with unread data would reset it and discard the response."""
 
     def __init__(self, answer: bytes) -> None:
@@ -199,7 +199,7 @@ def _set_low_water_mark(connection: socket.socket, byte_count: int) -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)
 
 
-def _has_left(accepted: socket.socket) -> bool:
+def _has_disconnected(accepted: socket.socket) -> bool:
     polling = select.poll()
     polling.register(accepted, select.POLLRDHUP)
     return bool(polling.poll(0))

@@ -14,8 +14,8 @@ import structlog
 
 from quorate.clock import unix_s, utc_date
 from quorate.cluster.security.tls.connecting import Connector, Untrusted
-from quorate.cluster.security.tls.contexts import AUTHORITY, Reloading, TlsFiles, reason_of, shake_hands
-from quorate.cluster.security.tls.expiry import chain_ends
+from quorate.cluster.security.tls.contexts import AUTHORITY, FileReloader, TlsFiles, handshake_in_memory, reason_of
+from quorate.cluster.security.tls.expiry import chain_expiries
 from quorate.cluster.security.tls.listening import Port, TlsListener
 from quorate.cluster.security.tls.names import NODE_URI, Certificate, certificate_of, verified_chain
 from quorate.cluster.wire.tcp import Address, AnyProtocol
@@ -81,7 +81,7 @@ class NodeTls:
         self._failed = failed or FailedHandshakes()
         self._unix_s = unix_s
         self._origins: WeakKeyDictionary[ssl.SSLContext, _Origin] = WeakKeyDictionary()
-        self._reloading = Reloading(files, self._load)
+        self._reloading = FileReloader(files, self._load)
         self._in_use = self._reloading.current()
         self._connections: list[_Connection] = []
         self._users_authorities: dict[Certificate, float] = {}
@@ -209,7 +209,7 @@ class NodeTls:
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
         origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialling.get_ca_certs())))
         self._origins.update(dict.fromkeys((dialling, for_peers, for_clients), origin))
-        return Contexts(dialling, for_peers, for_clients, own, origin.authorities, chain_ends(files, origin.chain, for_peers))
+        return Contexts(dialling, for_peers, for_clients, own, origin.authorities, chain_expiries(files, origin.chain, for_peers))
 
 
 class _Origin(NamedTuple):
@@ -242,4 +242,4 @@ def _has_lost_trust(authority: Certificate | None, before: frozenset[Certificate
 
 def _own_chain(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> list[Certificate]:
     """Returns this node's chain, as another node with the same files would verify it."""
-    return verified_chain(shake_hands(dialling, accepting))
+    return verified_chain(handshake_in_memory(dialling, accepting))

@@ -7,7 +7,7 @@ cause is another program on the machine and not a bug.
 
 from collections.abc import Iterable
 
-from quorate.cluster.local.endings import Ending
+from quorate.cluster.local.exits import UnexpectedExit
 from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.kinds import FailDisk, FlipBit, FullDisk, LyingDisk
 
@@ -21,14 +21,14 @@ ADDRESS_TAKEN = "address already in use"
 """The last error of a node whose address was taken by another program while the node was down."""
 
 
-def explained(ending: Ending, tried: Iterable[Injection]) -> str:
+def explained(ending: UnexpectedExit, tried: Iterable[Injection]) -> str:
     """Describes the cause of an exit, or returns an empty string. `tried` holds all faults that were started, even if only partly."""
     if ending.log and ADDRESS_TAKEN in ending.log[-1]:
         return "another program that now listens on its address"
     return next((injection.text for injection in tried if _explains(injection, ending)), "")
 
 
-def _explains(injection: Injection, ending: Ending) -> bool:
+def _explains(injection: Injection, ending: UnexpectedExit) -> bool:
     if ending.node not in injection.nodes or ending.at_ns < injection.attempted_ns:
         return False
     if isinstance(injection.fault, DAMAGED):

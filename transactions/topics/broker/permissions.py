@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from msgpack import unpackb
 
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.transactions.coordinator.service import PARTICIPANT
 from quorate.transactions.encoding import MALFORMED
 from quorate.transactions.resources import TOPICS

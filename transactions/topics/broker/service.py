@@ -14,7 +14,7 @@ from msgpack import packb, unpackb
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, Service
-from quorate.cluster.wire.needs import ANY_USER, Permission, Verb
+from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared import sessions

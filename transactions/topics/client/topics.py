@@ -13,7 +13,7 @@ from typing import Any, cast
 from msgpack import Packer, packb, unpackb
 
 from quorate.cluster.client import Client, Subscription
-from quorate.cluster.client.scheduling import wait_until_ended
+from quorate.cluster.client.scheduling import wait_until_done
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.logs import application_logger
@@ -330,7 +330,7 @@ class Topics(TaskOwner):
 
     async def _flush(self) -> None:
         while self._answering is not None:
-            await wait_until_ended(self._answering)
+            await wait_until_done(self._answering)
 
     # Consuming
 

@@ -4,11 +4,11 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.needs import of_using_lease
+from quorate.cluster.kv.permissions import permissions_to_use_lease
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.node.services import HostingNode
-from quorate.cluster.wire.needs import ANY_USER, Permission, Verb
+from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import ANNOUNCE, DESCRIBE, SUBSCRIBE, UNSUBSCRIBE
@@ -29,7 +29,9 @@ class LockMethods:
 
     def methods(self) -> Mapping[str, Method]:
         return {
-            SUBSCRIBE: Method(self._subscribe, (int, str, int), lambda _, group, lease: of_using_lease(self._node.replica(group), lease)),
+            SUBSCRIBE: Method(
+                self._subscribe, (int, str, int), lambda _, group, lease: permissions_to_use_lease(self._node.replica(group), lease)
+            ),
             UNSUBSCRIBE: Method(self._unsubscribe, (int,), ANY_USER),
             ANNOUNCE: Method(self._announce, (str, bytes), lambda group, key: (Permission.of_key(Verb.WRITE, group, key),)),
             DESCRIBE: Method(

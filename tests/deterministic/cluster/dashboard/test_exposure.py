@@ -7,7 +7,7 @@ import pytest
 from quorate.cluster.http.guard import HttpGuard
 from quorate.cluster.security.access.audit import Audit
 from quorate.cluster.security.access.control import AccessControl
-from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
+from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.errors import Forbidden
 
 LOCAL = {"remote": "127.0.0.1", "here": "127.0.0.1"}

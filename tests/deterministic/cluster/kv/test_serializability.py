@@ -105,7 +105,7 @@ class Cluster:
         steps = [("append" if rng.random() < 0.5 else "r", place, next(self.numbers)) for place in places]
         asked = tuple((kind, f"{store}/{key.decode()}", number if kind == "append" else None) for kind, (store, key), number in steps)
         process.invoke("txn", None, asked)
-        reads: dict[int, list[commands.Seen]] = {}
+        reads: dict[int, list[commands.KeyRead]] = {}
         writes: dict[int, list[commands.Write]] = {}
         answers: list[object] = []
         for kind, (store, key), number in steps:

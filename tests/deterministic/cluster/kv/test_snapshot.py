@@ -7,7 +7,7 @@ from msgpack import packb, unpackb
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.snapshot import SLICE_BYTES, SLICE_ITEMS, VERSION, digest
-from quorate.cluster.kv.store import KEYS_FREED_AT_ONCE
+from quorate.cluster.kv.store import KEYS_FREED_PER_STEP
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import encode
 from tests.contracts.machine import entry, image, restore
@@ -92,7 +92,7 @@ def test_a_store_that_a_snapshot_replaces_is_freed_in_steps(machine: KeyValueMac
 
     assert COUNT == left[0]
     assert 0 == left[-1]
-    assert 2 * KEYS_FREED_AT_ONCE > max(before - after for before, after in pairwise(left))
+    assert 2 * KEYS_FREED_PER_STEP > max(before - after for before, after in pairwise(left))
 
 
 def test_a_store_that_grows_copies_no_more_than_a_few_keys_at_once(machine: KeyValueMachine) -> None:

@@ -8,7 +8,7 @@ from weakref import ref
 import pytest
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.keyvalue_rpc import Watching
+from quorate.cluster.kv.keyvalue_rpc import GroupWatches
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import FutureRevision
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER
@@ -24,8 +24,8 @@ async def served(tmp_path: Path) -> Served:
 
 
 @pytest.fixture
-async def watching(served: Served) -> Watching:
-    return Watching(served.world.replica)
+async def watching(served: Served) -> GroupWatches:
+    return GroupWatches(served.world.replica)
 
 
 def every(from_revision: int = 0) -> bytes:
@@ -36,7 +36,7 @@ def puts(count: int) -> list[commands.Operation]:
     return [commands.put(b"k", b"%d" % i) for i in range(count)]
 
 
-async def test_a_watch_from_now_begins_after_a_barrier_and_says_where(served: Served, watching: Watching) -> None:
+async def test_a_watch_from_now_begins_after_a_barrier_and_says_where(served: Served, watching: GroupWatches) -> None:
     await served.do(*puts(2))
     client = Client()
     watching.watch(client.connection, 1, 7, every())
@@ -52,7 +52,7 @@ async def test_a_watch_from_now_begins_after_a_barrier_and_says_where(served: Se
     assert [3, 4] == revisions
 
 
-async def test_a_watch_from_a_past_revision_needs_no_barrier(served: Served, watching: Watching) -> None:
+async def test_a_watch_from_a_past_revision_needs_no_barrier(served: Served, watching: GroupWatches) -> None:
     await served.do(*puts(3))
     client = Client()
     watching.watch(client.connection, 1, 7, every(2))
@@ -62,7 +62,7 @@ async def test_a_watch_from_a_past_revision_needs_no_barrier(served: Served, wat
     assert {1: 2} == client.replies
 
 
-async def test_a_watch_whose_barrier_fails_does_not_begin(served: Served, watching: Watching) -> None:
+async def test_a_watch_whose_barrier_fails_does_not_begin(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, every())
     await served.no_barrier()
@@ -74,7 +74,7 @@ async def test_a_watch_whose_barrier_fails_does_not_begin(served: Served, watchi
     assert 0 == len(watching.hub)
 
 
-async def test_a_watch_from_a_revision_that_does_not_exist_anywhere_is_refused(served: Served, watching: Watching) -> None:
+async def test_a_watch_from_a_revision_that_does_not_exist_anywhere_is_refused(served: Served, watching: GroupWatches) -> None:
     """A revision that this node alone does not know yet is known after the barrier."""
     await served.do(*puts(2))
     client = Client()
@@ -93,7 +93,7 @@ async def test_a_watch_from_a_revision_that_does_not_exist_anywhere_is_refused(s
     assert 2 == len(watching.hub)
 
 
-async def test_a_watch_that_is_ended_before_its_barrier_does_not_begin(served: Served, watching: Watching) -> None:
+async def test_a_watch_that_is_ended_before_its_barrier_does_not_begin(served: Served, watching: GroupWatches) -> None:
     """As when its reader is cancelled: nobody would end it later."""
     client = Client()
     watching.watch(client.connection, 1, 7, every())
@@ -107,7 +107,7 @@ async def test_a_watch_that_is_ended_before_its_barrier_does_not_begin(served: S
     assert 1 == len(watching.hub)
 
 
-async def test_one_id_names_one_watch_of_a_connection_even_when_two_wait_together(served: Served, watching: Watching) -> None:
+async def test_one_id_names_one_watch_of_a_connection_even_when_two_wait_together(served: Served, watching: GroupWatches) -> None:
     """The first would go on for ever, with nobody who could end it."""
     client, other = Client(), Client()
     watching.watch(client.connection, 1, 7, every())
@@ -124,7 +124,7 @@ async def test_one_id_names_one_watch_of_a_connection_even_when_two_wait_togethe
     assert 0 == len(watching.hub)
 
 
-async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_from_history(served: Served, watching: Watching) -> None:
+async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_from_history(served: Served, watching: GroupWatches) -> None:
     slow, quick = Client(), Client()
     for client in (slow, quick):
         watching.watch(client.connection, 1, 7, every(1))
@@ -142,7 +142,7 @@ async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_fro
     assert [1, 2, 3, 4, 5, 6] == slow.revisions
 
 
-async def test_a_client_that_was_away_for_longer_than_history_is_told_so(served: Served, watching: Watching) -> None:
+async def test_a_client_that_was_away_for_longer_than_history_is_told_so(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, every(1))
     client.wire.unsent = WRITE_HIGH_WATER
@@ -160,7 +160,7 @@ async def test_a_client_that_was_away_for_longer_than_history_is_told_so(served:
     assert 0 == len(watching.hub)
 
 
-async def test_after_an_installed_snapshot_a_watch_goes_on_without_a_gap(served: Served, watching: Watching) -> None:
+async def test_after_an_installed_snapshot_a_watch_goes_on_without_a_gap(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, every(1))
     await served.do(*puts(2))
@@ -178,7 +178,7 @@ async def test_after_an_installed_snapshot_a_watch_goes_on_without_a_gap(served:
     assert [1, 2, 3, 4, 5] == client.revisions
 
 
-async def test_unwatch_ends_it_and_a_closed_connection_ends_all_of_its_own(served: Served, watching: Watching) -> None:
+async def test_unwatch_ends_it_and_a_closed_connection_ends_all_of_its_own(served: Served, watching: GroupWatches) -> None:
     client = Client()
     for id in (7, 8):
         watching.watch(client.connection, id, id, every(1))
@@ -196,7 +196,7 @@ async def test_unwatch_ends_it_and_a_closed_connection_ends_all_of_its_own(serve
     assert 0 == len(watching.hub)
 
 
-async def test_watches_that_end_are_freed_without_the_garbage_collector(served: Served, watching: Watching) -> None:
+async def test_watches_that_end_are_freed_without_the_garbage_collector(served: Served, watching: GroupWatches) -> None:
     """Nodes hardly ever run it."""
     client = Client()
     for id in (7, 8, 9):
@@ -214,7 +214,7 @@ async def test_watches_that_end_are_freed_without_the_garbage_collector(served: 
         gc.enable()
 
 
-async def test_a_connection_that_closes_before_its_watch_begins_leaves_nothing(served: Served, watching: Watching) -> None:
+async def test_a_connection_that_closes_before_its_watch_begins_leaves_nothing(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, every())
     client.close()
@@ -223,7 +223,7 @@ async def test_a_connection_that_closes_before_its_watch_begins_leaves_nothing(s
     assert 0 == len(watching.hub)
 
 
-async def test_progress_is_told_when_asked_for(served: Served, watching: Watching) -> None:
+async def test_progress_is_told_when_asked_for(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, commands.encode(commands.watch(b"other", b"other\0", from_revision=1)))
     await served.do(*puts(3))
@@ -237,12 +237,12 @@ async def test_progress_is_told_when_asked_for(served: Served, watching: Watchin
 
 
 @pytest.mark.parametrize("request_bytes", [b"", b"\xc1", b"\x90", b"\x93\xc4\x00\xc4\x00\x01", b"\x94\xc4\x00\xc4\x00\xa1x\xc3"])
-async def test_what_is_no_watch_is_refused(watching: Watching, request_bytes: bytes) -> None:
+async def test_what_is_no_watch_is_refused(watching: GroupWatches, request_bytes: bytes) -> None:
     with pytest.raises(BadRequest):
         watching.watch(Client().connection, 1, 7, request_bytes)
 
 
-async def test_an_id_out_of_range_is_refused(watching: Watching) -> None:
+async def test_an_id_out_of_range_is_refused(watching: GroupWatches) -> None:
     for id in (-1, 1 << 63):
         with pytest.raises(BadRequest, match="out of range"):
             watching.watch(Client().connection, 1, id, every())

@@ -1,6 +1,6 @@
 """The rules of access control, each taken out by replacing one function."""
 
-from quorate.cluster.kv import keyvalue_rpc, needs
+from quorate.cluster.kv import keyvalue_rpc, permissions
 from quorate.cluster.kv_api import codes
 from quorate.cluster.node.access_service import AccessService
 from quorate.cluster.node.rpc import log_permissions
@@ -9,17 +9,17 @@ from quorate.cluster.node.services import Service
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access import control, secrets
 from quorate.cluster.security.access.control import AccessControl, ConnectedCaller, Principal
-from quorate.cluster.security.access.rights import Rights
+from quorate.cluster.security.access.grants import PermissionSet
 from quorate.cluster.security.tls.names import Certificate
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import Unavailable
 from tests.deterministic.cluster.safeguards.random_requests import KEY_GROUPS, VALUE
 from tests.support.cluster.safeguards.campaign import Ablation
 
 SERVED = "served without the right: "
 
-_allow, _of_operation, _of_writing = Rights.allow, needs._of_operation, needs._of_writing
+_allow, _of_operation, _of_writing = PermissionSet.allow, permissions._operation_permissions, permissions._write_permissions
 _on_hosted, _catch_up, _login, _update = NodeSecurity.on_hosted, NodeSecurity._catch_up, NodeSecurity._login, Principal.update
 
 
@@ -32,7 +32,7 @@ def check_while_applying(security, replica):
         access = security._node.groups.get(ACCESS_GROUP)
         for _, name, _, key in VALUE.findall(entry.data) if access else ():
             user = access.machine.users.get(name.decode())
-            if user is None or not Rights(access.machine.grants_of(user), b"").allow_writing(replica.group, key):
+            if user is None or not PermissionSet(access.machine.grants_of(user), b"").allow_writing(replica.group, key):
                 return codes.refusal(codes.BAD_REQUEST, "no right")
         return apply(entry)
 
@@ -90,15 +90,15 @@ def only_with_a_leader(security, *request):
 
 ABLATIONS = {
     "ChecksWhileApplying": Ablation([NodeSecurity], "on_hosted", check_while_applying, 0, "replicas differ"),
-    "OpenRangeAsOneKey": Ablation([Rights], "allow", open_range_as_one_key, 2, SERVED + "(range|watch)"),
-    "PlainPutUnchecked": Ablation([Rights], "allow_writing", lambda *_: True, 0, SERVED + "put by"),
-    "OneBranchOnly": Ablation([needs], "_of_operation", without_otherwise, 0, SERVED + "txn"),
-    "ComparesUnchecked": Ablation([needs], "_of_operation", without_comparisons, 2, SERVED + "txn"),
-    "PreviousUnchecked": Ablation([needs], "_of_writing", without_previous, 4, SERVED + r"(swap|\w+ with previous)"),
+    "OpenRangeAsOneKey": Ablation([PermissionSet], "allow", open_range_as_one_key, 2, SERVED + "(range|watch)"),
+    "PlainPutUnchecked": Ablation([PermissionSet], "allow_writing", lambda *_: True, 0, SERVED + "put by"),
+    "OneBranchOnly": Ablation([permissions], "_operation_permissions", without_otherwise, 0, SERVED + "txn"),
+    "ComparesUnchecked": Ablation([permissions], "_operation_permissions", without_comparisons, 2, SERVED + "txn"),
+    "PreviousUnchecked": Ablation([permissions], "_write_permissions", without_previous, 4, SERVED + r"(swap|\w+ with previous)"),
     "OpaqueWithAnyKey": Ablation([Service], "needs_to_propose", any_key_of_the_group, 2, SERVED + "opaque command"),
-    "RenewsAnyLease": Ablation([keyvalue_rpc], "of_using_lease", lambda *_: (), 4, SERVED + "keep_alive"),
-    "TiesToAnyLease": Ablation([needs], "of_using_lease", lambda *_: (), 0, SERVED + "tie"),
-    "RevokesAnyLease": Ablation([needs], "_of_keys_on", whatever_its_keys, 4, SERVED + "revoke"),
+    "RenewsAnyLease": Ablation([keyvalue_rpc], "permissions_to_use_lease", lambda *_: (), 4, SERVED + "keep_alive"),
+    "TiesToAnyLease": Ablation([permissions], "permissions_to_use_lease", lambda *_: (), 0, SERVED + "tie"),
+    "RevokesAnyLease": Ablation([permissions], "_lease_key_permissions", whatever_its_keys, 4, SERVED + "revoke"),
     "UsesAnySession": Ablation([log_permissions], "_owner_permission", lambda owner: Permission(None), 2, SERVED + "touch"),
     "ConnectionStaysOpen": Ablation([ConnectedCaller], "end", lambda *_: None, 0, SERVED),
     "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 0, SERVED + "event"),

@@ -6,7 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 from quorate.cluster.backup import disk, files, merging, taking, verification
-from quorate.cluster.kv.snapshot import View
+from quorate.cluster.kv.snapshot import FrozenView
 from quorate.cluster.node.rpc.backup import BackupService
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -25,7 +25,7 @@ from tests.deterministic.cluster.safeguards.backup_campaigns import (
 from tests.deterministic.cluster.safeguards.file_campaigns import logs_count_up_to_their_first_gap, only_whole_files_get_their_name
 from tests.support.cluster.safeguards.campaign import Ablation
 
-_begin, _pairs, _frame, _checksum = BackupService._begin, View.pairs, BackupReader._frame, backups._checksum
+_begin, _pairs, _frame, _checksum = BackupService._begin, FrozenView.pairs, BackupReader._frame, backups._checksum
 _rebuild = disk._rebuild
 
 
@@ -77,7 +77,7 @@ def rebuild_across_gaps(machine, directory, group, recovered):
 ABLATIONS = {
     backups_hold_all_writes: {
         "BacksUpAtOnce": Ablation([BackupService], "_begin", begin_at_once, 1, "backup lacks a write"),
-        "BacksUpNewestValues": Ablation([View], "pairs", newest_pairs, 1, "backup of no one moment"),
+        "BacksUpNewestValues": Ablation([FrozenView], "pairs", newest_pairs, 1, "backup of no one moment"),
     },
     damaged_backups_are_refused: {
         "NoEndMark": Ablation([BackupReader], "_frame", frame_or_end, 0, "cut backup accepted"),

@@ -6,7 +6,7 @@ import hmac
 from quorate.cluster.http import guard
 from quorate.cluster.http.guard import HttpGuard
 from quorate.cluster.http.server import AdminServer
-from quorate.cluster.kv import keyvalue_rpc, needs
+from quorate.cluster.kv import keyvalue_rpc, permissions
 from quorate.cluster.node.rpc import log_permissions
 from quorate.cluster.node.security import NodeSecurity
 from quorate.cluster.security.access import secrets
@@ -101,8 +101,8 @@ ABLATIONS = {
         "TakesAllSessions": Ablation(
             [log_permissions], "SESSIONS_OF_USER_MAX", log_permissions.SESSIONS_MAX, 0, "all places taken: sessions"
         ),
-        "TakesAllLeases": Ablation([needs], "LEASES_OF_USER_MAX", needs.LEASES_MAX, 0, "all places taken: leases"),
-        "TakesAllWatches": Ablation([keyvalue_rpc], "WATCHES_OF_USER_MAX", keyvalue_rpc.WATCHERS_MAX, 0, "all places taken: watches"),
+        "TakesAllLeases": Ablation([permissions], "LEASES_PER_USER_MAX", permissions.LEASES_MAX, 0, "all places taken: leases"),
+        "TakesAllWatches": Ablation([keyvalue_rpc], "WATCHES_PER_USER_MAX", keyvalue_rpc.WATCHERS_MAX, 0, "all places taken: watches"),
         "StrangerStays": Ablation([ConnectedCaller], "_end_without_user", lambda _: None, 0, "stranger stays"),
     },
     ObserveCampaign.run: {

@@ -13,9 +13,9 @@ from quorate.cluster.security.access.accounts import Accounts, User, describe
 from quorate.cluster.security.access.audit import REFUSALS_PER_S_MAX, Audit, Request
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.control import AccessControl, Principal
-from quorate.cluster.security.access.rights import Grant, Rights
+from quorate.cluster.security.access.grants import Grant, PermissionSet
 from quorate.cluster.security.access.secrets import CHECKS_MAX, PasswordChecker, password_digest
-from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
+from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.protocols.core import Entry, Kind
 
 BOUNDS = [b"", b"a", b"a\0", b"ab", b"b", b"c", b"\xff"]
@@ -39,11 +39,11 @@ def test_a_range_is_allowed_exactly_if_each_of_its_keys_is():
     for _ in range(300):
         given = rng.sample(RANGES, rng.randint(0, 4))
         others = [Grant(Verb.WRITE, "g"), Grant(Verb.READ, "other"), Grant(Verb.OPERATE)]
-        rights = Rights([*others, *(Grant(Verb.READ, "g", *each) for each in given)], b"me")
+        rights = PermissionSet([*others, *(Grant(Verb.READ, "g", *each) for each in given)], b"me")
         allowed = set().union(*(keys(*each) for each in given))
 
         assert [keys(*each) <= allowed for each in RANGES] == [rights.allow(Permission(Verb.READ, "g", *each)) for each in RANGES], given
-        writing = Rights([Grant(Verb.READ, "g"), *(Grant(Verb.WRITE, "g", *each) for each in given)], b"me")
+        writing = PermissionSet([Grant(Verb.READ, "g"), *(Grant(Verb.WRITE, "g", *each) for each in given)], b"me")
         assert allowed == {key for key in BOUNDS if writing.allow_writing("g", key)}
         assert bool(given) == rights.allow(Permission(Verb.READ, "g", None))
 

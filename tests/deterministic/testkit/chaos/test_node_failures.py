@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.cluster.local.endings import Ending
+from quorate.cluster.local.exits import UnexpectedExit
 from quorate.testkit.chaos.checks.node_failures import SIGHT_NS, explained
 from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.vocabulary import parse
@@ -10,8 +10,8 @@ from quorate.testkit.chaos.faults.vocabulary import parse
 S = 1_000_000_000
 
 
-def ending(at_s: float) -> Ending:
-    return Ending("n1", round(at_s * S), "its process ended", ())
+def ending(at_s: float) -> UnexpectedExit:
+    return UnexpectedExit("n1", round(at_s * S), "its process ended", ())
 
 
 def fault(text: str, *nodes: str) -> Injection:
@@ -48,7 +48,7 @@ def test_only_a_disk_that_broke_its_promises_explains_an_end(text: str, at_s: fl
 
 def test_a_node_whose_address_another_program_took_is_no_bug() -> None:
     words = 'n1 error cannot run reason="http.listen = 127.0.0.1:26816: error while attempting to bind: address already in use; stop ..."'
-    ended = Ending("n1", 12 * S, "its process ended", ("n1 info starting", words))
+    ended = UnexpectedExit("n1", 12 * S, "its process ended", ("n1 info starting", words))
 
     assert "another program, which listens at its address now" == explained(ended, [fault("kill n1")])
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quorate.cluster.client.subscription import QUIET_MS, WAITING_MAX
+from quorate.cluster.client.subscription import BUFFERED_MAX, LEADER_CHECK_MS
 from quorate.errors import BadRequest, NotLeader, Overloaded, Unavailable, Uncertain
 from tests.support.clocks import spin
 from tests.support.cluster.client.fake import FakeCluster
@@ -76,7 +76,7 @@ async def test_a_quiet_node_that_leads_no_longer_is_an_error_and_one_that_leads_
         client = await cluster.connected()
         async with client.subscribe("follow", "news", end="unfollow") as news:
             reading = asyncio.ensure_future(anext(news))
-            await cluster.timing.run_ms(3 * QUIET_MS)
+            await cluster.timing.run_ms(3 * LEADER_CHECK_MS)
             assert not reading.done()
             cluster.lead("n2")
             cluster["n1"].is_silent = is_silent
@@ -89,10 +89,10 @@ async def test_a_reader_that_is_too_slow_is_told_so() -> None:
     async with FakeCluster("n1") as cluster:
         client = await cluster.connected()
         async with client.subscribe("follow", "news", end="unfollow") as news:
-            for number in range(WAITING_MAX + 1):
+            for number in range(BUFFERED_MAX + 1):
                 cluster["n1"].tell("news", number)
             await until(lambda: news._failure)
 
-            assert list(range(WAITING_MAX)) == [(await anext(news))[0] for _ in range(WAITING_MAX)]
+            assert list(range(BUFFERED_MAX)) == [(await anext(news))[0] for _ in range(BUFFERED_MAX)]
             with pytest.raises(Overloaded, match="read faster"):
                 await anext(news)

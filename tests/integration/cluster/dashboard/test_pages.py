@@ -13,8 +13,8 @@ from yarl import URL
 from quorate import Lock, connect
 from quorate.cluster.dashboard import keys
 from quorate.cluster.kv_api import commands, decoding
-from quorate.cluster.security.access.rights import Grant
-from quorate.cluster.wire.needs import Verb
+from quorate.cluster.security.access.grants import Grant
+from quorate.cluster.wire.permissions import Verb
 from quorate.errors import Unavailable
 from quorate.primitives.coordination import lock_page
 from tests.support.cluster.node.single_node import alone, running

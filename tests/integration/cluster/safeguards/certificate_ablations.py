@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from quorate.cluster.node import security
 from quorate.cluster.security.tls import contexts, listening, node
 from quorate.cluster.security.tls.connecting import Connector
-from quorate.cluster.security.tls.contexts import Reloading
+from quorate.cluster.security.tls.contexts import FileReloader
 from quorate.cluster.security.tls.listening import TlsListener
 from quorate.cluster.security.tls.names import Certificate
 from quorate.cluster.security.tls.node import NodeTls
@@ -25,7 +25,7 @@ NO_CHECK_TIME = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not name."""
 FALSE_PEER, SERVERS = "sent to a false peer: ", ("for_peers", "for_clients")
 
-_load, _listen, _own_chain, _reload = NodeTls._load, NodeTls.listen, node._own_chain, Reloading.reload
+_load, _listen, _own_chain, _reload = NodeTls._load, NodeTls.listen, node._own_chain, FileReloader.reload
 _origin_of = NodeTls._origin_of
 _names_node, _connection, _pace, _exposure = Certificate.names_node, node._Connection, TlsListener._pace, security.exposure
 
@@ -120,17 +120,17 @@ ABLATIONS = {
         "OutlivesCertificate": Ablation([node], "_Connection", without_an_end, 5, "still open: .*certificate.* ended"),
         "OutlivesAuthority": Ablation([node], "_has_lost_trust", lambda *_: False, 8, "still open: authority dropped"),
         "HandshakeOutlivesAuthority": Ablation([NodeTls], "_origin_of", origin_of_now, 5, "served: authority dropped"),
-        "FilesReadOnce": Ablation([Reloading], "_versions", lambda _: [], 5, "old certificate shown"),
-        "LoadsIntoLiveContext": Ablation([Reloading], "reload", reload_into_live_contexts, 5, "not served"),
+        "FilesReadOnce": Ablation([FileReloader], "_versions", lambda _: [], 5, "old certificate shown"),
+        "LoadsIntoLiveContext": Ablation([FileReloader], "reload", reload_into_live_contexts, 5, "not served"),
         "TakesAnotherNodesFiles": Ablation([node], "_own_chain", named_n1, 8, "unusable files in use"),
         "TakesReadableKey": Ablation([contexts], "stat", SimpleNamespace(S_IROTH=0), 8, "unusable files in use"),
-        "NoAlarm": Ablation([Reloading], "reload", reload_silently, 0, "no alarm"),
+        "NoAlarm": Ablation([FileReloader], "reload", reload_silently, 0, "no alarm"),
     },
     a_crowd_is_paced: {
         "AllShakeHandsAtOnce": Ablation([listening], "HANDSHAKES_MAX", 1_000, 0, "too many handshakes"),
         "SlowCallersKeepPlaces": Ablation([TlsListener], "_pace", keep_the_place, 0, "waits behind slow callers"),
         "SlowCallersWithoutTurns": Ablation([TlsListener], "_pace", pace_without_turns, 0, "too many finish together"),
-        "SilentCallersStay": Ablation([listening], "SILENT_S_MAX", 3_600, 0, "silent caller stays"),
+        "SilentCallersStay": Ablation([listening], "HANDSHAKE_TIMEOUT_S", 3_600, 0, "silent caller stays"),
     },
     only_safe_settings_start: {
         "ClientPortUnchecked": Ablation([security], "exposure", exposure_without("client"), 0, "started, not refused"),

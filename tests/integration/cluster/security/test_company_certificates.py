@@ -22,7 +22,7 @@ from quorate import BadRequest, QuorateError
 from quorate.cli.main import main
 from quorate.cluster.node.security import check_start
 from quorate.cluster.security.tls import authority
-from quorate.cluster.security.tls.contexts import TlsFiles, shake_hands
+from quorate.cluster.security.tls.contexts import TlsFiles, handshake_in_memory
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.names import Certificate, covers
 from quorate.cluster.security.tls.node import IN_USE_S, NodeTls
@@ -91,7 +91,7 @@ def test_a_client_refuses_a_node_of_another_branch(tmp_path):
     files = save(tmp_path, "n1", [issue("n1", THEIRS, NODE), THEIRS, ROOT], [OURS])
 
     with pytest.raises(ssl.SSLCertVerificationError):
-        shake_hands(TlsFiles(files.authority).context(is_server=False), files.context(is_server=True, verify=ssl.CERT_NONE))
+        handshake_in_memory(TlsFiles(files.authority).context(is_server=False), files.context(is_server=True, verify=ssl.CERT_NONE))
     with pytest.raises(BadRequest, match="another authority signed it"):
         node_tls(files)
 
@@ -280,7 +280,7 @@ def create_under(tmp_path, chain, hosts=("n1.nodes.example",), users=("ada.lovel
     (made / "authority.pem").write_bytes(chain[-1].pem)
     tls = node_tls(TlsFiles.in_directory(made, "n1"), hosts_of=lambda _: hosts)
     for user in users:
-        shake_hands(TlsFiles.in_directory(made, user).context(is_server=False), tls.contexts().for_peers)
+        handshake_in_memory(TlsFiles.in_directory(made, user).context(is_server=False), tls.contexts().for_peers)
     return tls
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from quorate import Forbidden, Lock
 from quorate.cluster.kv_api import codes, commands
-from quorate.cluster.security.access.rights import Grant
-from quorate.cluster.wire.needs import Verb
+from quorate.cluster.security.access.grants import Grant
+from quorate.cluster.wire.permissions import Verb
 from quorate.primitives.backends.interface import SUBSCRIBE
 from quorate.primitives.backends.waiter import DESCRIPTION_START
 from quorate.protocols.shared import sessions

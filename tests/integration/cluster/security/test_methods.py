@@ -10,9 +10,9 @@ from quorate import BadRequest, Forbidden, QuorateError
 from quorate.cluster.client.connection import ConnectionLost, NotSent
 from quorate.cluster.kv_api import commands as c
 from quorate.cluster.security.access.changes import Change
-from quorate.cluster.security.access.rights import Grant
+from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.access.secrets import password_digest
-from quorate.cluster.wire.needs import Verb
+from quorate.cluster.wire.permissions import Verb
 from quorate.protocols.shared.sessions import plain
 from tests.support.cluster.commands import decode
 from tests.support.secured import may, secured

@@ -23,7 +23,7 @@ from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.security.tls import authority
 from quorate.cluster.security.tls.connecting import Connector
 from quorate.cluster.security.tls.contexts import TlsFiles
-from quorate.cluster.security.tls.listening import HANDSHAKES_MAX, PLACE_S_MAX, Port, TlsListener
+from quorate.cluster.security.tls.listening import HANDSHAKES_MAX, SLOT_S_MAX, Port, TlsListener
 from quorate.cluster.security.tls.names import Certificate, certificate_of
 from quorate.cluster.security.tls.node import FailedHandshakes, NodeTls
 from quorate.cluster.wire.tcp import resolve
@@ -149,7 +149,7 @@ async def test_a_connection_ends_with_its_certificate(server):
 
 @pytest.mark.parametrize("change", ["authority", "certificate"])
 async def test_a_connection_ends_with_its_first_files_if_they_change_during_its_handshake(server, tmp_path, monkeypatch, change):
-    monkeypatch.setattr("quorate.cluster.security.tls.listening.SILENT_S_MAX", PATIENCE_S)
+    monkeypatch.setattr("quorate.cluster.security.tls.listening.HANDSHAKE_TIMEOUT_S", PATIENCE_S)
     authority.create(tmp_path / "brief", nodes={"n1": []}, life=DAY, signed_by=server.path)
     server.install(tmp_path / "brief", "n1.pem", "n1.key")
     authority.create(tmp_path / "next", nodes={"n1": []}, signed_by=server.path if change == "certificate" else None)
@@ -173,7 +173,7 @@ async def test_a_connection_ends_with_its_first_files_if_they_change_during_its_
 
 @pytest.mark.parametrize("make_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
 def test_data_that_arrives_with_the_end_of_a_handshake_is_not_read_if_the_authority_was_removed(tmp_path, monkeypatch, make_loop):
-    monkeypatch.setattr("quorate.cluster.security.tls.listening.SILENT_S_MAX", PATIENCE_S)
+    monkeypatch.setattr("quorate.cluster.security.tls.listening.HANDSHAKE_TIMEOUT_S", PATIENCE_S)
     served = []
     monkeypatch.setattr(Echo, "connection_made", lambda _, transport: served.append("connection"))
     monkeypatch.setattr(Echo, "data_received", lambda _, data: served.append(data))
@@ -226,7 +226,7 @@ async def silent_callers(server):
 
 
 async def test_silent_callers_are_counted_and_block_nobody(server, monkeypatch):
-    monkeypatch.setattr("quorate.cluster.security.tls.listening.SILENT_S_MAX", 10 * PATIENCE_S)
+    monkeypatch.setattr("quorate.cluster.security.tls.listening.HANDSHAKE_TIMEOUT_S", 10 * PATIENCE_S)
     silent = await silent_callers(server)
     await until(lambda: len(silent) == server.listener.pending_count)
 
@@ -235,7 +235,7 @@ async def test_silent_callers_are_counted_and_block_nobody(server, monkeypatch):
 
 
 async def test_silent_callers_are_closed_and_count_as_failed(server, monkeypatch):
-    monkeypatch.setattr("quorate.cluster.security.tls.listening.SILENT_S_MAX", 0.05)
+    monkeypatch.setattr("quorate.cluster.security.tls.listening.HANDSHAKE_TIMEOUT_S", 0.05)
     silent = await silent_callers(server)
     await until(lambda: (0, len(silent)) == (server.listener.pending_count, server.failed.count))
 
@@ -269,7 +269,7 @@ def test_of_a_crowd_only_a_few_shake_hands_at_once_and_the_next_begins_when_one_
             await expect_begun(HANDSHAKES_MAX)
             crowd[0].close()
             await expect_begun(HANDSHAKES_MAX + 1)
-            asyncio.get_running_loop().now_s += PLACE_S_MAX
+            asyncio.get_running_loop().now_s += SLOT_S_MAX
             await expect_begun(2 * HANDSHAKES_MAX + 1)
 
     with asyncio.Runner(loop_factory=ManualLoop) as runner:
@@ -278,7 +278,7 @@ def test_of_a_crowd_only_a_few_shake_hands_at_once_and_the_next_begins_when_one_
 
 @pytest.mark.parametrize("make_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
 def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_then_served(tmp_path, monkeypatch, make_loop):
-    monkeypatch.setattr("quorate.cluster.security.tls.listening.SILENT_S_MAX", PATIENCE_S)
+    monkeypatch.setattr("quorate.cluster.security.tls.listening.HANDSHAKE_TIMEOUT_S", PATIENCE_S)
     authority.create(tmp_path, nodes={"n1": ["127.0.0.1"]})
     accepting, dialling = (TlsFiles.in_directory(tmp_path, "n1").context(is_server=is_server) for is_server in (True, False))
     listening, served = socket.create_server(("127.0.0.1", 0)), []

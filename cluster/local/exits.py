@@ -20,7 +20,7 @@ LINE_CHARS_MAX = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class UnexpectedExit:
     """An unexpected exit of a node's process, or the failure of one of its replicas."""
 
     node: str
@@ -32,7 +32,7 @@ class Ending:
     """The last lines of the node's log at that time. If they contain an error, they end with the last error."""
 
 
-class Endings:
+class ExitMonitor:
     """Tracks node processes and records their unexpected exits. `log_path` returns the path of a node's log."""
 
     def __init__(self, log_path: Callable[[str], Path]) -> None:
@@ -40,10 +40,10 @@ class Endings:
         self._clock = BootClock()
         self._running: dict[str, Identity] = {}
         self._expected: set[Identity] = set()
-        self._found: dict[Identity, Ending] = {}
+        self._found: dict[Identity, UnexpectedExit] = {}
 
     @property
-    def unexpected(self) -> tuple[Ending, ...]:
+    def unexpected(self) -> tuple[UnexpectedExit, ...]:
         """The unexpected exits, in the order in which they were detected."""
         return tuple(self._found.values())
 
@@ -83,4 +83,4 @@ class Endings:
         until = max((at for at, line in enumerate(lines, 1) if is_error(line)), default=len(lines))
         words = tuple(" ".join(readable(name, line).split())[:LINE_CHARS_MAX] for line in lines[:until])
         # Several threads may detect the same exit. Only the first report counts.
-        self._found.setdefault(identity, Ending(name, self._clock.now_ns(), what, words))
+        self._found.setdefault(identity, UnexpectedExit(name, self._clock.now_ns(), what, words))

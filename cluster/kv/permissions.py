@@ -17,7 +17,7 @@ from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX, MALFORMED, TXN_OPERATIONS_MAX
-from quorate.cluster.wire.needs import NeedOfLease, Permission, Verb, audited
+from quorate.cluster.wire.permissions import LeaseKeyPermission, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Caller
 from quorate.errors import LeaseNotFound, Overloaded, TooLarge
 
@@ -25,25 +25,25 @@ if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.replica import Replica
 
 READ, WRITE = Verb.READ, Verb.WRITE
-TAKES_PART = Permission(WRITE, "_transactions")
+TRANSACTION_PARTICIPANT = Permission(WRITE, "_transactions")
 """The permission to participate in distributed transactions. A user who can write the coordinator's log controls every branch anyway."""
-LEASES_OF_USER_MAX = LEASES_MAX // 2
+LEASES_PER_USER_MAX = LEASES_MAX // 2
 """The maximum number of leases per user, so that one user cannot exhaust the group's limit."""
 
 _PLAIN_PUT = commands.encode(commands.put("", ""))[:3]
 """The prefix of an encoded put that has no options and a key shorter than 256 bytes. It is followed by the key's length and the key."""
-_READS_OF_KEYS = tuple(commands.encode(query)[:2] for query in (commands.get("key"), commands.range("a", "b")))
+_KEY_READ_PREFIXES = tuple(commands.encode(query)[:2] for query in (commands.get("key"), commands.range("a", "b")))
 """The prefixes of the common queries, which do not need to be decoded a second time."""
 _LOCKED = codes.refusal(codes.LOCKED, "")[:2]
 """The prefix of a result that reports a conflict with a prepared transaction."""
 _THE_KEY, _IS_LOCKED = "the key ", " is locked by "
 
 
-def needs(replica: "Replica", encoded: bytes) -> Iterable[Permission]:
+def required_permissions(replica: "Replica", encoded: bytes) -> Iterable[Permission]:
     """Returns the permissions that an encoded command or query requires."""
     group = replica.group
     try:
-        return list(_of_operation(replica, unpackb(encoded)))
+        return list(_operation_permissions(replica, unpackb(encoded)))
     except MALFORMED:
         return Permission(READ, group), Permission(WRITE, group)
 
@@ -60,8 +60,8 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
     with suppress(*MALFORMED):
         match unpackb(encoded):
             case [codes.LEASE_GRANT, ttl_ms, id] if (machine.version or 0) >= codes.VERSIONS[codes.LEASE_GRANT_TO]:
-                if machine.leases.counts[owner] >= LEASES_OF_USER_MAX:
-                    raise Overloaded(f"this user has reached the limit of {LEASES_OF_USER_MAX} leases per group")
+                if machine.leases.counts[owner] >= LEASES_PER_USER_MAX:
+                    raise Overloaded(f"this user has reached the limit of {LEASES_PER_USER_MAX} leases per group")
                 return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
     return None
 
@@ -72,7 +72,7 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
     The caller's permissions were checked when the request arrived, but more keys can be attached before it is served. An administrator can
     also attach any key to the caller's own lease.
     """
-    if query[:2] in _READS_OF_KEYS:
+    if query[:2] in _KEY_READ_PREFIXES:
         return query
 
     def answer() -> bytes:
@@ -108,7 +108,7 @@ def redacted(group: str, result: bytes, caller: Caller) -> bytes:
     return result if caller.may_read(group, *bounds) else codes.refusal(status, f"a key{_IS_LOCKED}{rest}", began)
 
 
-def of_using_lease(replica: "Replica", id: int) -> Iterator[Permission]:
+def permissions_to_use_lease(replica: "Replica", id: int) -> Iterator[Permission]:
     """Yields the permissions required to renew a lease or attach a key to it. A lease without an owner requires write permission on all of
     its keys.
     """
@@ -116,10 +116,10 @@ def of_using_lease(replica: "Replica", id: int) -> Iterator[Permission]:
     if lease is not None and lease.owner:
         yield Permission(Verb.ADMINISTER, owner=lease.owner)
     elif lease is not None:
-        yield from _of_keys_on(lease, WRITE, replica.group)
+        yield from _lease_key_permissions(lease, WRITE, replica.group)
 
 
-def _of_operation(replica: "Replica", operation: object) -> Iterator[Permission]:
+def _operation_permissions(replica: "Replica", operation: object) -> Iterator[Permission]:
     """Yields the permissions that an operation requires. Raises ValueError or TypeError if one of its rows is malformed."""
     group = replica.group
     match operation:
@@ -130,27 +130,27 @@ def _of_operation(replica: "Replica", operation: object) -> Iterator[Permission]
             for _, key, _, _ in comparisons:
                 yield Permission.of_key(READ, group, key)
             for step in then + otherwise:
-                yield from _of_step(replica, step)
+                yield from _step_permissions(replica, step)
         case [codes.SWAP, bytes(key), _, _, int(lease)]:
-            yield from _of_writing(group, commands.single(key), codes.PREVIOUS)
-            yield from of_using_lease(replica, lease)
+            yield from _write_permissions(group, commands.single(key), codes.PREVIOUS)
+            yield from permissions_to_use_lease(replica, lease)
         case [codes.LEASE_GRANT, *_]:
             yield Permission(WRITE, group, None)
         case [codes.LEASE_GRANT_TO, *_]:
             yield Permission(Verb.ADMINISTER)
         case [codes.LEASE_REVOKE | codes.LEASE_EXPIRE | codes.LEASE as number, int(id), *_]:
-            yield from _of_keys_on(_lease(replica, id), READ if number == codes.LEASE else WRITE, group)
+            yield from _lease_key_permissions(_lease(replica, id), READ if number == codes.LEASE else WRITE, group)
         case [codes.PREPARE, _, _, list(reads), list(ranges), list(writes)]:
             _check_count(reads, ranges, writes)
-            yield TAKES_PART
+            yield TRANSACTION_PARTICIPANT
             for key, _ in reads:
                 yield Permission.of_key(READ, group, key)
             for start, end, _, _ in ranges:
-                yield from _of_step(replica, [codes.RANGE, start, end])
+                yield from _step_permissions(replica, [codes.RANGE, start, end])
             for key, value, lease in writes:
-                yield from _of_step(replica, [codes.PUT, key, value, lease, 0])
+                yield from _step_permissions(replica, [codes.PUT, key, value, lease, 0])
         case [codes.FINISH | codes.PREPARED, *_]:
-            yield TAKES_PART
+            yield TRANSACTION_PARTICIPANT
         case [codes.COMPACT, revision]:
             yield from audited(f"compact group {group} up to revision {revision!r:.20}")
         case [codes.LEASES, _]:
@@ -158,10 +158,10 @@ def _of_operation(replica: "Replica", operation: object) -> Iterator[Permission]
         case [codes.STATS]:
             yield Permission(READ, group, None)
         case _:
-            yield from _of_step(replica, operation)
+            yield from _step_permissions(replica, operation)
 
 
-def _of_step(replica: "Replica", step: object) -> Iterator[Permission]:
+def _step_permissions(replica: "Replica", step: object) -> Iterator[Permission]:
     """Yields the permissions for an operation that can be used on its own or inside a transaction."""
     group = replica.group
     match step:
@@ -172,24 +172,24 @@ def _of_step(replica: "Replica", step: object) -> Iterator[Permission]:
         case [codes.PUT, bytes(key), _] | [codes.DELETE, bytes(key)]:
             yield Permission.of_key(WRITE, group, key)
         case [codes.PUT, bytes(key), _, int(lease), int(flags)]:
-            yield from _of_writing(group, commands.single(key), flags)
-            yield from of_using_lease(replica, lease)
+            yield from _write_permissions(group, commands.single(key), flags)
+            yield from permissions_to_use_lease(replica, lease)
         case [codes.DELETE, bytes(key), int(flags)]:
-            yield from _of_writing(group, commands.single(key), flags)
+            yield from _write_permissions(group, commands.single(key), flags)
         case [codes.DELETE_RANGE, bytes(start), bytes(end), _, int(flags)]:
-            yield from _of_writing(group, (start, end), flags)
+            yield from _write_permissions(group, (start, end), flags)
         case _:
             # Do not raise an error here. The transaction's other branch may run, and its permissions must still be checked.
             yield from (Permission(READ, group), Permission(WRITE, group))
 
 
-def _of_writing(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator[Permission]:
+def _write_permissions(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator[Permission]:
     yield Permission(WRITE, group, *bounds)
     if flags & codes.PREVIOUS:
         yield Permission(READ, group, *bounds)
 
 
-def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Permission]:
+def _lease_key_permissions(lease: Lease | None, verb: Verb, group: str) -> Iterable[Permission]:
     """Returns the permissions on a lease's keys that users other than its owner need.
 
     If another user's lease has no keys yet, any key could be attached to it, so permission on all keys is required.
@@ -197,7 +197,7 @@ def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Permiss
     if lease is None or not (lease.keys or lease.owner):
         return (Permission(verb, group, None),)
     bounds = [commands.single(key) for key in lease.keys] or [(b"", b"")]
-    return [NeedOfLease(verb, group, start, end, lease.owner) for start, end in bounds]
+    return [LeaseKeyPermission(verb, group, start, end, lease.owner) for start, end in bounds]
 
 
 def _lease(replica: "Replica", id: int) -> Lease | None:

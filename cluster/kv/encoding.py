@@ -3,35 +3,35 @@
 from itertools import islice
 
 from quorate.cluster.kv.records import SHARD_MASK
-from quorate.cluster.kv.store import HAS_LEASE, Past, Store, fields, pack, packer
+from quorate.cluster.kv.store import HAS_LEASE, Overlay, Store, fields, pack, packer
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.codes import OK
 from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
 
-Answer = tuple[int, bytes]
+PartialResult = tuple[int, bytes]
 """A result without its revision, which is known only at the end of a transaction. It holds the array size and the packed fields that follow
 the revision.
 """
 
-NOTHING = b"\xc0"
+NIL = b"\xc0"
 """The msgpack nil, which represents a missing key-value pair."""
 
 _PAIR = b"\x92"
-_HEADS = [bytes((0x90 + size, OK)) for size in range(16)]
+_HEADERS = [bytes((0x90 + size, OK)) for size in range(16)]
 """For each array size, the packed array header followed by the OK status."""
-EMPTY_RANGE: Answer = 5, pack(0) + pack(False) + pack(())
+EMPTY_RANGE: PartialResult = 5, pack(0) + pack(False) + pack(())
 
 
-def result_of(answer: Answer, revision: int) -> bytes:
+def result_of(answer: PartialResult, revision: int) -> bytes:
     """Completes a partial result and returns the packed array [0, revision, ...]."""
     size, rest = answer
-    result: bytes = _HEADS[size] + pack(revision) + rest
+    result: bytes = _HEADERS[size] + pack(revision) + rest
     return result
 
 
 def pack_pair(key: bytes, record: bytes | None) -> bytes:
     """Packs [key, record], or nil if there is no record."""
-    return NOTHING if record is None else _PAIR + pack(key) + record
+    return NIL if record is None else _PAIR + pack(key) + record
 
 
 def pack_pairs(parts: list[bytes]) -> bytes:
@@ -40,11 +40,11 @@ def pack_pairs(parts: list[bytes]) -> bytes:
     return header + b"".join(parts)
 
 
-def get_answer(key: bytes, record: bytes | None) -> Answer:
+def get_result(key: bytes, record: bytes | None) -> PartialResult:
     return 3, pack_pair(key, record)
 
 
-def range_answer(store: Store, start: bytes, end: bytes, limit: int, flags: int, overlay: Past) -> Answer:
+def range_result(store: Store, start: bytes, end: bytes, limit: int, flags: int, overlay: Overlay) -> PartialResult:
     """Returns the partial result of a range read. `overlay` takes precedence over the store, and holds either historical records or the
     pending writes of a transaction.
     """

@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from quorate.cluster.wire.needs import Permission, Verb
+from quorate.cluster.wire.permissions import Permission, Verb
 
 _WRITE = Verb.WRITE
 
@@ -23,7 +23,7 @@ class Grant(NamedTuple):
         return str(Permission(*self))
 
 
-class Rights:
+class PermissionSet:
     """The permissions of one user, whose leases and sessions have the tag `owner`. Adjacent and overlapping ranges are merged."""
 
     def __init__(self, grants: Iterable[Grant], owner: bytes) -> None:
@@ -65,5 +65,5 @@ class Rights:
         """Returns the granted key ranges, merged and sorted."""
         return list(zip(*self._ranges.get((verb, group), ((), ()))))
 
-    def include(self, other: "Rights") -> bool:
+    def include(self, other: "PermissionSet") -> bool:
         return all(self.allow(Permission(*grant)) for grant in other._grants)

@@ -65,13 +65,13 @@ class Permission(NamedTuple):
         return f"{self.verb} {'any key' if self.start is None else describe_range(self.start, self.end)} in group {self.group:.64}"
 
 
-class NeedOfLease(Permission):
+class LeaseKeyPermission(Permission):
     """A permission on the keys attached to a lease. The request did not name these keys, so an error must not reveal them."""
 
     __slots__ = ()
 
 
-Needs = tuple[Permission, ...] | Callable[..., Iterable[Permission]]
+RequiredPermissions = tuple[Permission, ...] | Callable[..., Iterable[Permission]]
 """The permissions that a method requires, given either as a fixed tuple or as a function of the method's parameters."""
 
 ANYBODY: tuple[Permission, ...] = ()
