@@ -1,55 +1,58 @@
-"""KRaft: Raft by pull. The elected leader of an epoch answers its followers' fetches; what a majority has fetched is committed.
+"""KRaft: pull-based Raft. The elected leader of an epoch serves its followers' fetches, and commits what a majority has fetched.
 
-Sources: KIP-595 (the protocol), KIP-630 (snapshots), KIP-853 (membership), KIP-996 (pre-vote), KIP-1166 (high watermark in Fetch);
-for what Raft has too, Ongaro's thesis. Kafka's words: epoch is the term, high watermark the commit index, end offset the log's last
-index, voters and observers the voters and learners; the shared parts of protocols/shared/voting keep Raft's.
+Sources: KIP-595 (the protocol), KIP-630 (snapshots), KIP-853 (membership), KIP-996 (pre-vote), KIP-1166 (high watermark in Fetch), and
+Ongaro's thesis for everything that KRaft shares with Raft. In Kafka's terminology, the epoch is the term, the high watermark is the commit
+index, the end offset is the last index of the log, and observers are learners. The shared code in protocols/shared/voting uses Raft's
+terms.
 
 Phases of an epoch
-    pre-vote      would a majority vote for me? with the current epoch      PreCandidate, in the old epoch (KIP-996)
-    vote          one vote per voter and epoch                              Candidate, epoch + 1; leads once its own vote is durable
-    begin         a no-op opens the epoch (the leader-change record);       Leader: nothing commits by counting before that one
-                  BeginQuorumEpoch until everybody fetches
-    fetching      parked until there is news; records, divergence,          Leader and followers
-                  or a snapshot's id
-    end           a majority stopped fetching, the leader is removed        EndQuorumEpoch names who holds the most; that one
-                  or hands over                                             asks for votes at once
 
-Messages (messages.py, shared/voting/ballots, shared/reads). All but those of reads carry the sender's epoch, votes as their term
-    message           from -> to              when                                            carries
-    PreVote           precandidate -> voters  no leader is heard any more                     last_index, last_term, priority
-    PreVoteReply      any -> precandidate     at once; binds nobody                           asked: the question's epoch; granted
-    Vote              candidate -> voters     after fsync of its epoch, own vote and log      last_index, last_term, hand_over
-    VoteReply         any -> candidate        after fsync of the vote                         granted
-    BeginQuorumEpoch  leader -> member        elected; again to whoever does not fetch        -
-    Fetch             follower -> leader      the one before was answered; again, with the    id; offset, last_epoch: the log's end; durable
-                                              same id, when more is durable                   part of it; high_watermark and round known;
-                                                                                              room in bytes
-    Fetched           leader -> follower      there is news: records, high watermark, round   id; records after offset, last_epoch;
-                                                                                              high_watermark, round
-    Diverging         leader -> follower      the follower's last entry is not the leader's   id, offset, last_epoch; diverging_epoch,
-                                                                                              end_offset: where the logs may meet; round
-    SnapshotId        leader -> follower      what follows that entry is gone                 id; snapshot in its place, index of its end;
-                                                                                              round
-    FetchSnapshot     follower -> leader      in answer: let the runtime transfer it          snapshot
-    EndQuorumEpoch    leader -> voters        it resigns; or, to one alone, hands over        preferred successors, who holds the most first
-    Fenced            any -> any              it does not lead, or the other's epoch is over  -
-    ReadIndex         follower -> leader      once a turn with reads, and until answered      id of the question
-    ReadIndexReply    leader -> follower      a round begun after the question is confirmed   id; index to wait for
+    pre-vote      check whether a majority would grant its vote             PreCandidate, in the old epoch (KIP-996)
+    vote          one vote per voter and epoch                              Candidate, in epoch + 1; wins after its own vote is durable
+    begin         a no-op (the leader-change record) starts the epoch;      Leader; no earlier entry is committed by counting
+                  BeginQuorumEpoch is repeated until all members fetch
+    fetching      a fetch is parked until there is something to return:     Leader and followers
+                  records, a divergence or a snapshot ID
+    end           a majority has stopped fetching, or the leader is         EndQuorumEpoch names the most up-to-date voter,
+                  removed or transfers leadership                           which requests votes immediately
 
-Where this differs from KIP-595. There the offset that a follower fetches from is its acknowledgement, so that it cannot ask for more
-before what it has is durable, and the link rests while the disk works. Here a fetch carries both, the log's end and the durable
-offset: records flow while the disk works, and the durable offset alone is counted. A fetch that is repeated with the same id tells
-a new durable offset and asks for nothing more, so nothing is sent twice. A fetch is parked until the leader's next round, not each
-for a wait of its own: the round's number, which comes back with the next fetch, is the proof that reads and the lease need.
+Messages (messages.py, shared/voting/ballots, shared/reads). All except the read messages carry the sender's epoch, in votes as the term.
+    message           from -> to              when                                        carries
+    PreVote           precandidate -> voters  the leader has gone silent                  last_index, last_term, priority
+    PreVoteReply      any -> precandidate     immediately; it is not binding              asked: the epoch of the request; granted
+    Vote              candidate -> voters     after fsync of its epoch, own vote and log  last_index, last_term, hand_over
+    VoteReply         any -> candidate        after fsync of the vote                     granted
+    BeginQuorumEpoch  leader -> member        on election; repeated until it fetches      -
+    Fetch             follower -> leader      after the previous response; repeated with  id; offset, last_epoch: the end of the log;
+                                              the same id when more is durable            durable offset; the known high_watermark and
+                                                                                          round; room in bytes
+    Fetched           leader -> follower      there are new records, a new high           id; the records after offset, last_epoch;
+                                              watermark or a new round                    high_watermark, round
+    Diverging         leader -> follower      the follower's last entry is not in the     id, offset, last_epoch; diverging_epoch,
+                                              leader's log                                end_offset: where the logs may match; round
+    SnapshotId        leader -> follower      the requested entries were compacted        id; the snapshot and its last index; round
+    FetchSnapshot     follower -> leader      in response, to start the transfer          snapshot
+    EndQuorumEpoch    leader -> voters        on resigning, or to a transfer's target     preferred successors, most up to date first
+    Fenced            any -> any              the sender is not the leader, or the        -
+                                              receiver's epoch is stale
+    ReadIndex         follower -> leader      once per turn with reads, with retries      id of the request
+    ReadIndexReply    leader -> follower      a round after the request is confirmed      id; the index to wait for
 
-Persistent: epoch and vote (HardState), the log, the snapshot that stands for its dropped part. The high watermark is not: it starts at
-the snapshot and is learned from the leader.
+Differences from KIP-595: in Kafka, the offset that a follower fetches from is also its acknowledgement. A follower cannot request more
+until its data is durable, so the link is idle while the disk is busy. Here a fetch carries both the end of the log and the durable offset.
+Records keep flowing during a sync, and only the durable offset counts towards commitment. A fetch that is repeated with the same ID only
+reports a new durable offset, so nothing is sent twice. Fetches are parked until the leader's next round instead of having individual
+timeouts. The round number comes back with the next fetch, and provides the proof of leadership that reads and the lease need.
 
-Invariants: epochs and the high watermark never fall; one leader per epoch; a majority has reached the high watermark; the log begins
-after a snapshot; what is committed at an offset is the same everywhere. Every rule that keeps them is one method, of rules.py or
+Persistent state: the epoch and vote (HardState), the log, and the snapshot that replaces its compacted prefix. The high watermark is not
+persisted. It starts at the snapshot and is learned from the leader.
+
+Invariants: epochs and the high watermark never decrease; there is one leader per epoch; a majority has reached the high watermark; the log
+begins after a snapshot; all nodes commit the same entry at each offset. Each rule that maintains them is one method in rules.py or
 protocols/shared/voting/rules.py.
 
-Modules: engine (the transition table) over leading and fetching, which move entries; all else is shared with Raft (shared/voting).
+Modules: engine contains the transition table, and leading and fetching replicate entries. Everything else is shared with Raft
+(shared/voting).
 """
 
 from quorate.protocols.core.interface import core_factory

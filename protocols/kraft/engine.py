@@ -1,7 +1,7 @@
-"""The KRaft core: the transition table of what followers fetch. Elections, requests and the turn are those of protocols/shared/voting/core.
+"""The KRaft core: the transition table for fetching. Elections, requests and the end of a turn are in protocols/shared/voting/core.
 
-Rule kept here: nothing is sent under an epoch that this node created before that epoch and its own vote are durable; so a leader
-exists only with a durable epoch, and may answer fetches while its own log is being synced.
+A node sends nothing in an epoch that it started until that epoch and its own vote are durable. A leader therefore always has a durable
+epoch, and may serve fetches while its own log is still being synced.
 """
 
 from random import Random
@@ -32,10 +32,10 @@ from quorate.protocols.shared.voting.state import Leader
 
 
 class KRaft(TermCore[Fetcher]):
-    """One node of one KRaft group; see the package's page."""
+    """One node of a KRaft group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """A test-only subclass puts broken ones here."""
+    """The safety rules. Ablation tests replace them in a subclass."""
     from_leader = (Fetched, Diverging, SnapshotId, BeginQuorumEpoch)
     leading: Leading
     following: Fetching
@@ -81,7 +81,7 @@ class KRaft(TermCore[Fetcher]):
             self.state.send_after_sync(sender, Fenced(self.state.term))
 
     def _act(self, sender: NodeId, message: Message) -> None:
-        """The transition table, for messages of our epoch."""
+        """Dispatches a message of the current epoch according to the node's role."""
         state = self.state
         if isinstance(message, self.from_leader) and not isinstance(state.role, Leader):
             self.succession.follow(sender)
@@ -105,23 +105,25 @@ class KRaft(TermCore[Fetcher]):
             case Follower(leader=leader), Fenced() if leader == sender:
                 self._lose_leader()
             case Leader(), Fetched() | Diverging() | SnapshotId() | BeginQuorumEpoch():
-                raise InvalidMessage(f"{sender} leads epoch {state.term}, as this node does")
+                raise InvalidMessage(f"{sender} claims to be the leader of epoch {state.term}, but this node is its leader")
             case _:
-                pass  # a late answer to a role we have left; a new leader tells its followers to fetch by itself
+                pass  # A late response to a previous role. A new leader tells its followers to fetch without being asked.
 
     def _on_end(self, message: EndQuorumEpoch) -> None:
-        """Our leader resigned, or hands over: its preferred successor asks for votes at once, the others soon."""
+        """Handles a resignation or a leadership transfer. The preferred successor campaigns immediately, and the other voters shortly
+        after.
+        """
         if message.preferred and message.preferred[0] == self.state.node:
             self.succession.on_dismissed()
         else:
             self._lose_leader()
 
     def _lose_leader(self) -> None:
-        """This epoch has no leader any more, so there is nothing to fetch until the next election: begin one soon."""
+        """Schedules a quick election. The epoch has no leader any more, so there is nothing to fetch until the next one."""
         self.succession.become_follower(self.state.term, None)
         self.elections.leader_lost()
 
 
 def new_fetcher(last: int, timer: int, catch_up: CatchUp) -> Fetcher:
-    """A follower of whom nothing is known."""
+    """Returns the initial progress of a follower."""
     return Fetcher(heard=timer, catch_up=catch_up)

@@ -1,7 +1,8 @@
-"""A follower's work: fetch, take in what comes, truncate what diverges, ask for the snapshot where the log is gone. KIP-595, KIP-630.
+"""KRaft follower: fetch and append records, truncate a diverging log, and request a snapshot when needed (KIP-595, KIP-630).
 
-The next fetch leaves as soon as records came, while they are being synced: it asks from the log's end and acknowledges what is
-durable. When more is, the same fetch is sent again with only that changed, which asks for nothing more.
+The next fetch is sent as soon as records arrive, while they are still being synced. It requests records from the end of the log and
+acknowledges the durable offset. When that offset advances, the same fetch is repeated with the new offset, which requests no further
+records.
 """
 
 from collections import deque
@@ -16,18 +17,18 @@ from quorate.protocols.shared.voting import core
 
 
 class Fetching(core.Following):
-    """How a node that does not lead keeps its log like the leader's."""
+    """Keeps a follower's log in sync with the leader's."""
 
     def __init__(self, state: KRaftState, snapshots: Snapshots) -> None:
         self.state = state
         self.snapshots = snapshots
         self.fetch_count = 0
         self.unsynced: deque[tuple[int, int]] = deque()
-        """(last index, bytes) of what was taken in and is not durable."""
+        """The received batches that are not durable yet, as (last index, bytes)."""
         self.unsynced_bytes = 0
 
     def flush(self) -> None:
-        """Once a turn: fetch, if no fetch is out; or tell what became durable since."""
+        """Sends a fetch if none is outstanding, or else reports a new durable offset. This is called once per turn."""
         state, log = self.state, self.state.log
         me = state.following
         if me is None or me.leader is None:
@@ -35,12 +36,12 @@ class Fetching(core.Following):
         durable, room = state.rules.acknowledged(log), self._room()
         before = me.fetch
         if before is not None and before.offset < log.last:
-            # A late answer to an earlier fetch came first: this one asks for what is here by now. Where answers take longer than
-            # retries, waiting for its answer would halve what is fetched.
+            # A late response to an earlier fetch arrived first, so the outstanding fetch requests records that are already here. If
+            # responses take longer than the retry interval, waiting for its response would halve the throughput.
             me.unanswered = False
         if before is None or not me.unanswered or state.timer - me.fetched_at >= state.options.fetch_retry_ticks:
             self.fetch_count += 1
-            # The incarnation keeps a fetch of a life before the last restart from passing for a newer one.
+            # The incarnation prevents a fetch from before a restart from being mistaken for a newer one.
             id_ = (state.incarnation << COUNTER_BITS) | self.fetch_count
             me.fetched_at = state.timer
             me.unanswered = True
@@ -56,7 +57,7 @@ class Fetching(core.Following):
             state.send_after_sync(me.leader, fetch)
 
     def _room(self) -> int:
-        """Bytes that may still be taken in."""
+        """Returns the number of bytes that the follower can still accept."""
         unsynced, durable = self.unsynced, self.state.log.durable
         while unsynced and unsynced[0][0] <= durable:
             self.unsynced_bytes -= unsynced.popleft()[1]
@@ -68,7 +69,9 @@ class Fetching(core.Following):
             me.unanswered = False
 
     def on_begin(self, me: Follower) -> None:
-        """The leader says this to whom it has no fetch of: one that was out is lost."""
+        """Treats any outstanding fetch as lost, because the leader sends BeginQuorumEpoch only to followers whose fetch it does
+        not have.
+        """
         me.unanswered = False
 
     def on_fetched(self, me: Follower, sender: NodeId, message: Fetched) -> None:
@@ -76,7 +79,7 @@ class Fetching(core.Following):
         self._answered(me, message.id, message.round)
         offset = message.offset
         if not state.rules.meets(log, offset, message.last_epoch):
-            return  # a late answer: what it follows was truncated here, or compacted
+            return  # A late response. The preceding entry has been truncated or compacted here.
         matched = offset
         if message.records and state.rules.continues(log, offset):
             entries = unpack_run(message.records, offset, message.last_epoch, state.term)
@@ -97,7 +100,7 @@ class Fetching(core.Following):
             return
         index = state.rules.truncation_point(log, message.diverging_epoch, message.end_offset)
         if index < state.commit:
-            # No leader lacks what is committed, but for one that lost its disk.
+            # A leader has every committed entry, unless it has lost its disk.
             state.note("divergence_refused", sender=sender, index=index, commit=state.commit)
         elif index < log.last:
             self.snapshots.truncate(index, own_terms)
@@ -111,7 +114,7 @@ class Fetching(core.Following):
             state.send(sender, FetchSnapshot(state.term, message.snapshot))
 
     def installed(self) -> None:
-        """A snapshot was taken in, or refused because it came late: go on from where the log ends now."""
+        """Resumes fetching from the new end of the log, after a snapshot was installed or rejected as outdated."""
         following = self.state.following
         if self.state.log.last == self.state.log.durable:
             self.unsynced.clear()

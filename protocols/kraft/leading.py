@@ -1,10 +1,11 @@
-"""A leader's work: tell everybody to fetch, park fetches and answer them, transfer snapshots, resign. KIP-595, KIP-630.
-What it counts is in protocols/shared/voting/commit_tracker.
+"""KRaft leader: announce the epoch, park and serve fetches, transfer snapshots, and resign (KIP-595, KIP-630).
 
-A fetch is parked until there are records, the high watermark moved, or a round began, which it does every heartbeat_ticks and
-for reads. Answers carry the round, and the fetches that follow them bring it back: that proves, for reads and the lease, that a
-quorum still took this node for its leader after the round began. The arrival of a fetch alone would not: it may have been long
-under way.
+Commits are counted in protocols/shared/voting/commit_tracker.
+
+A fetch is parked until there are new records, the high watermark advances, or a round starts. A round starts every heartbeat_ticks and for
+reads. Responses carry the round number, and the next fetches return it. This proves, for reads and the lease, that a quorum still regarded
+this node as its leader after the round started. The arrival of a fetch would not prove that, because the fetch may have been delayed for a
+long time.
 """
 
 from quorate.protocols.core import Entry, InvalidMessage, NodeId
@@ -16,7 +17,7 @@ from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 
 
 class Leading(core.Leading[Fetcher]):
-    """How a leader serves its followers."""
+    """Serves the fetches of a leader's followers."""
 
     def __init__(self, state: KRaftState, commits: CommitTracker[Fetcher]) -> None:
         super().__init__(commits)
@@ -25,10 +26,12 @@ class Leading(core.Leading[Fetcher]):
     # Fetches
 
     def on_fetch(self, me: KRaftLeader, sender: NodeId, message: Fetch) -> None:
-        """Count what it acknowledges, and park it: the end of the turn answers."""
+        """Records the offset that a fetch acknowledges, and parks the fetch. Responses are sent at the end of the turn."""
         peer, state = me.peers.get(sender), self.state
         if message.offset < 0 or message.last_epoch < 0:
-            raise InvalidMessage(f"a log that ends at offset {message.offset} of epoch {message.last_epoch}")
+            raise InvalidMessage(
+                f"a fetch must not have a negative offset or epoch, got offset {message.offset} and epoch {message.last_epoch}"
+            )
         if peer is None:
             self._tell_removed(me, sender, message)
             return
@@ -44,10 +47,13 @@ class Leading(core.Leading[Fetcher]):
             peer.id, peer.parked = message.id, message
 
     def replicate(self, me: KRaftLeader, batch: list[Entry], packed: bytes) -> None:
-        """Answer every parked fetch for which there is news. `batch` is what the log is about to be given, `packed` its bytes."""
+        """Responds to every parked fetch for which there is something new.
+
+        `batch` holds the entries that are about to be written to the log, and `packed` is their encoding.
+        """
         state = self.state
         shared: dict[tuple[int, int], bytes] = {}
-        """Records by where they start and how many bytes are wanted: most followers are at the same place."""
+        """The records packed so far, by first offset and size limit. Most followers need the same records."""
         full = state.options.fetch_bytes_max
         if batch and len(packed) <= full:
             shared[batch[0].index, full] = packed
@@ -64,7 +70,7 @@ class Leading(core.Leading[Fetcher]):
                 peer.parked = None
 
     def _send_records(self, me: KRaftLeader, name: NodeId, fetch: Fetch, shared: dict[tuple[int, int], bytes], *, tells: bool) -> bool:
-        """Whether there was anything to say."""
+        """Sends new records, a new high watermark or a new round, and returns whether anything was sent."""
         state, log = self.state, self.state.log
         records = b""
         if fetch.offset < log.last and fetch.room > 0:
@@ -82,7 +88,9 @@ class Leading(core.Leading[Fetcher]):
         return True
 
     def _send_back(self, me: KRaftLeader, name: NodeId, peer: Fetcher, fetch: Fetch) -> bool:
-        """The log here does not hold what the follower's ends with: it must truncate, or take a snapshot. Whether it was told."""
+        """Tells a follower whose last entry is not in the leader's log to truncate or to fetch a snapshot. Returns whether a response was
+        sent.
+        """
         state, log, snapshot = self.state, self.state.log, self.state.snapshot
         end = min(fetch.offset, log.last_at_most(fetch.last_epoch, fetch.offset))
         epoch = log.term_at(end)
@@ -99,7 +107,7 @@ class Leading(core.Leading[Fetcher]):
     # Snapshots
 
     def on_fetch_snapshot(self, me: KRaftLeader, sender: NodeId, message: FetchSnapshot) -> None:
-        """It asks with every round until it has it; one transfer at a time."""
+        """Starts a snapshot transfer unless one is running. The follower repeats its request in every round until it has the snapshot."""
         peer, state, snapshot = me.peers.get(sender), self.state, self.state.snapshot
         if peer is None or snapshot is None or state.timer < peer.transfer.retry_at:
             return
@@ -113,46 +121,50 @@ class Leading(core.Leading[Fetcher]):
     # Rounds
 
     def start_round(self, me: KRaftLeader, round_: int) -> None:
-        """Whatever is parked will be answered with the round at the end of this turn; who does not fetch is told to, again."""
+        """Starts a round, which the parked fetches receive at the end of this turn. Members that are not fetching get BeginQuorumEpoch
+        again.
+        """
         state = self.state
         self.commits.open_round(me, round_)
         for name, peer in me.peers.items():
             if peer.parked is None and state.timer - peer.heard >= 2 * state.options.heartbeat_ticks:
                 peer.begun = False
-            # By a clock of its own: where reads begin a round in every turn, no round is the periodic one.
+            # This has its own timer, because when reads start a round in every turn, none of the rounds is a periodic one.
             if not peer.begun and state.timer >= peer.begin_at:
                 peer.begin_at = state.timer + state.options.heartbeat_ticks
                 state.send(name, BeginQuorumEpoch(state.term))
 
     def on_unreachable(self, me: KRaftLeader, name: NodeId) -> None:
-        """Its fetch, or the answer, is probably lost."""
+        """Handles a lost connection. The peer's fetch, or the response to it, was probably lost."""
         peer = me.peers.get(name)
         if peer is not None:
             peer.begun = False
-            # Where its data was put back to an older copy, its next life begins with ids that the last one used.
+            # If the peer's data is restored from an older copy, it reuses the fetch IDs of an earlier incarnation.
             peer.id = 0
 
-    # Leaving
+    # Removal
 
     def _tell_removed(self, me: KRaftLeader, name: NodeId, fetch: Fetch) -> None:
-        """A removed member is told how far the log that it holds is committed, its own removal in the end too, and gets no records."""
+        """Sends a removed member the high watermark of its own log, which eventually covers its removal. It receives no records."""
         state = self.state
         if state.rules.meets(state.log, fetch.offset, fetch.last_epoch) and min(state.commit, fetch.offset) > fetch.high_watermark:
             state.send(name, Fetched(state.term, fetch.id, fetch.offset, fetch.last_epoch, state.commit, me.round, b""))
 
     def dismiss(self, me: KRaftLeader, name: NodeId, peer: Fetcher) -> None:
-        """Its removal is committed: from here on it is no member."""
+        """Responds to the parked fetch of a member whose removal has been committed."""
         if peer.parked is not None:
             self._tell_removed(me, name, peer.parked)
 
     def resign(self, me: KRaftLeader) -> None:
-        """Our own removal is committed: tell that, then go."""
+        """Announces that this leader's own removal has been committed, and then ends the epoch."""
         self.replicate(me, [], b"")
         self.end_epoch(me)
 
     def end_epoch(self, me: KRaftLeader) -> None:
-        """Let the voters elect another without waiting for a timeout, who holds the most first (KIP-595, EndQuorumEpoch). The
-        election that this starts is delayed by no promise to our lease: so there is none any more."""
+        """Lets the voters elect a new leader without waiting for a timeout, preferring the most up-to-date ones (KIP-595, EndQuorumEpoch).
+
+        Lease promises do not delay that election, so the lease is dropped.
+        """
         state = self.state
         if state.rules.drops_lease_before_hand_over():
             me.lease_forfeited = True

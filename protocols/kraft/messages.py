@@ -1,8 +1,10 @@
-"""The messages of KRaft. Tags 100 to 149; those of elections (1 to 5) stand in protocols/shared/voting/ballots, those of reads (13, 14) in
-protocols/shared/reads; a tag is never reused.
+"""The messages of KRaft, which owns tags 100 to 149. A tag is never reused.
 
-KIP-595 (Fetch, Begin- and EndQuorumEpoch), KIP-630 (snapshot id, FetchSnapshot), KIP-1166 (the high watermark in Fetch). An offset here is
-the index of the last entry that it covers, where Kafka's is the one after it.
+The election messages (tags 1 to 5) are in protocols/shared/voting/ballots, and the read messages (13 and 14) are in protocols/shared/reads.
+See KIP-595 (Fetch, BeginQuorumEpoch and EndQuorumEpoch), KIP-630 (snapshot ID and FetchSnapshot) and KIP-1166 (the high watermark in
+Fetch).
+
+An offset here is the index of the last entry that it covers. In Kafka, it is the index after that entry.
 """
 
 from quorate.protocols.core import Message, NodeId, message
@@ -10,8 +12,11 @@ from quorate.protocols.core import Message, NodeId, message
 
 @message(100)
 class Fetch(Message):
-    """Send me what follows (offset, last_epoch). I hold everything up to `durable` on disk, know that everything up to
-    `high_watermark` is committed, have heard of `round`, and can take `room` bytes. The same `id` again asks for nothing more."""
+    """A request for the records after (offset, last_epoch).
+
+    The follower's log is on disk up to `durable`, and is known to be committed up to `high_watermark`. The follower has seen `round` and
+    can accept `room` bytes. A fetch that repeats an `id` requests no further records.
+    """
 
     epoch: int
     id: int
@@ -25,7 +30,7 @@ class Fetch(Message):
 
 @message(101)
 class Fetched(Message):
-    """Records (protocols/log.pack) that follow (offset, last_epoch), or none: I still lead."""
+    """The packed records that follow (offset, last_epoch). A response without records acts as a heartbeat."""
 
     epoch: int
     id: int
@@ -38,7 +43,10 @@ class Fetched(Message):
 
 @message(102)
 class Diverging(Message):
-    """My log does not hold (offset, last_epoch). The last place here that yours may hold: epoch `diverging_epoch` ends at `end_offset`."""
+    """Reports that the leader's log does not contain (offset, last_epoch).
+
+    The last position at which the logs may match is `end_offset`, where `diverging_epoch` ends in the leader's log.
+    """
 
     epoch: int
     id: int
@@ -51,7 +59,7 @@ class Diverging(Message):
 
 @message(103)
 class SnapshotId(Message):
-    """What you lack is gone from my log; this snapshot, which ends at `index`, stands for it."""
+    """Reports that the requested records have been compacted into this snapshot, which ends at `index`."""
 
     epoch: int
     id: int
@@ -62,7 +70,7 @@ class SnapshotId(Message):
 
 @message(104)
 class FetchSnapshot(Message):
-    """Begin to transfer that snapshot, or the one which replaced it."""
+    """A request to transfer this snapshot, or the one that has replaced it."""
 
     epoch: int
     snapshot: str
@@ -70,14 +78,14 @@ class FetchSnapshot(Message):
 
 @message(105)
 class BeginQuorumEpoch(Message):
-    """I lead this epoch: fetch from me. The first fetch is the acknowledgement."""
+    """Announces the leader of an epoch and tells the receiver to fetch from it. The first fetch is the acknowledgement."""
 
     epoch: int
 
 
 @message(106)
 class EndQuorumEpoch(Message):
-    """I resign, or hand over. The first of `preferred` starts an election at once."""
+    """Announces that the leader is resigning or transferring leadership. The first node in `preferred` starts an election immediately."""
 
     epoch: int
     preferred: tuple[NodeId, ...]
@@ -85,6 +93,6 @@ class EndQuorumEpoch(Message):
 
 @message(107)
 class Fenced(Message):
-    """You fetch from one that does not lead your epoch, or lead one that is over. `epoch` is my own."""
+    """Rejects a fetch from a node that is not the leader of that epoch, or a leader whose epoch is stale. `epoch` is the sender's own."""
 
     epoch: int

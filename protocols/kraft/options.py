@@ -1,4 +1,4 @@
-"""The figures of a KRaft node: those of terms (protocols/shared/voting/options) and those of its fetches, in ticks and bytes."""
+"""The options of a KRaft node: the election options (protocols/shared/voting/options) and the limits of fetches, in ticks and bytes."""
 
 from dataclasses import dataclass
 
@@ -8,21 +8,23 @@ from quorate.protocols.shared.voting.options import TermOptions
 
 @dataclass(frozen=True, slots=True)
 class KRaftOptions(TermOptions):
-    """Same on all nodes, but for `priority`. ValueError if the figures contradict each other. `heartbeat_ticks` is how long the leader
-    parks a fetch at most."""
+    """The options of KRaft. All except `priority` must be the same on all nodes. Raises ValueError if the values are inconsistent.
+
+    `heartbeat_ticks` is the longest time for which the leader parks a fetch.
+    """
 
     fetch_bytes_max: int = 1 << 20
-    """One answer; a single larger entry still travels."""
+    """The maximum size of one response. A single entry that is larger is still sent."""
     fetch_retry_ticks: int = 20
-    """A fetch without an answer for so long, or its answer, is lost: the follower fetches again."""
+    """The time after which a follower assumes that its fetch or the response was lost, and fetches again."""
     window_bytes: int = 16 << 20
-    """What a follower takes in before its disk has synced it; beyond it, it fetches no records."""
+    """The maximum size of the unsynced records on a follower. At the limit, it fetches no further records."""
 
     def __post_init__(self) -> None:
         TermOptions.__post_init__(self)
         require_positive(self, "fetch_bytes_max window_bytes")
         require(
             self.heartbeat_ticks < self.fetch_retry_ticks < self.election_ticks,
-            f"fetch_retry_ticks ({self.fetch_retry_ticks}) must lie between heartbeat_ticks ({self.heartbeat_ticks}), for which a fetch "
-            f"may be parked, and election_ticks ({self.election_ticks})",
+            f"fetch_retry_ticks ({self.fetch_retry_ticks}) must be greater than heartbeat_ticks ({self.heartbeat_ticks}), for "
+            f"which a fetch may be parked, and less than election_ticks ({self.election_ticks})",
         )

@@ -1,4 +1,4 @@
-"""What a KRaft follower knows, what its leader knows of it, and the state of a node; the other roles are in shared/voting."""
+"""The follower role, the leader's view of a follower, and the node state of KRaft. The other roles are in shared/voting."""
 
 from dataclasses import dataclass, field
 
@@ -13,33 +13,33 @@ from quorate.protocols.shared.voting.state import Leader, TermState
 @dataclass(slots=True)
 class Follower(state.Follower):
     fetch: Fetch | None = None
-    """The last that was sent."""
+    """The last fetch that was sent."""
     unanswered: bool = False
     fetched_at: int = 0
-    """Timer tick at which its id was given."""
+    """The timer tick at which the current fetch ID was first sent."""
     round: int = 0
-    """The highest that this leader told."""
+    """The highest round received from this leader."""
 
 
 @dataclass(slots=True)
 class Fetcher:
-    """One follower as its leader sees it. `match` never falls."""
+    """A leader's view of one follower. `match` never decreases."""
 
     heard: int
-    """Timer tick of its last fetch."""
+    """The timer tick of the follower's last fetch."""
     catch_up: CatchUp
     match: int = 0
     acked_round: int = 0
     id: int = 0
-    """Of its newest fetch."""
+    """The ID of the follower's newest fetch."""
     parked: Fetch | None = None
-    """That fetch, while it has no answer."""
+    """The newest fetch, while it is waiting for a response."""
     begun: bool = False
-    """It has fetched in this epoch, and nothing was lost since: it knows whom to fetch from."""
+    """True if the follower has fetched in this epoch and no message has been lost since, so it knows the leader."""
     begin_at: int = 0
-    """The timer tick from which it may be told again whom to fetch from."""
+    """The timer tick from which BeginQuorumEpoch may be sent again."""
     snapshot_told: int = 0
-    """The index of the snapshot that it was told of last."""
+    """The last index of the snapshot that was most recently announced to the follower."""
     transfer: SnapshotTransfer = field(default_factory=SnapshotTransfer)
 
     @property

@@ -1,5 +1,6 @@
-"""Every safety rule of KRaft, each one method: those of epochs, votes, reads and membership on the page of protocols/shared/voting/rules,
-those of fetching here. A test switches one off by overriding it:
+"""The safety rules of KRaft's fetching, with one method per rule.
+
+The rules for epochs, votes, reads and membership are in protocols/shared/voting/rules. A test disables a rule by overriding it:
 
     class AcksBeforeSync(Rules):
         def acknowledged(self, log): return log.last
@@ -10,29 +11,32 @@ from quorate.protocols.shared.voting.rules import TermRules
 
 
 class Rules(TermRules):
-    """KIP numbers: Kafka's improvement proposals."""
+    """The rules of KRaft. KIP numbers refer to Kafka Improvement Proposals."""
 
     def acknowledged(self, log: Log) -> int:
-        """A fetch acknowledges what is durable (KIP-595: the offset fetched from); what it asks for may be further on."""
+        """A fetch acknowledges only durable entries (the fetch offset in KIP-595), although it may request records from a later offset."""
         return log.durable
 
     def counts_offset(self, *, meets: bool) -> bool:
-        """An offset acknowledges only what is known to be the leader's own log (KIP-595, validation of offset and epoch)."""
+        """An offset counts as an acknowledgement only if it is known to match the leader's log (KIP-595, offset and epoch validation)."""
         return meets
 
     def meets(self, log: Log, offset: int, epoch: int) -> bool:
-        """Log matching: records are sent, and taken in, only after a place that both logs hold (KIP-595, diverging epoch)."""
+        """Log matching: records are sent and appended only after a position that both logs contain (KIP-595, diverging epoch)."""
         return log.term_at(offset) == epoch
 
     def continues(self, log: Log, offset: int) -> bool:
-        """Records are taken in only where the log ends; an answer that comes late or twice repeats what it holds."""
+        """Records are appended only at the end of the log. A late or duplicate response repeats records that the log already has."""
         return offset == log.last
 
     def concerns(self, log: Log, offset: int, epoch: int) -> bool:
-        """An answer that the logs differ is about the log as it was when it was asked: an older one is not acted upon."""
+        """A divergence response applies only to the log as it was at the time of the fetch, so an outdated one is ignored."""
         return (offset, epoch) == (log.last, log.last_term)
 
     def truncation_point(self, log: Log, diverging_epoch: int, end_offset: int) -> int:
-        """Truncate to the last place that both logs may hold, never what matches: to the end of the diverging epoch there, or
-        here, whichever is lower (KIP-595, truncation; terms never fall, so nothing that matches lies above)."""
+        """A follower truncates to the last position at which the logs may match, and never removes a matching entry.
+
+        That position is the end of the diverging epoch in the leader's log or in the follower's, whichever is lower (KIP-595, truncation).
+        Epochs never decrease, so no matching entry lies above it.
+        """
         return min(end_offset, log.last_at_most(diverging_epoch, end_offset))

@@ -1,60 +1,66 @@
-"""Log shipping: a primary and its replicas, as MySQL's binlog. UNSAFE BY DESIGN: it loses acknowledged writes.
+"""Log shipping from a primary to its replicas, like MySQL's binlog replication. UNSAFE BY DESIGN: it loses acknowledged writes.
 
-It is the control group beside the engines of consensus: it shows what they are for, and that our checkers find what they should. Nobody
-is elected; a person promotes another node, and no rule keeps what was acknowledged. Do not keep anything in it that you need.
+This engine is a baseline for the consensus engines. It shows why they are needed, and that the checkers detect the anomalies that they
+should. There are no elections. An operator promotes another node, and no rule preserves acknowledged writes. Do not use it for data that
+you need.
 
-Sources: MySQL 8.4 Reference Manual, "Replication", 19.4.10 "Semisynchronous Replication" (its names are given where it has one) and
-19.4.8 "Switching Sources During Failover".
+Sources: MySQL 8.4 Reference Manual, "Replication", 19.4.10 "Semisynchronous Replication" and 19.4.8 "Switching Sources During Failover".
+MySQL's names for settings are given where they exist.
 
-What it promises, and what not
-    asynchronous   an acknowledged write is on the primary's disk (sync_binlog=1), and on no other. Promote a replica, and every write that
-                   was not shipped yet is gone, though its client was told "done"; when the former primary comes back, it drops them too.
-    semi-          an acknowledged write is also on the disks of `acks` replicas (AFTER_SYNC: nobody reads it before that), until none
-    synchronous    answers for ack_timeout_ticks: then the primary goes on as above, noting semisync_off, until enough replicas have
-                   caught up again (semisync_on). A primary that is cut off therefore acknowledges writes that the others will never
-                   see; and if another replica is promoted than the one that answered, acknowledged writes are lost even without that.
-    reads          on the primary only, from its own state, without asking anybody: linearizable while there is one primary. A primary
-                   that was replaced and does not know it answers with what it knows: stale, and its writes will be gone. There is no
-                   lease: lease reads are the same reads. Replicas refuse, and name the primary that they know of.
-    exactly once   sessions are part of the history. Where that is given up, so is what they remember, and their numbers are given to
-                   others: a retry may be applied twice, or be answered with what another client was told.
-    watches        may have told of changes that never happened. Those at a node that rolls back end, with an error that says so; one that
-                   goes on at another node may miss what stands in the place of what it was told.
-    promotion      by hand, at the node itself, whatever it lacks. Nothing stops the former primary (two primaries: split brain) until
-                   it hears of the new generation; then it steps down, truncates what the new primary's log does not hold, rolls its
-                   state back, and notes what it dropped.
-    switch-over    in good order (transfer): nothing is lost. If the heir dies at that moment, nobody is primary until people say so.
+Guarantees and their limits
+
+    asynchronous   An acknowledged write is only on the primary's disk (sync_binlog=1). When a replica is promoted, every write that had
+                   not been shipped is lost, although it was acknowledged. The former primary also drops these writes when it returns.
+    semi-          An acknowledged write is also on the disks of `acks` replicas, and is not visible before that (AFTER_SYNC). If no
+    synchronous    acknowledgement arrives for ack_timeout_ticks, the primary falls back to the asynchronous mode (semisync_off) until
+                   enough replicas have caught up (semisync_on). A partitioned primary therefore acknowledges writes that no other node
+                   will see. Even without a fallback, a write is lost if the promoted replica is not one that acknowledged it.
+    reads          Only the primary serves reads, from its own state and without contacting other nodes. They are linearizable while
+                   there is one primary. A primary that is unaware that it has been replaced serves stale reads, and its writes will be
+                   lost. There is no lease, so lease reads behave the same. Replicas refuse reads and name the primary that they know.
+    exactly once   Sessions are part of the log. When entries are discarded, their session state is lost and their session IDs are
+                   reused. A retry may then be applied twice, or receive the result of another client.
+    watches        A watch may have reported changes that are later discarded. Watches on a node that rolls back end with an error that
+                   says so. A watch that resumes on another node may miss the changes that replaced the ones it reported.
+    promotion      An operator promotes a node by sending the request to it, however far behind it is. The former primary keeps running
+                   (split brain) until it learns of the new generation. It then steps down, truncates the entries that the new primary
+                   does not have, rolls back its state and logs what it dropped.
+    switchover     A planned switchover (transfer) loses nothing. If the successor dies at that moment, there is no primary until an
+                   operator promotes one.
 
 Phases of a generation
-    beginning      the first member of a new cluster, or whoever was promoted: makes its generation durable          Heir
-    shipping       what is durable here goes to all, and commits: at once, or when `acks` replicas have it           Primary
-    following      takes in what follows a place that both logs hold; truncates what differs, whatever it was        Replica
-    ending         hears of a newer generation, or has handed over and says so until it hears                        Retired
 
-Messages (messages.py). All carry the sender's generation
-    message         from -> to          when                                                    carries
-    Ship            primary -> all      after its own fsync: new entries, once a turn; one at   previous_index, previous_term, entries;
-                                        a time while probing; empty to ask again                commit, round
-    Shipped         replica -> primary  after fsync of the entries, once a turn                 match: equal up to there; round
-    Mismatch        replica -> primary  the logs do not meet there                              previous_index; term, index: where they may,
-                                                                                                or where its log begins; round
-    Heartbeat       primary -> all      every heartbeat_ticks, after fsync of what came before  round, a new one; commit
-    HeartbeatReply  any -> primary      at once; also to the primary of an older generation     round answered; last: reveals lost messages
-    StartOver       primary -> replica  its log begins with another history: start over         index, term that it begins after
-    TakeOver        retired -> heir     it stepped down, durably; again every heartbeat_ticks   index, term of the log's end
+    starting       the first member of a new cluster, or a promoted node, makes its generation durable      PendingPrimary
+    shipping       durable entries go to all replicas, and commit immediately or after `acks` replies       Primary
+    following      a replica appends after a matching entry and truncates any conflict, even if committed   Replica
+    ending         the primary learns of a newer generation, or has handed over and waits for the next one  Retired
 
-Persistent: the tenure (the newest generation heard of, its primary, and on a retired primary its heir), the log, the snapshot. A
-generation is (number of promotions, number of the primary) in one integer: 2003 is the second, node 3's. It stays the same when its
-primary restarts, which is still the primary: nothing had left that its disk had not. A state machine that has applied what is gone is
-rolled back: Effects.rollback.
+Messages (messages.py). All carry the sender's generation.
+    message         from -> to            when                                             carries
+    Ship            primary -> all        once per turn, after fsync of new entries; one   previous_index, previous_term, entries;
+                                          at a time while probing; empty to request an ack commit, round
+    Shipped         replica -> primary    once per turn, after fsync of the entries        match: the last matching index; round
+    Mismatch        replica -> primary    the logs do not match at the previous index      previous_index; term, index: where they may
+                                                                                           match, or where its log begins; round
+    Heartbeat       primary -> all        every heartbeat_ticks, after pending fsyncs      a new round; commit
+    HeartbeatReply  any -> primary        immediately, also to a stale primary             round; last: reveals lost messages
+    StartOver       primary -> replica    the replica's snapshot is from another history   index, term after which its log begins
+    TakeOver        retired -> successor  after durably stepping down; repeated            index, term of the last entry
+                                          every heartbeat_ticks
 
-Invariants (checked by the simulator): a generation has one primary, ever; a replica's log, as far as acknowledged, and everything
-committed in a generation, is a prefix of its primary's; what is committed lies on its primary's disk, and while semi-synchronous on those
-of `acks` replicas when they said so; a switch-over in good order loses nothing; within a generation reads see every write
-acknowledged in it. Every rule that keeps them is one method in rules.py.
+Persistent state: the hard state (Tenure), the log and the snapshot. The hard state consists of the newest known generation, its primary
+and, on a retired primary, the successor. A generation packs the number of promotions and the primary's member number into one integer, so
+2003 is the second generation, with node 3 as its primary. A restarted primary keeps its role and its generation, because it never sent
+anything that was not on its disk. A state machine that has applied discarded entries is rolled back (Effects.rollback).
 
-Modules: engine (transition table, end of a turn) over state (log, rollback); succession (promotion, hand-over), shipping (the primary's
-side), committing (the two modes), following (the replica's side). What it shares with engines of consensus is beside this package.
+Invariants (checked by the simulator): a generation never has more than one primary; the acknowledged part of a replica's log, and
+everything committed in a generation, is a prefix of the primary's log; a committed entry is on the primary's disk and, in the
+semi-synchronous mode, was on the disks of `acks` replicas when they acknowledged it; a planned switchover loses nothing; within a
+generation, reads see every write that was acknowledged in it. Each rule that maintains them is one method in rules.py.
+
+Modules: engine (transition table and end of a turn), state (log and rollback), transitions (promotion and switchover), shipping (the
+primary's side), committing (the two modes) and following (the replica's side). Code that is shared with the consensus engines is in
+protocols/shared.
 """
 
 from quorate.protocols.core.interface import core_factory

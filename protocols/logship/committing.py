@@ -1,9 +1,9 @@
-"""When a write is committed: on the primary's own disk, or also on those of `acks` replicas.
+"""Decides when a write is committed: once it is on the primary's disk, or once it is also on the disks of `acks` replicas.
 
-Semi-synchronous as MySQL's plugin has it, with AFTER_SYNC: the write is in the log and shipped, but neither applied nor answered before the
-acknowledgements. If none comes within the timeout, the primary goes on alone, as in the asynchronous mode, until enough replicas have
-caught up (at once where there are not so many members). In between it acknowledges what only its own disk holds: the promise of this
-mode is only as good as that timeout.
+The semi-synchronous mode follows MySQL's plugin with AFTER_SYNC. A write is logged and shipped, but it is neither applied nor acknowledged
+to the client until the replicas have acknowledged it. If they do not within the timeout, the primary falls back to the asynchronous mode
+until enough replicas have caught up. It falls back immediately if the group has too few members. In the meantime it acknowledges writes
+that are only on its own disk, so the guarantee of this mode holds only until the timeout expires.
 """
 
 from quorate.protocols.logship.roles import Primary
@@ -13,14 +13,14 @@ from quorate.protocols.shared.progress import CatchUp
 
 
 class Committing:
-    """A primary's counting."""
+    """Advances a primary's commit index."""
 
     def __init__(self, state: State, shipping: Shipping) -> None:
         self.state = state
         self.shipping = shipping
 
     def count(self, me: Primary) -> None:
-        """Once a turn: move the commit index, change between waiting and not waiting."""
+        """Advances the commit index, and switches semi-synchronous replication on or off. This is called once per turn."""
         state, options = self.state, self.state.options
         waits = me.waiting_since is not None and state.timer - me.waiting_since >= options.ack_timeout_ticks
         if not me.counting_due and not waits:

@@ -35,10 +35,10 @@ _FROM_PRIMARY = (Ship, Heartbeat, StartOver)
 
 
 class Logship(NodeCore):
-    """One node of one group that ships its log; see the package's page."""
+    """One node of a log shipping group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """A test-only subclass puts broken ones here."""
+    """The safety rules. Ablation tests replace them in a subclass."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class Logship(NodeCore):
                 self.state.note("message_unknown", sender=sender, type=type(message).__name__)
 
     def _is_of_our_generation(self, sender: NodeId, generation: int, message: Message) -> bool:
-        """Follow a newer generation; tell a primary of an older one, which cannot know."""
+        """Returns whether a message should be processed. Adopts a newer generation, and notifies a stale primary of the current one."""
         state = self.state
         if state.rules.steps_down(generation, state.generation):
             check_term(generation, state.generation)
@@ -97,11 +97,11 @@ class Logship(NodeCore):
 
     def _follow(self, generation: int, primary: NodeId | None) -> None:
         self.succession.follow(generation, primary)
-        # The outcome of a change that was appended here can no longer be known: its caller gets no answer.
+        # The outcome of a change that was appended here can no longer be determined, so its caller receives no response.
         self.membership.pending.clear()
 
     def _act(self, sender: NodeId, message: Message) -> None:
-        """The transition table, for messages of our generation."""
+        """Dispatches a message of the current generation according to the node's role."""
         role = self.state.role
         if isinstance(message, _FROM_PRIMARY) and isinstance(role, Replica) and role.primary != sender:
             self._follow(self.state.generation, sender)
@@ -121,7 +121,7 @@ class Logship(NodeCore):
             case Primary() as me, HeartbeatReply():
                 self.shipping.on_heartbeat_reply(me, sender, message)
             case _:
-                pass  # a late message to a role that we have left
+                pass  # A late message for a previous role.
 
     def unreachable(self, peer: NodeId) -> None:
         me = self.state.role
@@ -152,7 +152,10 @@ class Logship(NodeCore):
             state.take_in(me, state.generation, data, token)
 
     def read(self, token: Token, *, lease: bool = False) -> None:
-        """The primary answers from its own state and asks nobody, lease or not: what it does not know of, it does not see."""
+        """Serves a read from the primary's own state without contacting other nodes, so a replaced primary may serve stale data.
+
+        `lease` has no effect.
+        """
         state = self.state
         me = state.role
         if not isinstance(me, Primary):
@@ -168,9 +171,11 @@ class Logship(NodeCore):
             case ForcePrimary(name):
                 self.succession.promote_by_hand(name, token)
             case RemoveMember(name) if isinstance(me, Primary) and name == state.node:
-                state.refuse(token, Reason.BAD_CHANGE, state.node, f"{name} is the primary, and nobody would take over; transfer first")
+                state.refuse(
+                    token, Reason.BAD_CHANGE, state.node, f"{name} is the primary and would have no successor; transfer leadership first"
+                )
             case _ if isinstance(me, Primary) and me.handing is not None:
-                state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"handing over to {me.handing.to}")
+                state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"a leadership transfer to {me.handing.to} is in progress")
             case _:
                 self.membership.reconfigure(change, token)
 
@@ -184,7 +189,7 @@ class Logship(NodeCore):
         if state.is_covered(snapshot):
             return
         if state.log.term_at(snapshot.index) != snapshot.term or snapshot.index > state.handed:
-            state.note("snapshot_void", index=snapshot.index)  # of a state that was rolled back while it was written
+            state.note("snapshot_void", index=snapshot.index)  # The state was rolled back while the snapshot was being written.
             return
         state.compact(snapshot)
 

@@ -1,7 +1,7 @@
-"""A replica's work: take in what the primary ships, acknowledge what is durable, and become like the primary where it is not.
+"""Log shipping replica: append the primary's entries, acknowledge them once they are durable, and discard conflicting entries.
 
-Rule kept here: of two histories the primary's stands, whatever was committed or acknowledged in the other. A replica, or a former primary,
-whose log differs truncates it, rolls its state back, and says so.
+When two histories conflict, the primary's wins, regardless of what was committed or acknowledged in the other. A replica or former primary
+whose log differs truncates it, rolls back its state and logs the loss.
 """
 
 from quorate.protocols.core import NodeId, Snapshot
@@ -12,7 +12,7 @@ from quorate.protocols.shared.log import unpack_run
 
 
 class Following:
-    """How a node that is not primary keeps its log like the primary's."""
+    """Keeps a replica's log in sync with the primary's."""
 
     def __init__(self, state: State) -> None:
         self.state = state
@@ -40,7 +40,7 @@ class Following:
                 if new[0].index <= log.last:
                     state.truncate(new[0].index - 1)
                     if log.last < new[0].index - 1:
-                        # Not even what is before them was left.
+                        # The truncation also discarded the preceding entries.
                         self._deny(me, sender, previous)
                         return
                 state.blobs.keep(b"" if known else message.entries, new[0].index, matched)
@@ -53,7 +53,10 @@ class Following:
         self._acknowledge(me, matched)
 
     def _on_ship_below(self, me: Replica, sender: NodeId, message: Ship) -> None:
-        """It follows what our snapshot holds. If our log is the primary's, it is a repetition; else all we can tell is where it begins."""
+        """Handles entries that start inside the local snapshot.
+
+        If the local log is known to match the primary's, they are duplicates. Otherwise the replica can only report where its log begins.
+        """
         state, log = self.state, self.state.log
         if me.aligned >= log.base:
             self._acknowledge(me, me.aligned)
@@ -62,12 +65,14 @@ class Following:
             state.send_after_sync(sender, reply)
 
     def _acknowledge(self, me: Replica, match: int) -> None:
-        """One answer for all that came in a turn; it leaves after their sync."""
+        """Schedules one acknowledgement for all entries of this turn. It is sent after they have been synced."""
         if me.ack is None or match > me.ack:
             me.ack = match
 
     def _deny(self, me: Replica, sender: NodeId, previous: int) -> None:
-        """With a hint: the generation that we hold there and its first index, so that the primary skips a whole one at a time."""
+        """Rejects entries. The reply has the conflicting generation and its first index, so that the primary can skip a generation at a
+        time.
+        """
         state, log = self.state, self.state.log
         term = log.term_at(previous)
         if term is None:
@@ -87,7 +92,10 @@ class Following:
         me.ack = None
 
     def on_heartbeat(self, me: Replica, sender: NodeId, message: Heartbeat) -> None:
-        """Answered at once: it acknowledges nothing. What it says of the commit index, this log has acknowledged, or has lost."""
+        """Replies immediately, because the reply acknowledges nothing.
+
+        The heartbeat's commit index covers only entries that this replica has acknowledged, although it may have lost them since.
+        """
         state = self.state
         me.acknowledged = message.commit
         me.heartbeat_count += 1
@@ -100,7 +108,7 @@ class Following:
             state.send_after_sync(sender, reply)
 
     def flush(self, me: Replica) -> None:
-        """Put the turn's acknowledgement among the effects."""
+        """Adds this turn's acknowledgement to the effects."""
         if me.ack is None or me.primary is None:
             return
         state = self.state
@@ -112,10 +120,11 @@ class Following:
         me.ack = None
 
     def received(self, me: Replica, sender: NodeId, snapshot: Snapshot) -> None:
-        """A snapshot is here. Whether it is of this primary's history shows when the next entries follow it, or do not."""
+        """Installs a received snapshot unless it is outdated. The next entries will show whether it belongs to this primary's history."""
         log = self.state.log
         late = sender != me.primary or me.aligned >= snapshot.index or snapshot.index <= log.base
-        # Begun when the same node was primary before: what follows a place that both logs hold is not older than that place.
+        # The transfer may date from an earlier generation of the same primary. An entry after a matching position cannot have an older
+        # generation than that position.
         stale = me.aligned != UNALIGNED and snapshot.term < (log.term_at(me.aligned) or 0)
         if not late and not stale and log.term_at(snapshot.index) != snapshot.term:
             self.state.install(snapshot)

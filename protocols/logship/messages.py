@@ -1,22 +1,27 @@
-"""The messages of log shipping, and how generations are numbered. Tags 250 to 299 are its own; a tag is never reused."""
+"""The messages of log shipping and the numbering of generations. Log shipping owns tags 250 to 299. A tag is never reused."""
 
 from quorate.protocols.core import NUMBER_MAX, Message, NodeId, message
 
 GENERATION_STEP = 1000
-"""A generation is (how many promotions it is after, number of its primary) in one integer that people can read: 2003 is the second, and
-node 3's. So two operators who promote two nodes at once make two generations, of which one is the higher."""
+"""The factor that packs the number of promotions and the primary's member number into one readable integer.
+
+For example, 2003 is the second generation, with node 3 as its primary. If two operators promote two nodes at the same time, they create two
+different generations, and one of them is higher.
+"""
 assert NUMBER_MAX < GENERATION_STEP
 
 
 def next_generation(known: int, number: int) -> int:
-    """What the node with that number begins when it has heard of generation `known`."""
+    """Returns the generation that member `number` starts if `known` is the newest generation that it has seen."""
     return (known // GENERATION_STEP + 1) * GENERATION_STEP + number
 
 
 @message(250)
 class Tenure(Message):
-    """What a node must not forget: the newest generation that it heard of, its primary ("" if that is not known yet), and, on a primary
-    that has handed over, to whom."""
+    """The hard state of a node: the newest known generation and its primary, which is "" while unknown.
+
+    On a primary that has handed over, `heir` is its successor.
+    """
 
     generation: int
     primary: NodeId
@@ -25,7 +30,7 @@ class Tenure(Message):
 
 @message(251)
 class Ship(Message):
-    """Entries (protocols/log.pack) to follow (previous_index, previous_term), durable at the sender, and how far the log is committed."""
+    """The packed entries that follow (previous_index, previous_term), and the commit index. The entries are durable on the primary."""
 
     generation: int
     previous_index: int
@@ -37,7 +42,7 @@ class Ship(Message):
 
 @message(252)
 class Shipped(Message):
-    """My log equals yours up to `match`, durably. `round` is the highest that I heard."""
+    """Acknowledges that the replica's log durably matches the primary's up to `match`. `round` is the highest round that it has seen."""
 
     generation: int
     match: int
@@ -46,9 +51,12 @@ class Shipped(Message):
 
 @message(253)
 class Mismatch(Message):
-    """My log does not hold `previous_index` as you do. At or below it: the generation that I hold there and its first index, 0 and where my
-    log ends if it ends before. Above it: my log begins at `index`, after an entry of `term`; what is below I cannot tell. `round` is the
-    highest that I heard."""
+    """Reports that the replica's log does not match at `previous_index`. `round` is the highest round that the replica has seen.
+
+    If `index` is at most `previous_index`, then `term` is the replica's generation at that position and `index` is its first index. If the
+    replica's log is shorter, `term` is 0 and `index` marks the end of the log. If `index` is above `previous_index`, the replica's log
+    begins at `index`, after an entry of generation `term`, and earlier entries cannot be compared.
+    """
 
     generation: int
     previous_index: int
@@ -59,7 +67,7 @@ class Mismatch(Message):
 
 @message(254)
 class Heartbeat(Message):
-    """I am the primary. `commit` is bounded by what the receiver acknowledged, so it may be believed without entries."""
+    """The primary's heartbeat. `commit` never exceeds what the receiver has acknowledged, so it can be adopted without a log check."""
 
     generation: int
     commit: int
@@ -68,7 +76,9 @@ class Heartbeat(Message):
 
 @message(255)
 class HeartbeatReply(Message):
-    """`last` is where the log ends, durable or not: a hint that shows lost entries, never an acknowledgement."""
+    """The reply to a heartbeat. `last` is the replica's last index, durable or not. It reveals lost entries and is not an
+    acknowledgement.
+    """
 
     generation: int
     round: int
@@ -77,7 +87,7 @@ class HeartbeatReply(Message):
 
 @message(256)
 class StartOver(Message):
-    """Your log begins after (index, term), which this generation's log does not and never will hold: give it up, and begin anew."""
+    """Tells a replica to discard its log and state. Its log begins after (index, term), which this generation's log will never contain."""
 
     generation: int
     index: int
@@ -86,7 +96,10 @@ class StartOver(Message):
 
 @message(257)
 class TakeOver(Message):
-    """I have stepped down for you, for good: my log ended at (index, term), and you hold all of it. Begin the next generation."""
+    """Tells the successor to start the next generation. The sender has stepped down permanently.
+
+    Its log ended at (index, term), and the successor has acknowledged all of it.
+    """
 
     generation: int
     index: int

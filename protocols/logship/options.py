@@ -1,4 +1,6 @@
-"""The figures of a log shipping node: those of every log (protocols/shared/options), and whom a primary waits for, and how long."""
+"""The options of a log shipping node: the common log options (protocols/shared/options) and the acknowledgements that a primary
+waits for.
+"""
 
 from dataclasses import dataclass
 
@@ -7,21 +9,25 @@ from quorate.protocols.shared.options import LogOptions, require, require_positi
 
 @dataclass(frozen=True, slots=True)
 class LogshipOptions(LogOptions):
-    """Same on all nodes. ValueError if the figures contradict each other."""
+    """The options of log shipping, which must be the same on all nodes. Raises ValueError if the values are inconsistent."""
 
     semisync: bool = False
-    """Wait for acknowledgements before a write is committed and answered; else the primary's own disk is enough."""
+    """If True, a write commits only after replicas have acknowledged it. Otherwise it commits once it is on the primary's disk."""
     acks: int = 1
-    """From how many replicas (MySQL: rpl_semi_sync_source_wait_for_replica_count)."""
+    """The number of replicas that must acknowledge a write (rpl_semi_sync_source_wait_for_replica_count in MySQL)."""
     ack_timeout_ticks: int = 100
-    """After so long without them the primary goes on alone (MySQL: rpl_semi_sync_source_timeout, there 10 s)."""
+    """The time after which the primary stops waiting for acknowledgements (rpl_semi_sync_source_timeout in MySQL, which
+    defaults to 10 s).
+    """
     silence_ticks: int = 100
-    """A replica that said nothing for so long counts as gone, and one whose catch-up takes longer as not caught up; a hand-over must get
-    through in this time. Nobody is ever promoted because of it."""
+    """The time after which a silent replica counts as inactive. This never causes a promotion.
+
+    It also limits a replica's catch-up round and the duration of a switchover.
+    """
     append_bytes_max: int = 1 << 20
-    """One message; a single larger entry still travels."""
+    """The maximum size of one message. A single entry that is larger is still sent."""
     window_messages: int = 256
-    """Messages without an answer, per replica."""
+    """The maximum number of unacknowledged messages per replica."""
     window_bytes: int = 16 << 20
 
     def __post_init__(self) -> None:
@@ -29,6 +35,6 @@ class LogshipOptions(LogOptions):
         require_positive(self, "acks ack_timeout_ticks append_bytes_max window_messages window_bytes")
         require(
             self.silence_ticks >= 3 * self.heartbeat_ticks,
-            f"silence_ticks ({self.silence_ticks}) must be at least 3 heartbeat_ticks ({self.heartbeat_ticks}): "
-            "one lost heartbeat is no silence",
+            f"silence_ticks ({self.silence_ticks}) must be at least 3 times heartbeat_ticks ({self.heartbeat_ticks}), so that "
+            "one lost heartbeat does not mark a replica as inactive",
         )

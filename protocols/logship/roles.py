@@ -11,72 +11,74 @@ UNALIGNED = -1
 
 @dataclass(slots=True)
 class Replica:
-    """Follows a primary, whom it may not know yet."""
+    """A node that follows a primary, which may still be unknown."""
 
     primary: NodeId | None = None
     aligned: int = UNALIGNED
-    """Up to here its log is known to equal that of this generation's primary."""
+    """The index up to which the log is known to match that of this generation's primary."""
     ack: int | None = None
-    """What the next Shipped will say, one for all entries of a turn."""
+    """The index for the next `Shipped`, which covers all entries of a turn."""
     round: int = 0
-    """The highest that a Ship named: of two answers the later one never names a lower one."""
+    """The highest round seen in a `Ship`. A later reply never carries a lower round than an earlier one."""
     announced: int = 0
-    """The highest commit index that a Ship named."""
+    """The highest commit index seen in a `Ship`."""
     acknowledged: int = 0
-    """The commit index that the latest Heartbeat named."""
+    """The commit index of the latest `Heartbeat`."""
     heartbeat_count: int = 0
 
 
 @dataclass(slots=True)
 class Heir:
-    """To be primary as soon as its generation is durable."""
+    """A node that becomes the primary as soon as its generation is durable."""
 
     by_hand: bool
     tokens: list[Token] = field(default_factory=list)
-    """Operators who wait for that."""
+    """The operator requests that are waiting for the promotion."""
 
 
 @dataclass(slots=True)
 class Retired:
-    """Has handed over, for good, and says so until it hears of the next generation."""
+    """A former primary that has handed over permanently. It repeats `TakeOver` until it learns of the next generation."""
 
     heir: NodeId
     told_at: int
     token: Token | None = None
     deadline: int = 0
-    """Timer tick at which the operator is told that nobody took over yet."""
+    """The timer tick at which the operator is told that the successor has not taken over yet."""
 
 
 @dataclass(slots=True)
 class HandingOver:
-    """A primary that takes in nothing new until the heir holds everything."""
+    """A switchover in progress. The primary accepts no new proposals until the successor has the whole log."""
 
     to: NodeId
     token: Token
     deadline: int
-    """Timer tick."""
+    """The timer tick at which the switchover is aborted."""
     round: int
-    """The first round begun since: who answers it is alive."""
+    """The first round after the switchover began. A reply to it shows that the successor is alive."""
 
 
 @dataclass(slots=True)
 class Primary(LeaderRole):
-    """`first_index`: when this is committed, so is all that it took over."""
+    """The primary role. Once `first_index` is committed, so are all inherited entries."""
 
     semisync: bool
-    """Waits for acknowledgements at present."""
+    """True while the primary is waiting for acknowledgements before it commits."""
     heartbeat_at: int
     peers: dict[NodeId, Peer] = field(default_factory=dict)
     shipped_in: dict[NodeId, int] = field(default_factory=dict)
-    """The round that each replica's latest acknowledgement named."""
+    """The round in each replica's latest acknowledgement."""
     round: int = 0
     """The last heartbeat round sent."""
     counting_due: bool = True
-    """Something was acknowledged or synced since the last count."""
+    """True if an acknowledgement or a sync has occurred since the commit index was last computed."""
     catch_up: CatchUp = field(default_factory=lambda: CatchUp(0, 0))
-    """While nobody is waited for: the acknowledgements in rounds, of which one must take less than the timeout."""
+    """The replicas' catch-up rounds during a fallback to the asynchronous mode. A round that is shorter than the timeout ends
+    the fallback.
+    """
     waiting_since: int | None = None
-    """Timer tick since when what is durable here waits for an acknowledgement."""
+    """The timer tick since which a locally durable entry has been waiting for an acknowledgement."""
     reads: list[Token] = field(default_factory=list)
     handing: HandingOver | None = None
 

@@ -1,6 +1,6 @@
-"""What little log shipping promises, each rule one method; the engine asks these and nobody else, so a test can break exactly one.
+"""The few guarantees of log shipping, with one method per rule, so that a test can disable exactly one of them.
 
-None of them keeps an acknowledged write across a promotion by hand: there is no such rule here. That takes consensus.
+No rule preserves acknowledged writes across a manual promotion, because that requires consensus.
 """
 
 from collections.abc import Sequence
@@ -11,45 +11,47 @@ from quorate.protocols.shared.rules import ChangeRules
 
 
 class Rules(ChangeRules):
-    """Where MySQL has a name for it, that is given."""
+    """The rules of log shipping. MySQL's name for a rule is given where it has one."""
 
     log_type: type[Log] = Log
-    """Log.clip keeps the rule for truncation against writes in flight."""
+    """The log class. `Log.clip` implements the rule for truncation while writes are in flight."""
 
     # Generations
 
     def generation_to_persist(self, generation: int) -> int:
-        """Whom a node follows, or that it is the primary itself, outlives a restart."""
+        """A node remembers across restarts which primary it follows, or that it is the primary itself."""
         return generation
 
     def leads(self, *, durable: bool) -> bool:
-        """A node acts as primary only once its generation is durable: it must not begin the same one twice."""
+        """A node acts as the primary only once its generation is durable, so that it never starts the same generation twice."""
         return durable
 
     def is_stale(self, heard: int, known: int) -> bool:
-        """A message of an older generation is not acted upon; its sender is told of the newer one."""
+        """A message from an older generation is ignored, and its sender is notified of the newer one."""
         return heard < known
 
     def steps_down(self, heard: int, known: int) -> bool:
-        """A node that hears of a newer generation follows it, the primary too. A primary that is cut off does not hear of it."""
+        """Any node that learns of a newer generation follows it, including the primary. A partitioned primary does not learn of it."""
         return heard > known
 
     # Shipping
 
     def ships_after_sync(self) -> bool:
-        """Nothing leaves that the primary's own disk may still lose (sync_binlog=1): no replica is ever ahead of it."""
+        """The primary ships only entries that are on its own disk (sync_binlog=1), so no replica is ever ahead of it."""
         return True
 
     def acks_after_sync(self) -> bool:
-        """A replica acknowledges what is durable, not what arrived (sync_relay_log=1)."""
+        """A replica acknowledges entries when they are durable, not when they arrive (sync_relay_log=1)."""
         return True
 
     def previous_matches(self, log: Log, index: int, term: int) -> bool:
-        """Entries are taken in only after the entry that they follow at the primary."""
+        """A replica appends entries only if it has the entry that precedes them in the primary's log."""
         return log.term_at(index) == term
 
     def first_new(self, log: Log, entries: Sequence[Entry]) -> int:
-        """How many of `entries` the log holds already: what matches is never truncated, for a message may be late."""
+        """Returns how many of `entries` the log already contains. Matching entries are never truncated, because a message may
+        arrive late.
+        """
         if entries[0].index > log.last:
             return 0
         for at, entry in enumerate(entries):
@@ -60,34 +62,36 @@ class Rules(ChangeRules):
     # Committing
 
     def own_match(self, log: Log) -> int:
-        """The primary answers for what its own disk holds, in either mode."""
+        """In both modes, the primary commits only entries that are on its own disk."""
         return log.durable
 
     def waits_for(self, matches: Sequence[int], acks: int) -> int:
-        """Semi-synchronous: committed is what `acks` replicas hold as well (rpl_semi_sync_source_wait_point=AFTER_SYNC): so nobody reads at
-        the primary what no replica has."""
+        """In the semi-synchronous mode, an entry commits once `acks` replicas have it (rpl_semi_sync_source_wait_point=AFTER_SYNC).
+
+        A read on the primary therefore never sees a write that no replica has.
+        """
         return sorted(matches)[-acks] if len(matches) >= acks else 0
 
     def commit_to_believe(self, commit: int, matched: int) -> int:
-        """A replica commits no further than its log is known to equal the primary's."""
+        """A replica commits only as far as its log is known to match the primary's."""
         return min(commit, matched)
 
     # Reads and changes
 
     def may_read(self, commit: int, first_index: int) -> bool:
-        """A primary reads once all that it took over is committed again, by the rule of its mode."""
+        """A primary serves reads only after it has committed all inherited entries again, according to its mode."""
         return commit >= first_index
 
-    # Switching over in good order
+    # Planned switchover
 
     def may_hand_over(self, match: int, last: int) -> bool:
-        """The heir holds the whole log, durably, and so does the primary, which takes in nothing new meanwhile."""
+        """The primary hands over only when the whole log is durable on both nodes. It accepts no new proposals in the meantime."""
         return match == last
 
     def may_take_over(self, log: Log, index: int, term: int) -> bool:
-        """The heir looks for itself: it holds exactly the log that was handed over, durably."""
+        """The successor verifies that its durable log is exactly the log that was handed over."""
         return log.term_at(index) == term and log.last == index <= log.durable
 
     def heir_to_persist(self, heir: NodeId) -> NodeId:
-        """The primary has stepped down, durably, before the heir is told: a lost or late message then costs time, not writes."""
+        """The primary steps down durably before it notifies the successor, so a lost or late message costs time but no writes."""
         return heir

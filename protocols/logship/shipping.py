@@ -1,8 +1,8 @@
-"""A primary's work: ship the log to its replicas, and hear what became of it.
+"""Log shipping primary: send entries to the replicas and process their replies.
 
-Rule kept here: everything that a primary says leaves after its own disk has it, heartbeats too, so that one cannot overtake the entries
-before it. Ships are pipelined in a window per replica; a batch is packed once, for the log and for all replicas that are where it starts;
-lost ones show in the answers to heartbeats.
+The primary sends every message only after its own disk has synced. This includes heartbeats, so that a heartbeat cannot overtake the
+entries before it. Entries are pipelined in a window per replica. A batch is packed once, for the log and for every replica that needs this
+batch next. Heartbeat replies reveal lost messages.
 """
 
 from quorate.protocols.core import Entry, Message, NodeId
@@ -15,7 +15,7 @@ from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchU
 
 
 class Shipping(Pushing, Followers[Primary]):
-    """How a primary brings its replicas' logs up to its own."""
+    """Replicates the primary's log to its replicas."""
 
     def __init__(self, state: State) -> None:
         super().__init__(state, state.options.silence_ticks)
@@ -24,7 +24,7 @@ class Shipping(Pushing, Followers[Primary]):
     # Peers
 
     def meet_peers(self, me: Primary) -> None:
-        """Know every other member of the configuration in force."""
+        """Starts tracking every other member of the current configuration."""
         state = self.state
         last, timer = state.log.last, state.timer
         for name in state.configuration.names:
@@ -36,25 +36,23 @@ class Shipping(Pushing, Followers[Primary]):
         me.counting_due = True
 
     def forget(self, me: Primary, name: NodeId) -> None:
-        """Another disk stands under this name."""
         me.peers.pop(name, None)
 
     def lacks(self, me: Primary, name: NodeId) -> str:
-        """Why it has not caught up; empty if it has."""
         state, peer = self.state, me.peers[name]
         if peer.catch_up.done(peer.match, state.log.last, state.timer, state.options.silence_ticks):
             return ""
-        return f"{name} holds {peer.match} of {state.log.last} entries"
+        return f"{name} has replicated {peer.match} of {state.log.last} entries"
 
     def forget_removed(self, me: Primary) -> None:
-        """A removed member hears of its removal with the commit index, and no more after that."""
+        """Sends each removed member the commit index that covers its removal, and then stops tracking it."""
         state, members = self.state, self.state.configuration.names
         for name, peer in list(me.peers.items()):
             if name not in members:
                 self._say(name, Heartbeat(state.generation, min(peer.match, state.commit), me.round))
                 del me.peers[name]
 
-    # Answers
+    # Replies
 
     def on_shipped(self, me: Primary, sender: NodeId, message: Shipped) -> None:
         peer = me.peers.get(sender)
@@ -77,7 +75,9 @@ class Shipping(Pushing, Followers[Primary]):
         peer.acked_round = max(peer.acked_round, min(round_, me.round))
 
     def on_mismatch(self, me: Primary, sender: NodeId, message: Mismatch) -> None:
-        """Look for the place where the logs meet: at the end of the conflicting generation here, or else at its start there."""
+        """Backs up to where the logs may match: the end of the conflicting generation in the primary's log, or else its start in the
+        replica's.
+        """
         peer = me.peers.get(sender)
         if peer is None:
             return
@@ -91,8 +91,9 @@ class Shipping(Pushing, Followers[Primary]):
             return
         if previous <= peer.match:
             if message.term or message.index > 1 or message.round <= me.shipped_in.get(sender, 0):
-                return  # one that denies what it acknowledged speaks from the past: only a heartbeat's answer probes it again
-            # But a log that is empty since then is that of a replica that has begun anew, and holds nothing of it any more.
+                return  # A rejection of acknowledged entries is stale. Only a heartbeat reply restarts probing.
+            # The exception is a log that has been emptied since. That replica has started over and has lost everything that it
+            # acknowledged.
             peer.match = 0
         meeting = message.index
         if message.term:
@@ -102,8 +103,11 @@ class Shipping(Pushing, Followers[Primary]):
         peer.become_probe(max(peer.match + 1, min(meeting, previous)))
 
     def _on_base_told(self, peer: Peer, sender: NodeId, message: Mismatch) -> None:
-        """Its log begins above the place that it was asked about: ask where it begins. If ours does not reach up to there, what it holds
-        is not ours, and never will be: what we append from now on is of our own generation."""
+        """Handles a replica whose log begins above the probed index, by probing where it begins.
+
+        If the primary's log does not reach that index, the replica's history differs and can never match, because all future entries belong
+        to the current generation.
+        """
         state = self.state
         base = message.index - 1
         if base <= state.log.last:
@@ -126,7 +130,7 @@ class Shipping(Pushing, Followers[Primary]):
         arrived = peer.lost_ack(message.round)
         if arrived is not None:
             if arrived >= self.state.log.base:
-                # An empty message there asks again for the acknowledgement.
+                # An empty message at that index requests the acknowledgement again.
                 self._say(sender, self._ship(me, arrived, arrived, b""))
             else:
                 peer.become_probe(peer.match + 1)
@@ -140,7 +144,7 @@ class Shipping(Pushing, Followers[Primary]):
             self.state.send(to, message)
 
     def beat(self, me: Primary) -> None:
-        """A heartbeat to everyone, where one is due: it carries the commit index, and its answers reveal gaps."""
+        """Sends a heartbeat to all replicas if one is due. It carries the commit index, and the replies reveal gaps."""
         state = self.state
         if state.now < me.heartbeat_at:
             return
@@ -152,10 +156,10 @@ class Shipping(Pushing, Followers[Primary]):
             peer.mark(me.round, known)
 
     def replicate(self, me: Primary, batch: list[Entry], packed: bytes) -> None:
-        """Send every replica what it lacks, as far as its window allows. `batch` is what the log is about to be given."""
+        """Sends each replica its missing entries, as far as its window allows. `batch` holds the entries that are about to be written."""
         state, log = self.state, self.state.log
         shared: dict[int, tuple[Ship, int]] = {}
-        """By first index: the message that starts there, and where it ends. Most replicas are at the same place."""
+        """The messages built so far and their last indexes, by first index. Most replicas need the same message."""
         if batch and len(packed) <= state.options.append_bytes_max:
             shared[batch[0].index] = self._ship(me, batch[0].index - 1, log.last, packed), log.last
         for name, peer in me.peers.items():
@@ -165,7 +169,7 @@ class Shipping(Pushing, Followers[Primary]):
                 self._feed(me, name, peer, shared)
 
     def _feed(self, me: Primary, name: NodeId, peer: Peer, shared: dict[int, tuple[Ship, int]]) -> None:
-        """Ship from peer.next on, or start a snapshot where the log no longer reaches down to it."""
+        """Ships entries starting at `peer.next`, or starts a snapshot transfer if that index has been compacted."""
         options, log = self.state.options, self.state.log
         while peer.has_room(options.window_messages, options.window_bytes):
             first = peer.next
@@ -184,7 +188,10 @@ class Shipping(Pushing, Followers[Primary]):
                 return
 
     def _ship(self, me: Primary, previous: int, end: int, packed: bytes) -> Ship:
-        """What follows `previous`, up to `end`. It leaves when it is durable here: where nobody is waited for, that is when it commits."""
+        """Builds the message for the entries after `previous`, up to `end`.
+
+        It is sent once the entries are durable on the primary, which in the asynchronous mode is also when they commit.
+        """
         state = self.state
         previous_term = state.log.term_at(previous)
         assert previous_term is not None, (state, previous)

@@ -1,7 +1,7 @@
-"""What the parts of a node share: identity, persistent state, clocks, and the effects being gathered.
+"""The state that the components of a node share: identity, persistent state, clocks and pending effects.
 
-Persistent: the tenure (messages.Tenure), the log, and the snapshot that stands for its dropped part. The commit index is not: a replica
-learns it from its primary, a primary counts anew.
+The hard state (messages.Tenure), the log and the snapshot are persistent. The commit index is not. A replica learns it from its primary,
+and a primary recomputes it.
 """
 
 from quorate.protocols.core import NOTHING, Configuration, Entry, Message, NodeId, Note, Progress, Snapshot, Status
@@ -15,7 +15,7 @@ from quorate.protocols.shared.state import LogState
 
 
 class State(LogState[Primary]):
-    """One node's state. Parts read it freely; roles change in the succession only."""
+    """The state of one node. All components may read it, but only `RoleTransitions` changes the role."""
 
     def __init__(
         self,
@@ -31,13 +31,13 @@ class State(LogState[Primary]):
         self.options: LogshipOptions = options
         self.rules: Rules = rules
         self.blobs = Blobs()
-        """What a replica received this turn, as it came: the log need not pack it again."""
+        """The blobs that a replica received in this turn, which can be written to the log without being packed again."""
         self.generation = tenure.generation if tenure else 0
         self.primary: NodeId = tenure.primary if tenure else ""
         self.heir: NodeId = tenure.heir if tenure else ""
         assert self.generation >= self.log.last_term, (self.generation, self.log.last_term)
         self.bootstrap = members
-        """Whom this node knows before its log says anything."""
+        """The initial configuration, which applies until the log contains another."""
         self.role: Role = Replica()
 
     def __repr__(self) -> str:
@@ -62,7 +62,7 @@ class State(LogState[Primary]):
 
     @property
     def number(self) -> int:
-        """This node's number, as a voter of its own configuration with the disk that it has; 0 for anybody else."""
+        """This node's member number if it is a voter with its current disk, otherwise 0."""
         if not self.configuration.has_voter(self.node, self.options.storage):
             return 0
         member = self.configuration.get(self.node)
@@ -86,7 +86,7 @@ class State(LogState[Primary]):
 
     @property
     def configuration(self) -> Configuration:
-        """The latest in the log is in force from its append on."""
+        """The latest configuration in the log, which takes effect when it is appended."""
         return self.configurations[-1]
 
     def set_tenure(self, generation: int, primary: NodeId, heir: NodeId = "") -> None:
@@ -98,17 +98,19 @@ class State(LogState[Primary]):
         generation = self.rules.generation_to_persist(self.generation)
         return Tenure(generation, self.primary, self.rules.heir_to_persist(self.heir))
 
-    # The log, and what it says of the members
+    # The log and its configurations
 
     def read_configurations(self) -> None:
-        """What the snapshot and the log say, from the beginning: even what was committed here may have been truncated."""
+        """Rebuilds the list of configurations from the snapshot and the log, because even committed entries may have been truncated."""
         snapshot = self.snapshot
         base = snapshot.index if snapshot else 0
         self.configurations = [snapshot.configuration.proposed_in(snapshot.term) if snapshot else self.bootstrap]
         self.adopt_configurations([entry for entry in self.log.entries if entry.index > base])
 
     def truncate(self, index: int) -> None:
-        """The primary's log differs above `index`: ours goes, even where it was committed here. What was acknowledged there is lost."""
+        """Removes the entries above `index`, which conflict with the primary's log, even if they were committed. Acknowledged writes are
+        lost.
+        """
         log, commit = self.log, self.commit
         snapshot_index = self.snapshot.index if self.snapshot else 0
         if index < snapshot_index:
@@ -125,14 +127,14 @@ class State(LogState[Primary]):
             self._roll_back(self.snapshot)
 
     def start_over(self) -> None:
-        """What the snapshot stands for is not the primary's history either: nothing of ours is of use."""
+        """Discards the log and the state, because even the snapshot is not part of the primary's history."""
         self.note("started_over", base=self.log.base, last=self.log.last, committed=self.commit)
         self._reset(0, 0, None)
         self.out.truncate = 0
         self._roll_back(None)
 
     def install(self, snapshot: Snapshot) -> None:
-        """The primary's snapshot takes the place of the log, and of the state, even if more than that was committed here."""
+        """Replaces the log and the state with the primary's snapshot, even if the local commit index is ahead of it."""
         errant = self.commit >= snapshot.index
         self.note("snapshot_installed", index=snapshot.index, committed=self.commit)
         if self.log.written > snapshot.index:
@@ -151,7 +153,7 @@ class State(LogState[Primary]):
         self.read_configurations()
 
     def _roll_back(self, to: Snapshot | None) -> None:
-        """The state machine has applied what is gone: it begins anew after `to`, and is given what follows once more."""
+        """Rolls back a state machine that has applied discarded entries. It restarts from `to` and receives the later entries again."""
         self.out.rollback = True
         self.out.snapshot = NOTHING if to is None else to
         self.commit = self.handed = 0 if to is None else to.index

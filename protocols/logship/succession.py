@@ -1,9 +1,13 @@
-"""Which node is primary: the first member when the cluster is made, and after that the one that an operator names. Roles change here only.
+"""Decides which node is the primary: at first the lowest-numbered member, and later the node that an operator names.
 
-Rule kept here: nobody is promoted by a timeout. By hand (PromoteByHand) a replica becomes primary whatever that loses, and nothing stops
-the former primary, if it lives, until it hears of the new generation. In good order (transfer) the primary takes in nothing new, waits
-until the heir holds everything, steps down durably, and only then tells the heir: nothing is lost, and if the heir dies at that
-moment nobody is primary until people say so.
+Roles change only in this module, and a timeout never promotes a node.
+
+A manual promotion (ForcePrimary) makes a replica the primary, even if writes are lost. A former primary that is still running continues
+until it learns of the new generation.
+
+In a planned switchover (transfer), the primary stops accepting proposals, waits until the successor has the whole log, steps down durably,
+and only then notifies the successor. Nothing is lost. If the successor dies at that moment, there is no primary until an operator promotes
+one.
 """
 
 from quorate.protocols.core import NO_ORIGIN, Kind, NodeId, Reason, Token
@@ -14,14 +18,14 @@ from quorate.protocols.logship.state import State
 
 
 class Succession:
-    """The beginnings and ends of tenures."""
+    """Moves a node between the replica, pending primary, primary and retired roles."""
 
     def __init__(self, state: State, shipping: Shipping) -> None:
         self.state = state
         self.shipping = shipping
 
     def begin(self, *, fresh: bool) -> None:
-        """At the start of an incarnation: a primary is one still, and who had handed over has."""
+        """Restores the role at startup. A primary is still the primary, and a node that had handed over is still retired."""
         state = self.state
         if state.primary == state.node:
             if state.heir:
@@ -34,25 +38,25 @@ class Succession:
             state.role = Replica(state.primary)
 
     def _lowest_number(self) -> int:
-        """The first member of a new cluster begins as its primary."""
+        """Returns the lowest member number among the voters. That member is the first primary of a new cluster."""
         return min((member.number for member in self.state.configuration.members if member.voter), default=0)
 
     def promote_by_hand(self, name: NodeId, token: Token) -> None:
-        """An operator says so, and has to know."""
+        """Promotes this node at an operator's request. The operator is responsible for any lost writes."""
         state = self.state
         match state.role:
             case _ if name != state.node:
-                detail = f"this is {state.node}: who is to be promoted by hand must be asked itself"
+                detail = f"this node is {state.node}; send a forced promotion to {name} itself"
                 state.refuse(token, Reason.BAD_CHANGE, state.leader, detail)
             case Primary():
                 state.out.done.append(token)
             case Heir() as me:
                 me.tokens.append(token)
             case _ if not state.number:
-                detail = f"{name} is no voter, with the disk that it has, in the configuration that it knows"
+                detail = f"{name}, with its current disk, is not a voter in the latest configuration that it knows"
                 state.refuse(token, Reason.BAD_CHANGE, state.leader, detail)
             case _ if state.generation and not state.log.last:
-                detail = f"{name} holds nothing yet: as primary it would have all others drop everything"
+                detail = f"{name} has an empty log; promoting it would make all other nodes discard their data"
                 state.refuse(token, Reason.BAD_CHANGE, state.leader, detail)
             case before:
                 self._end(before)
@@ -60,7 +64,7 @@ class Succession:
                 self._promote(Heir(by_hand=True, tokens=[token]))
 
     def on_take_over(self, message: TakeOver) -> None:
-        """The primary has stepped down for this node, if it still is the node that the primary saw."""
+        """Takes over from a primary that has stepped down, provided that this node still has the log that it acknowledged."""
         state, log = self.state, self.state.log
         if state.number and state.rules.may_take_over(log, message.index, message.term):
             self._promote(Heir(by_hand=False))
@@ -74,7 +78,7 @@ class Succession:
         self.advance()
 
     def advance(self) -> None:
-        """A batch became durable, or time passed: an heir whose generation is durable is primary."""
+        """Makes a pending primary the primary once its generation is durable. This is called after each sync and on each tick."""
         state, log = self.state, self.state.log
         heir = state.role
         if not isinstance(heir, Heir) or not state.rules.leads(durable=state.promise_durable):
@@ -90,7 +94,7 @@ class Succession:
         state.note("became_primary", by_hand=heir.by_hand, first=first)
 
     def follow(self, generation: int, primary: NodeId | None) -> None:
-        """Somebody speaks for a newer generation, or for the one whose primary was not known yet."""
+        """Becomes a replica after a message from a newer generation, or from the current generation's previously unknown primary."""
         state, before = self.state, self.state.role
         state.set_tenure(generation, primary or "")
         self._end(before, primary)
@@ -98,7 +102,7 @@ class Succession:
         state.note("follows", primary=primary)
 
     def _end(self, before: Primary | Heir | Retired | Replica, successor: NodeId | None = None) -> None:
-        """What was asked of the former role gets its answer."""
+        """Completes or fails the requests that were pending in the previous role."""
         state = self.state
         match before:
             case Primary():
@@ -106,17 +110,17 @@ class Succession:
                 for token in before.reads:
                     state.refuse(token, Reason.NOT_LEADER, successor)
                 if before.handing is not None:
-                    self._fail(before.handing.token, "another was made primary meanwhile")
+                    self._fail(before.handing.token, "another node became the primary in the meantime")
             case Heir():
                 for token in before.tokens:
-                    self._fail(token, "another was promoted at the same time")
+                    self._fail(token, "another node was promoted at the same time")
             case Retired(token=token) if token is not None:
                 if successor == before.heir:
                     state.out.done.append(token)
                 else:
-                    self._fail(token, "another was made primary meanwhile")
+                    self._fail(token, "another node became the primary in the meantime")
 
-    # In good order
+    # Planned switchover
 
     def hand_over(self, to: NodeId, token: Token) -> None:
         state, me = self.state, self.state.role
@@ -125,7 +129,7 @@ class Succession:
         elif to not in state.configuration.voters:
             state.refuse(token, Reason.BAD_CHANGE, state.node, f"{to} is not a voter")
         elif me.handing is not None:
-            state.refuse(token, Reason.TRANSFER_FAILED, state.node, f"a transfer to {me.handing.to} is under way")
+            state.refuse(token, Reason.TRANSFER_FAILED, state.node, f"a transfer to {me.handing.to} is already in progress")
         elif to == state.node:
             state.out.done.append(token)
         else:
@@ -134,7 +138,7 @@ class Succession:
             state.note("transfer_started", to=to)
 
     def advance_hand_over(self, me: Primary) -> None:
-        """Once a turn: step down when the heir, alive, holds everything."""
+        """Steps down once the successor is known to be alive and has the whole log. This is called once per turn."""
         state, handing = self.state, me.handing
         assert handing is not None, state
         peer = me.peers.get(handing.to)
@@ -150,7 +154,7 @@ class Succession:
         self._tell(state.role)
 
     def _tell(self, me: Retired) -> None:
-        """After the sync of what says that we are primary no more."""
+        """Sends `TakeOver` once the hard state that records the step-down has been synced."""
         state, log = self.state, self.state.log
         me.told_at = state.timer
         state.send_after_sync(me.heir, TakeOver(state.generation, log.last, log.last_term))
@@ -168,8 +172,8 @@ class Succession:
                     self._tell(retired)
                 if retired.token is not None and state.timer >= retired.deadline:
                     detail = (
-                        f"{state.node} has stepped down and {retired.heir} does not say that it took over; it still may. "
-                        f"If it is gone, promote a node by hand: {state.node} holds everything"
+                        f"{state.node} has stepped down, but {retired.heir} has not confirmed that it took over; it may still "
+                        f"do so. If it has failed, force a promotion: {state.node} has the complete log"
                     )
                     self._fail(retired.token, detail)
                     retired.token = None

@@ -1,7 +1,7 @@
-"""The Raft core: the transition table of what a leader pushes. Elections, requests and the turn are those of protocols/shared/voting/core.
+"""The Raft core: the transition table for replication. Elections, requests and the end of a turn are in protocols/shared/voting/core.
 
-Rule kept here: nothing is sent under a term that this node created before that term and its own vote are durable; so a leader
-exists only with a durable term, and may send appends while its own log is being synced.
+A node sends nothing in a term that it started until that term and its own vote are durable. A leader therefore always has a durable term,
+and may send appends while its own log is still being synced.
 """
 
 from random import Random
@@ -22,10 +22,10 @@ from quorate.protocols.shared.voting.state import Leader
 
 
 class Raft(TermCore[Peer]):
-    """One node of one Raft group; see the package's page."""
+    """One node of a Raft group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """A test-only subclass puts broken ones here."""
+    """The safety rules. Ablation tests replace them in a subclass."""
     from_leader = (Append, Heartbeat, Commit)
     leading: Leading
     following: Following
@@ -79,7 +79,7 @@ class Raft(TermCore[Peer]):
             state.send_after_sync(sender, HeartbeatReply(state.term, 0, 0))
 
     def _act(self, sender: NodeId, message: Message) -> None:
-        """The transition table, for messages of our term."""
+        """Dispatches a message of the current term according to the node's role."""
         state = self.state
         if isinstance(message, self.from_leader) and not isinstance(state.role, Leader):
             self.succession.follow(sender)
@@ -99,11 +99,11 @@ class Raft(TermCore[Peer]):
             case Follower(leader=leader), TimeoutNow() if leader == sender:
                 self.succession.on_dismissed()
             case Leader(), Append() | Heartbeat() | Commit():
-                raise InvalidMessage(f"{sender} leads term {state.term}, as this node does")
+                raise InvalidMessage(f"{sender} claims to be the leader of term {state.term}, but this node is its leader")
             case _:
-                pass  # a late reply to a role we have left
+                pass  # A late reply to a previous role.
 
 
 def new_peer(last: int, timer: int, catch_up: CatchUp) -> Peer:
-    """A follower of whom nothing is known: its log probably ends where ours does."""
+    """Returns the initial progress of a follower, which assumes that its log ends where the leader's does."""
     return Peer(next=last + 1, heard=timer, catch_up=catch_up)

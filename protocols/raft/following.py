@@ -1,6 +1,6 @@
-"""A follower's work: take in what the leader sends, acknowledge what is durable, install snapshots.
+"""Raft follower: append the leader's entries, acknowledge them once they are durable, and install snapshots.
 
-AppendEntries with the log matching check and conflict hints (thesis 3.5); a suffix that matches is never truncated.
+This is AppendEntries with the log matching check and conflict hints (thesis 3.5). A matching suffix is never truncated.
 """
 
 from quorate.protocols.core import InvalidMessage, NodeId
@@ -12,7 +12,7 @@ from quorate.protocols.shared.voting import core
 
 
 class Following(core.Following):
-    """How a node that does not lead keeps its log like the leader's."""
+    """Keeps a follower's log in sync with the leader's."""
 
     def __init__(self, state: RaftState, snapshots: Snapshots) -> None:
         self.state = state
@@ -22,7 +22,7 @@ class Following(core.Following):
         state, log = self.state, self.state.log
         previous = message.previous_index
         if previous < log.base:
-            # All of that is committed here: say so, the leader goes on from there.
+            # These entries are already committed here. Report the commit index so that the leader continues from there.
             self._acknowledge(me, state.commit, message.round)
             return
         if not state.rules.previous_matches(log, previous, message.previous_term):
@@ -36,7 +36,7 @@ class Following(core.Following):
             if known < len(entries):
                 new = entries[known:] if known else entries
                 if new[0].index <= state.commit:
-                    raise InvalidMessage(f"{sender} would replace entry {new[0].index}; all up to {state.commit} is committed")
+                    raise InvalidMessage(f"{sender} tried to replace entry {new[0].index}, but the log is committed up to {state.commit}")
                 if new[0].index <= log.last:
                     self.snapshots.truncate(new[0].index - 1, own_terms)
                 self.snapshots.blobs.keep(b"" if known else message.entries, new[0].index, matched)
@@ -48,14 +48,16 @@ class Following(core.Following):
         self._acknowledge(me, matched, message.round)
 
     def _acknowledge(self, me: Follower, match: int, round_: int) -> None:
-        """One answer for all appends of a turn; it leaves after their sync."""
+        """Schedules one acknowledgement for all appends of this turn. It is sent after they have been synced."""
         if me.ack is None or match > me.ack:
             me.ack = match
         if round_ > me.ack_round:
             me.ack_round = round_
 
     def _reject(self, sender: NodeId, message: Append) -> None:
-        """Hint: the term we hold there and its first index, so that the leader skips a whole term at a time (3.5)."""
+        """Rejects an append. The reply has the conflicting term and its first index, so that the leader can skip a whole term at a time
+        (3.5).
+        """
         state, log = self.state, self.state.log
         previous = message.previous_index
         term = log.term_at(previous)
@@ -66,7 +68,7 @@ class Following(core.Following):
         state.send_after_sync(sender, reply)
 
     def on_heartbeat(self, sender: NodeId, message: Heartbeat) -> None:
-        """Answered at once: it acknowledges no entries, so it need not wait behind the disk (10.2.1)."""
+        """Replies immediately. The reply acknowledges no entries, so it does not have to wait for the disk (10.2.1)."""
         state = self.state
         self._believe(message.commit)
         reply = HeartbeatReply(state.term, message.round, state.log.last)
@@ -79,14 +81,17 @@ class Following(core.Following):
         self._believe(message.index)
 
     def _believe(self, commit: int) -> None:
-        """The leader bounded `commit` by what we acknowledged to it durably. A log that ends before lost some of that: what it still
-        holds need not be what was committed."""
+        """Adopts a commit index that the leader has limited to what this node acknowledged.
+
+        If the local log ends before that index, it has lost acknowledged entries. Its remaining entries may then differ from the committed
+        ones.
+        """
         state = self.state
         if state.commit < commit <= state.log.last:
             state.commit = commit
 
     def flush(self) -> None:
-        """Put the turn's acknowledgement among the effects."""
+        """Adds this turn's acknowledgement to the effects."""
         state = self.state
         me = state.following
         if me is None or me.ack is None or me.leader is None:
@@ -99,7 +104,9 @@ class Following(core.Following):
         me.ack = None
 
     def installed(self) -> None:
-        """A snapshot was taken in, or refused because it came late: what is committed here, every later leader holds."""
+        """Acknowledges the commit index after a snapshot was installed or rejected as outdated. Every later leader has the committed
+        entries.
+        """
         following = self.state.following
         if following is not None and following.leader is not None:
             self._acknowledge(following, self.state.commit, 0)

@@ -1,7 +1,7 @@
-"""A leader's work: replicate, and hear what became of it; heartbeat rounds. What it counts is in protocols/shared/voting/commit_tracker.
+"""Raft leader: replicate entries, process replies and send heartbeats. Commits are counted in protocols/shared/voting/commit_tracker.
 
-Appends are pipelined per follower (thesis 10.2.1) and leave before our own log is durable. A batch is packed once: the same
-bytes go to the log and to every follower that is where the batch starts. Lost appends show in the answers to heartbeats.
+Appends are pipelined per follower (thesis 10.2.1) and are sent before the leader's own log is durable. A batch is packed once, and the same
+bytes go to the log and to every follower that needs this batch next. Heartbeat replies reveal lost appends.
 """
 
 from quorate.protocols.core import Entry, NodeId
@@ -15,7 +15,7 @@ from quorate.protocols.shared.voting.handover import Handover
 
 
 class Leading(Pushing, core.Leading[Peer]):
-    """How a leader brings its followers' logs up to its own."""
+    """Replicates the leader's log to its followers."""
 
     def __init__(self, state: RaftState, commits: CommitTracker[Peer], handover: Handover[Peer]) -> None:
         Pushing.__init__(self, state, state.options.election_ticks)
@@ -23,7 +23,7 @@ class Leading(Pushing, core.Leading[Peer]):
         self.state: RaftState = state
         self.handover = handover
 
-    # Answers
+    # Replies
 
     def on_appended(self, me: RaftLeader, sender: NodeId, message: Appended) -> None:
         peer = me.peers.get(sender)
@@ -41,14 +41,17 @@ class Leading(Pushing, core.Leading[Peer]):
             peer.become_replicate()
 
     def on_rejected(self, me: RaftLeader, sender: NodeId, message: Rejected) -> None:
-        """Go back to where the logs may meet: to the end of the conflicting term here, or else to its start there."""
+        """Backs up to where the logs may match: the end of the conflicting term in the leader's log, or else its start in the
+        follower's.
+        """
         peer = me.peers.get(sender)
         if peer is None:
             return
         me.hear(peer, message.round, self.state.timer)
         previous = message.previous_index
         late = previous != peer.next - 1 if peer.state == PROBE else previous >= peer.next
-        # One that denies what it acknowledged lost its disk, or speaks from the past: only a heartbeat's answer probes it again.
+        # A rejection of acknowledged entries is either stale or comes from a follower that lost its disk. Only a heartbeat reply restarts
+        # probing in that case.
         if late or previous <= peer.match or peer.state == SNAPSHOT:
             return
         meeting = message.conflict_index
@@ -73,16 +76,16 @@ class Leading(Pushing, core.Leading[Peer]):
         arrived = peer.lost_ack(message.round)
         if arrived is not None:
             if arrived >= self.state.log.base:
-                # An empty append there asks again for the acknowledgement.
+                # An empty append at that index requests the acknowledgement again.
                 self.state.send(sender, self._append_at(me, arrived))
             else:
-                # Our log no longer reaches down to it: begin anew, with a snapshot if need be, or the window stays full.
+                # That index has been compacted. Probe again, and send a snapshot if necessary, or the window would stay full.
                 peer.become_probe(peer.match + 1)
 
     # Rounds
 
     def start_round(self, me: RaftLeader, round_: int) -> None:
-        """Send a heartbeat to everyone: it renews leadership, lease and commit, confirms reads, and reveals gaps."""
+        """Sends a heartbeat to all peers. It renews leadership and the lease, carries the commit index, confirms reads and reveals gaps."""
         state = self.state
         self.commits.open_round(me, round_)
         term, commit = state.term, state.commit
@@ -95,14 +98,15 @@ class Leading(Pushing, core.Leading[Peer]):
     # Sending
 
     def replicate(self, me: RaftLeader, batch: list[Entry], packed: bytes) -> None:
-        """Send every follower what it lacks, as far as its window allows; tell those who lack nothing what is committed.
+        """Sends each follower its missing entries, as far as its window allows, and sends the commit index to followers that are up to
+        date.
 
-        `batch` is what the log is about to be given, `packed` its bytes.
+        `batch` holds the entries that are about to be written to the log, and `packed` is their encoding.
         """
         state, log = self.state, self.state.log
         commit, last = state.commit, log.last
         shared: dict[int, tuple[Append, int]] = {}
-        """By first index: the append that starts there, and where it ends. Most followers are at the same place."""
+        """The appends built so far and their last indexes, by first index. Most followers need the same append."""
         if batch and len(packed) <= state.options.append_bytes_max:
             first = batch[0].index
             previous_term = log.term_at(first - 1)
@@ -116,13 +120,14 @@ class Leading(Pushing, core.Leading[Peer]):
                 self._feed(me, name, peer, shared)
             known = peer.match if peer.match < commit else commit
             if known > peer.commit_sent and tells:
-                # Not for every lone write: reads do not wait for it, the round that confirms them carries the commit index too.
+                # This is not sent for every single write. Reads do not wait for it, because the round that confirms them also carries the
+                # commit index.
                 peer.commit_sent = known
                 me.commit_told_at = state.now
                 state.send(name, Commit(state.term, known))
 
     def _feed(self, me: RaftLeader, name: NodeId, peer: Peer, shared: dict[int, tuple[Append, int]]) -> None:
-        """Send appends from peer.next on, or start a snapshot where the log no longer reaches down to it."""
+        """Sends appends starting at `peer.next`, or starts a snapshot transfer if that index has been compacted."""
         state, options = self.state, self.state.options
         last = state.log.last
         while peer.has_room(options.window_messages, options.window_bytes):
@@ -142,13 +147,16 @@ class Leading(Pushing, core.Leading[Peer]):
                 return
 
     def _append_at(self, me: RaftLeader, previous: int) -> Append:
-        """An append without entries."""
+        """Returns an append without entries."""
         previous_term = self.state.log.term_at(previous)
         assert previous_term is not None, (self.state, previous)
         return Append(self.state.term, previous, previous_term, self.state.commit, me.round, b"")
 
     def _append_from(self, me: RaftLeader, first: int) -> tuple[Append, int] | None:
-        """The append that starts at `first` (empty at the log's end), and where it ends; None if the log was dropped there."""
+        """Returns the append that starts at `first` and its last index, or None if the log has been compacted there.
+
+        The append is empty if `first` is past the end of the log.
+        """
         state, log = self.state, self.state.log
         previous_term = log.term_at(first - 1)
         if previous_term is None:
@@ -157,8 +165,11 @@ class Leading(Pushing, core.Leading[Peer]):
         return Append(state.term, first - 1, previous_term, state.commit, me.round, pack(entries)), first - 1 + len(entries)
 
     def is_busy(self, me: RaftLeader) -> bool:
-        """Whether ticks alone may let it send something before its next heartbeat: a commit index that waits to be told, a transfer
-        that is to begin or to be given up. What a lost answer holds up, heartbeats find."""
+        """Returns whether a tick alone could make the leader send something before its next heartbeat.
+
+        That is the case if a commit index is waiting to be sent, or if a snapshot transfer has to start or time out. Heartbeats take care
+        of anything that a lost reply delays.
+        """
         if me.batches:
             return True
         commit = self.state.commit
@@ -169,14 +180,14 @@ class Leading(Pushing, core.Leading[Peer]):
                 return True
         return False
 
-    # Leaving
+    # Removal
 
     def dismiss(self, me: RaftLeader, name: NodeId, peer: Peer) -> None:
-        """A removed member hears of its removal with the commit, and no more after that."""
+        """Sends a removed member the commit index that covers its removal. This is the last message that it receives."""
         self.state.send(name, Commit(self.state.term, min(peer.match, self.state.commit)))
 
     def resign(self, me: RaftLeader) -> None:
-        """Let the best of the voters take over without waiting for a timeout (3.10, 4.2.2)."""
+        """Lets the most up-to-date voter take over without waiting for a timeout (3.10, 4.2.2)."""
         best = max(sorted(self.state.configuration.voters), key=lambda name: me.peers[name].match)
         if me.peers[best].match == self.state.log.last:
             self.handover.dismiss(me, best)

@@ -1,7 +1,7 @@
-"""The messages of Raft. Tags 1 to 49 are Raft's (1 to 5, of elections, stand in protocols/shared/voting/ballots; 13 and 14, of reads,
-in protocols/shared/reads); a tag is never reused.
+"""The messages of Raft, which owns tags 1 to 49. A tag is never reused.
 
-Ongaro & Ousterhout 2014, figure 2; thesis 3.10 (TimeoutNow).
+The election messages (tags 1 to 5) are in protocols/shared/voting/ballots, and the read messages (13 and 14) are in protocols/shared/reads.
+See Ongaro & Ousterhout 2014, figure 2, and the thesis, section 3.10 (TimeoutNow).
 """
 
 from quorate.protocols.core import Message, message
@@ -14,7 +14,7 @@ from quorate.protocols.shared.voting.ballots import VoteReply as VoteReply
 
 @message(6)
 class Append(Message):
-    """Entries (protocols/log.pack) to follow (previous_index, previous_term), and how far the log is committed."""
+    """AppendEntries: the packed entries that follow (previous_index, previous_term), and the leader's commit index."""
 
     term: int
     previous_index: int
@@ -26,7 +26,7 @@ class Append(Message):
 
 @message(7)
 class Appended(Message):
-    """My log equals yours up to `match`, durably. `round` is the highest that I heard."""
+    """Acknowledges that the follower's log durably matches the leader's up to `match`. `round` is the highest round that it has seen."""
 
     term: int
     match: int
@@ -35,7 +35,10 @@ class Appended(Message):
 
 @message(8)
 class Rejected(Message):
-    """My log does not hold `previous_index` as you do. The term I hold there and its first index; 0 if my log ends before."""
+    """Reports that the follower's log does not match at `previous_index`.
+
+    `conflict_term` is the follower's term at that index, or 0 if its log is shorter. `conflict_index` is the first index of that term.
+    """
 
     term: int
     previous_index: int
@@ -46,7 +49,7 @@ class Rejected(Message):
 
 @message(9, is_heartbeat=True)
 class Heartbeat(Message):
-    """I lead. `commit` is bounded by what the receiver acknowledged, so it may be believed without entries."""
+    """The leader's heartbeat. `commit` never exceeds what the receiver has acknowledged, so it can be adopted without a log check."""
 
     term: int
     commit: int
@@ -55,7 +58,9 @@ class Heartbeat(Message):
 
 @message(10, is_heartbeat=True)
 class HeartbeatReply(Message):
-    """`last` is where the log ends, durable or not: a hint that shows lost appends, never an acknowledgement."""
+    """The reply to a heartbeat. `last` is the follower's last index, durable or not. It reveals lost appends and is not an
+    acknowledgement.
+    """
 
     term: int
     round: int
@@ -64,7 +69,9 @@ class HeartbeatReply(Message):
 
 @message(11)
 class Commit(Message):
-    """Everything up to `index`, which you acknowledged, is committed. Never answered: the next heartbeat repeats it."""
+    """Announces that the acknowledged entries up to `index` are committed. It has no reply, because the next heartbeat repeats
+    the index.
+    """
 
     term: int
     index: int
@@ -72,6 +79,6 @@ class Commit(Message):
 
 @message(12)
 class TimeoutNow(Message):
-    """Start an election at once: I hand over to you."""
+    """Tells the target of a leadership transfer to start an election immediately."""
 
     term: int

@@ -1,4 +1,4 @@
-"""The figures of a Raft node: those of terms (protocols/shared/voting/options) and those of its pipeline, in messages and bytes."""
+"""The options of a Raft node: the election options (protocols/shared/voting/options) and the limits of the replication pipeline."""
 
 from dataclasses import dataclass
 
@@ -10,12 +10,12 @@ from quorate.protocols.shared.voting.options import TermOptions
 
 @dataclass(frozen=True, slots=True)
 class RaftOptions(TermOptions):
-    """Same on all nodes, but for `priority`. ValueError if the figures contradict each other."""
+    """The options of Raft. All except `priority` must be the same on all nodes. Raises ValueError if the values are inconsistent."""
 
     append_bytes_max: int = 1 << 20
-    """One append; a single larger entry still travels."""
+    """The maximum size of one append. A single entry that is larger is still sent."""
     window_messages: int = 256
-    """Appends without an answer, per follower."""
+    """The maximum number of unacknowledged appends per follower."""
     window_bytes: int = 16 << 20
 
     def __post_init__(self) -> None:

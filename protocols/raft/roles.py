@@ -1,4 +1,4 @@
-"""What a Raft follower knows, and the state of a Raft node; the other roles are those of protocols/shared/voting."""
+"""The follower role and the node state of Raft. The other roles are in protocols/shared/voting."""
 
 from dataclasses import dataclass
 
@@ -14,7 +14,7 @@ from quorate.protocols.shared.voting.state import PreCandidate as PreCandidate
 @dataclass(slots=True)
 class Follower(state.Follower):
     ack: int | None = None
-    """What the next Appended will say, one for all appends of a turn."""
+    """The index for the next `Appended`, which covers all appends of a turn."""
     ack_round: int = 0
 
 

@@ -1,8 +1,7 @@
-"""Every safety rule of Raft, each one method: those of terms, votes, reads and membership on the page of protocols/shared/voting/rules,
-those of replication here.
+"""The safety rules of Raft's replication, with one method per rule.
 
-The engine asks these and nobody else, so a test can switch off exactly one safeguard by overriding one method, and show
-the invariant that breaks without it:
+The rules for terms, votes, reads and membership are in protocols/shared/voting/rules. The engine makes these decisions only through its
+rules. A test can therefore disable exactly one safeguard by overriding one method, and show which invariant breaks:
 
     class ForgetsItsVote(Rules):
         def vote_to_persist(self, vote): return ""
@@ -19,19 +18,21 @@ from quorate.protocols.shared.voting.rules import TermRules
 
 
 class Rules(TermRules):
-    """The rules as the papers have them. Section numbers: Ongaro's thesis, if no other source is named."""
+    """The rules of Raft as published. Section numbers refer to Ongaro's thesis unless another source is named."""
 
     def acks_after_sync(self) -> bool:
-        """A follower acknowledges entries when they are durable, not when they arrived (3.8)."""
+        """A follower acknowledges entries when they are durable, not when they arrive (3.8)."""
         return True
 
     def previous_matches(self, log: Log, index: int, term: int) -> bool:
-        """Log matching: entries are taken in only after the entry that they follow at the leader (3.5)."""
+        """Log matching: a follower appends entries only if it has the entry that precedes them in the leader's log (3.5)."""
         return log.term_at(index) == term
 
     def first_new(self, log: Log, entries: Sequence[Entry]) -> int:
-        """How many of `entries` the log holds already. A suffix that matches is never truncated: an append may arrive
-        late, and what follows it may have been acknowledged (3.5)."""
+        """Returns how many of `entries` the log already contains.
+
+        A matching suffix is never truncated, because an append may arrive late and the entries after it may have been acknowledged (3.5).
+        """
         if entries[0].index > log.last:
             return 0
         for at, entry in enumerate(entries):

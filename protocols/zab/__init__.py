@@ -1,68 +1,71 @@
-"""ZAB, ZooKeeper's atomic broadcast: a leader brings a quorum to its own history before it serves, then proposes on FIFO channels.
+"""ZAB, ZooKeeper's atomic broadcast: a leader synchronizes a quorum with its own history, and then sends proposals over FIFO channels.
 
-Sources: Junqueira, Reed & Serafini, "Zab: High-performance broadcast for primary-backup systems", DSN 2011 (sections cited below);
-the election is ZooKeeper's fast leader election, the acknowledgement of NEWLEADER that of its ZAB 1.0.
+Sources: Junqueira, Reed & Serafini, "Zab: High-performance broadcast for primary-backup systems", DSN 2011, to which the section numbers
+refer. The election is ZooKeeper's fast leader election, and the acknowledgement of NEWLEADER follows its ZAB 1.0.
 
 Phases (V.A)
-    0 election          votes by (current epoch, zxid, number), told again when a better one is heard     Looking
-    1 discovery         an epoch later than any that a quorum has accepted; nobody in it holds more       Leader, Follower
-    2 synchronization   every follower is brought to the leader's history: DIFF, TRUNC or SNAP            Leader, Follower
-    3 broadcast         a quorum has acknowledged NEWLEADER: the history is committed, serving begins     Leader, Follower
-A leader without a quorum, a follower without its leader, and whoever finds a channel broken go back to 0.
 
-A zxid is (epoch, counter). Here it is (Entry.term, Entry.index): the counter goes on from epoch to epoch, so that log indexes are
-dense; it has 64 bits of its own, and no epoch ends because its counter does. Observers are what the interface calls learners.
+    0 election          votes compare by (current epoch, zxid, number); a node announces each better vote     Looking
+    1 discovery         choose an epoch above any that a quorum has accepted; no member of it may be ahead    Leader, Follower
+    2 synchronization   bring each follower to the leader's history with DIFF, TRUNC or SNAP                  Leader, Follower
+    3 broadcast         a quorum has acknowledged NEWLEADER, so the history is committed and serving starts   Leader, Follower
 
-Where this differs from ZooKeeper. A vote is adopted only from the candidate itself, never from others that vote for it: links may be
-cut one way, or not between all (election.py says more). And a leader stays while a quorum is synced: any frame of a follower's within
-election_ticks counts, as in ZooKeeper's LearnerHandler.synced(). There a proposal that waits too long for its acknowledgement closes the
-link all the same; here a slow disk delays commits, and ends no leadership.
+A node returns to phase 0 if it is a leader without a quorum or a follower without a leader, or if it finds a channel broken.
 
-Messages (messages.py, protocols/shared/reads). F: on the FIFO channel, in order: each with its link and sequence, and what was received
+A zxid is (epoch, counter), represented here as (Entry.term, Entry.index). The counter continues across epochs, so log indexes are dense. It
+has its own 64 bits, so an epoch never ends because the counter overflows. Observers are called learners in the engine interface.
+
+Differences from ZooKeeper: a node adopts a vote only from the candidate itself, never from other nodes that vote for it, because a
+partition may be one-way or partial (see election.py). A leader stays in place while a quorum is synced, and any frame from a follower
+within election_ticks counts, as in ZooKeeper's LearnerHandler.synced(). ZooKeeper also closes a link when a proposal waits too long for its
+acknowledgement. Here a slow disk delays commits but does not depose the leader.
+
+Messages (messages.py, protocols/shared/reads). F marks the messages on a FIFO channel, which also carry link, sequence and received.
       message         from -> to           when                                             carries
-      Notification    looking -> voters    its vote changed, and again ever more seldom;    state of the sender, round of the election;
-                                           others answer one who looks; a leader invites    leader voted for or followed, with number,
-                                           who does not follow it                           epoch, last_term, last_index; configuration,
-                                                                                            configuration_term; stamp, echo: who hears whom
-    F FollowerInfo    follower -> leader   opens a link (V.A, step f.1.1)                   accepted epoch; incarnation of the leader meant
+      Notification    looking -> voters    its vote changed, then repeated with backoff;    the sender's state and election round; the
+                                           also sent in reply to a looking node, and by a   leader voted for or followed, with number,
+                                           leader to members that do not follow it          epoch, last_term, last_index; configuration,
+                                                                                            configuration_term; stamp, echo: reachability
+    F FollowerInfo    follower -> leader   opens a link (V.A, step f.1.1)                   accepted epoch; the leader's incarnation
     F LeaderInfo      leader -> followers  after fsync of the new epoch (NEWEPOCH, l.1.1)   epoch
     F AckEpoch        follower -> leader   after fsync of the accepted epoch (f.1.1)        epoch, counts; history: current, last_term,
                                                                                             last_index
-    F Diff            leader -> follower   its log is a prefix of the leader's (l.2.1)      term, index of its end
-    F Trunc           leader -> follower   its log ends otherwise (l.2.1)                   term, index after which all goes
-    F Snap            leader -> follower   it was streamed a snapshot (l.2.1)               term, index of the snapshot's end
-    F NewLeader       leader -> followers  all from before this epoch was sent (l.2.1)      epoch
-    F AckNewLeader    follower -> leader   after fsync of that, then of the epoch (f.2.1)   epoch; index of the log's end
-    F UpToDate        leader -> follower   a quorum has acknowledged: serve (l.2.2)         commit
-    F Proposal        leader -> voters     new entries, once a turn (l.3.1); before         entries
-                                           NewLeader old ones
-    F Ack             voter -> leader      after fsync of the entries, once a turn (f.3.1)  index up to which all is durable
-    F Commit          leader -> followers  the commit index moved (l.3.2)                   index
-    F Inform          leader -> observers  entries are committed                            entries
-    F HandOver        leader -> followers  somebody else leads next, without an election    to whom, in which incarnation
-      Ping            leader -> followers  every heartbeat_ticks, and when reads wait       link, received; epoch; round, a new one
-      Pong            follower -> leader   at once, never behind the disk                   link, received; round answered; durable
-      Closed          any -> follower      it does not lead, or knows no such link          link
-      ReadIndex       follower -> leader   once a turn with reads, and until answered       id of the question
-      ReadIndexReply  leader -> follower   a round begun after the question is confirmed    id; index to wait for
+    F Diff            leader -> follower   its log is a prefix of the leader's (l.2.1)      term, index of its last entry
+    F Trunc           leader -> follower   its log diverges from the leader's (l.2.1)       term, index after which to truncate
+    F Snap            leader -> follower   a snapshot was streamed to it (l.2.1)            term, index of the snapshot's last entry
+    F NewLeader       leader -> followers  all entries of earlier epochs were sent (l.2.1)  epoch
+    F AckNewLeader    follower -> leader   after fsync of those, then of the epoch (f.2.1)  epoch; index of the last entry
+    F UpToDate        leader -> follower   a quorum has acknowledged NEWLEADER (l.2.2)      commit
+    F Proposal        leader -> voters     once per turn with new entries (l.3.1); with     entries
+                                           older entries before NewLeader
+    F Ack             voter -> leader      once per turn, after fsync (f.3.1)               index up to which the log is durable
+    F Commit          leader -> followers  the commit index advanced (l.3.2)                index
+    F Inform          leader -> observers  entries were committed                           entries
+    F HandOver        leader -> followers  leadership transfer, without an election         to: the new leader; its incarnation
+      Ping            leader -> followers  every heartbeat_ticks, and when reads wait       link, received; epoch; a new round
+      Pong            follower -> leader   immediately, without waiting for the disk        link, received; round; durable
+      Closed          any -> follower      it is not the leader, or the link is unknown     link
+      ReadIndex       follower -> leader   once per turn with reads; retried until a reply  id of the request
+      ReadIndexReply  leader -> follower   a round sent after the request is confirmed      id; the index to wait for
 
-Persistent: accepted and current epoch (Epochs), the history (the log), the snapshot that stands for its dropped part. The commit
-index is not: it starts at the snapshot and is learned with UpToDate.
+Persistent state: the accepted and current epochs (Epochs), the history (the log), and the snapshot that replaces its compacted prefix. The
+commit index is not persisted. It starts at the snapshot and is learned from UpToDate.
 
-Reads: a leader confirms its commit index by a round of pings, sent after the read arrived, that a quorum of voters answers: whoever
-answers follows its epoch and had accepted none later. No no-op is proposed, and followers ask the leader for the index. The lease
-is that of Raft here: after a pong a voter accepts no later epoch for lease_ticks and a tenth, and none for as long after a restart.
+Reads: a leader confirms its commit index with a round of pings that is sent after the read arrived and is acknowledged by a quorum of
+voters. Each of those voters follows the leader's epoch and had accepted no later one. No no-op is proposed, and followers request the read
+index from the leader. The lease works as in the Raft engine. After a pong or a restart, a voter accepts no later epoch for lease_ticks plus
+a tenth.
 
-Membership: changes as protocols/shared/membership has them. The configuration in force is the log's latest, from its proposal on; an
-established leader has committed all that was before it, and its current epoch at a quorum shuts out leaders who have not.
+Membership: changes follow protocols/shared/membership. The latest configuration in the log takes effect when it is proposed. An established
+leader has committed all earlier entries, and its current epoch at a quorum excludes any leader that has not.
 
-Invariants (III; each rule that keeps them is one method in rules.py): at most one established leader per epoch; commits in zxid
-order, the same everywhere (total order, agreement, integrity); what an earlier epoch committed comes before what a later one
-proposes (primary order), and a leader proposes nothing before it has delivered that (primary integrity); the accepted epoch is
-never below the current one, and whose current epoch is e holds the history that e began with.
+Invariants (section III): there is at most one established leader per epoch; all nodes commit the same entries in zxid order (total order,
+agreement, integrity); entries committed in an earlier epoch precede the proposals of a later one (primary order); a leader proposes nothing
+before it has delivered those entries (primary integrity); the accepted epoch is never below the current epoch; a node whose current epoch
+is e has the initial history of e. Each rule that maintains them is one method in rules.py.
 
-Modules: engine (transition table, roles' beginnings) over state, election, discovery, leading, following and handover; turn says
-what is done at the end of one. What it shares with other engines, fifo above all, is beside this package.
+Modules: engine contains the transition table and the role changes, and uses state, election, discovery, leading, following and handover.
+turn contains the work at the end of a turn. Code that is shared with other engines, including fifo, is in protocols/shared.
 """
 
 from quorate.protocols.core.interface import core_factory

@@ -1,8 +1,8 @@
-"""A leader's first two phases: find an epoch later than any that a quorum has accepted, and bring a quorum to its own history.
+"""A leader's first two phases: choose an epoch above any that a quorum has accepted, and synchronize a quorum with its own history.
 
-Rules kept here: nobody hears of the epoch before it is durable here; it is owned once a quorum has acknowledged it, none of whom holds
-a more recent history; it is established once a quorum has acknowledged NEWLEADER, and nothing is served before.
-When `Discovery.failed` says why it cannot lead, the node returns to the election.
+The leader announces an epoch only after it is durable. It owns the epoch once a quorum has acknowledged it and no member of that quorum has
+a more recent history. The epoch is established once a quorum has acknowledged NEWLEADER, and nothing is served before that. If
+`Discovery.failed` is set, the node returns to the election.
 """
 
 from quorate.protocols.core import InvalidMessage, NodeId
@@ -15,17 +15,17 @@ from quorate.protocols.zab.state import State
 
 
 class Discovery:
-    """How an elected node comes to lead."""
+    """Takes an elected node through discovery and synchronization."""
 
     def __init__(self, state: State, leading: Leading, promises: Promises) -> None:
         self.state = state
         self.leading = leading
         self.promises = promises
         self.failed = ""
-        """Why this node cannot lead with what it holds."""
+        """The reason why this node cannot become the leader, or an empty string."""
 
     def on_follower_info(self, me: Leader, sender: NodeId, message: FollowerInfo) -> None:
-        """A member follows us, on a new link: all that was agreed on an older one is void."""
+        """Handles a member that opens a new link. Anything that was negotiated on an older link is discarded."""
         state, peer = self.state, me.peers.get(sender)
         if peer is None or message.link <= state.last_links.get(sender, 0):
             return
@@ -38,13 +38,13 @@ class Discovery:
         if me.epoch == 0:
             self._choose_epoch(me)
         elif message.accepted > me.epoch:
-            # It can follow no epoch but a later one, and a quorum may need it. Only a member comes to this.
+            # This member can follow only a later epoch, and a quorum may need it. Non-members never reach this point.
             self.failed = f"{sender} has accepted epoch {message.accepted}"
         elif me.told_epoch:
             self._tell_epoch(me, sender, peer)
 
     def advance(self, me: Leader) -> None:
-        """Once a turn: whatever became durable, came, or ran out may let us go on."""
+        """Advances through the phases as far as syncs, messages and expired timers allow. This is called once per turn."""
         state, rules = self.state, self.state.rules
         if me.phase == DISCOVERY:
             if me.epoch == 0:
@@ -81,12 +81,14 @@ class Discovery:
             self.leading.frame(name, peer.channel, 0, LeaderInfo, me.epoch)
 
     def on_ack_epoch(self, me: Leader, sender: NodeId, peer: Peer, message: AckEpoch) -> None:
-        """Discovery, step l.1.2: a member of the quorum must not hold more than we do."""
+        """Performs discovery step l.1.2: no member of the quorum may have a more recent history than the leader."""
         state, order = self.state, self.state.rules.history_order
         if message.epoch != me.epoch:
             return
         if message.last_term < 0 or message.last_index < 0:
-            raise InvalidMessage(f"a log that ends at {message.last_index} in epoch {message.last_term}")
+            raise InvalidMessage(
+                f"a log must not end at a negative index or epoch, got index {message.last_index} and epoch {message.last_term}"
+            )
         peer.info = message
         if message.last_index < peer.match:
             state.note("follower_lost_log", peer=sender, last=message.last_index)
@@ -95,12 +97,12 @@ class Discovery:
             if me.phase == DISCOVERY and sender in state.configuration.voters:
                 theirs = order(message.current, message.last_term, message.last_index)
                 if theirs > order(state.current, *state.zxid):
-                    self.failed = f"{sender} holds a more recent history"
+                    self.failed = f"{sender} has a more recent history"
                     return
             peer.acked_epoch = True
 
     def _own_epoch(self, me: Leader) -> None:
-        """A quorum will follow no earlier leader: our history is the one from now on."""
+        """Starts synchronization. A quorum will follow no earlier leader, so this node's history is authoritative from now on."""
         state = self.state
         me.phase = SYNC
         me.first_index = state.log.last + 1
@@ -113,7 +115,9 @@ class Discovery:
             self.leading.on_durable(me, peer, message.index)
 
     def _establish(self, me: Leader) -> None:
-        """A quorum holds all of our history durably, under our epoch: it is committed, whatever epochs it is from."""
+        """Starts the broadcast phase. A quorum has stored the whole history durably in this epoch, so entries of all epochs are
+        committed.
+        """
         state = self.state
         me.phase = BROADCAST
         me.heartbeat_at = state.now

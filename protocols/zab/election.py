@@ -1,11 +1,17 @@
-"""Fast leader election: votes for the most recent history, told again whenever a better one is heard, until a quorum agrees.
+"""Fast leader election: each node votes for the most recent history, and announces each better vote until a quorum agrees.
 
-Rules kept here: votes compare by (current epoch, zxid, number) and count within one round; who finds a leader at work joins it when
-that leader says so itself and a quorum, with this node, follows it. Three rules are ours, for links that are cut one way or not between
-all: a node votes only for one that votes for itself, that it hears and that hears it; it gives up, for a while, one that a quorum does
-not vote for in a whole timeout, or the best history at the end of a lone link would keep a healthy quorum from electing; and who sees
-no quorum itself for a whole timeout stands back and takes a leader's word, so that the only node that sees one can lead.
-None of it is needed for safety, which discovery keeps: a wrong election costs time. ZooKeeper's FastLeaderElection.
+This is ZooKeeper's FastLeaderElection. Votes compare by (current epoch, zxid, number) and count only within one round. A node joins an
+existing leader if the leader itself claims that role and a quorum, including this node, follows it.
+
+Three additional rules handle one-way and partial partitions:
+
+- A node votes only for a candidate that votes for itself and that it can reach in both directions.
+- A node temporarily abandons a candidate that wins no quorum within a full timeout. Otherwise a node with the best history and only one
+  working link would prevent a healthy quorum from electing a leader.
+- A node that sees no quorum for a full timeout stops voting for itself and accepts a leader's own claim, so that the only node that does
+  see a quorum can become the leader.
+
+Safety does not depend on any of this, because discovery guarantees it. A wrong election only costs time.
 """
 
 from quorate.protocols.core import COUNTER_BITS, COUNTER_MAX, NodeId
@@ -13,54 +19,57 @@ from quorate.protocols.zab.messages import FOLLOWING, LEADING, LOOKING, Notifica
 from quorate.protocols.zab.roles import Ballot, Follower, Leader, Looking
 from quorate.protocols.zab.state import State
 
-# A node that is in no configuration of ours may dial us, and another after it: what is remembered of them is bounded.
+# Any number of nodes outside the configuration may connect, so the state that is kept about them must be bounded.
 CONTACTS_MAX = 512
 
-# How long a candidate that could not be elected is given up: longer than anybody is patient with it, so that the times overlap.
+# The number of election timeouts for which a failed candidate is abandoned. It exceeds the time for which any node supports a candidate, so
+# that the periods of different nodes overlap.
 GIVEN_UP_TIMEOUTS = 3
 
 
 class Elections:
-    """What one node knows of the others before any of them leads."""
+    """The election state of one node."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self.stamps: dict[NodeId, int] = {}
-        """The latest stamp of each peer: what we echo."""
+        """The latest stamp of each peer, which this node echoes."""
         self.stamped_at: dict[NodeId, int] = {}
-        """Timer tick at which that was heard."""
+        """The timer tick at which each stamp was received."""
         self.disks: dict[NodeId, str] = {}
-        """Of members: the disk whose stamps and links we remember."""
+        """For each member, the disk to which the remembered stamps and links belong."""
         self.heard_us: dict[NodeId, int] = {}
-        """Timer tick of the latest stamp of ours that each peer has echoed."""
+        """The timer tick of this node's latest stamp that each peer has echoed."""
         self.shown: dict[NodeId, int] = {}
-        """Timer tick at which a peer that did not hear us was answered last."""
+        """The timer tick of the last reply to each peer that had not heard from this node."""
         self.hopeless: dict[NodeId, int] = {}
-        """Candidates given up, until this timer tick."""
+        """The abandoned candidates, each with the timer tick until which it is skipped."""
         self.absent: dict[NodeId, int] = {}
-        """Those whom we followed in vain: they never said a word as leaders. Until this timer tick."""
+        """The nodes that this node followed but that never acted as the leader, each with the timer tick until which it is skipped."""
 
     # Candidates
 
     def own_ballot(self) -> Ballot:
-        """A vote for ourselves; for nobody if we are no voter."""
+        """Returns a vote for this node, or an empty vote if it is not a voter."""
         state = self.state
         latest = state.configuration
         member = latest.get(state.node)
         if (member is None or not member.voter) and latest.index > state.commit:
-            # A voter that its latest configuration leaves out may be the only one to hold it: until that commits, it must be
-            # able to lead, not counting itself. Changes are alone, so the one before the latest is committed.
+            # A voter that the latest configuration removes may be the only node that has that configuration. Until the change commits, it
+            # must be able to lead, without counting its own vote. Changes happen one at a time, so the previous configuration is committed.
             member = state.configurations[-2].get(state.node) if len(state.configurations) > 1 else None
         if member is None or not member.voter:
             return Ballot()
         return Ballot(state.current, *state.zxid, member.number, state.node)
 
     def _first_ballot(self, me: Looking) -> Ballot:
-        """For ourselves, unless that keeps another from being elected in vain."""
+        """Returns a vote for this node, unless that would needlessly prevent another node from being elected."""
         return Ballot() if self._is_confined(me) else self.own_ballot()
 
     def _is_confined(self, me: Looking) -> bool:
-        """Whether we have looked for a whole timeout and see no quorum: we cannot be elected, nor tell who is."""
+        """Returns whether this node has been looking for a full timeout and sees no quorum. It can then neither win nor identify the
+        winner.
+        """
         state = self.state
         if state.timer - me.since < state.options.election_ticks:
             return False
@@ -68,13 +77,13 @@ class Elections:
         return not state.rules.quorum_of(seen, state.configuration)
 
     def hears_us(self, peer: NodeId) -> bool:
-        """Whether the way to `peer` and back was open lately."""
+        """Returns whether messages have recently passed in both directions between this node and `peer`."""
         state = self.state
         at = self.heard_us.get(peer)
         return state.rules.is_two_way(None if at is None else state.timer - at, state.options.election_ticks)
 
     def incarnation_of(self, peer: NodeId) -> int:
-        """Of the life in which the peer spoke to us last; 0 if it never did."""
+        """Returns the incarnation in the peer's latest notification, or 0 if there has been none."""
         return self.stamps.get(peer, 0) >> COUNTER_BITS
 
     def _rank(self, ballot: Ballot) -> tuple[bool, tuple[int, int, int], int]:
@@ -84,7 +93,7 @@ class Elections:
     # Notifications
 
     def begin(self, me: Looking) -> None:
-        """A new round: vote for ourselves, and tell."""
+        """Starts a new round in which this node votes for itself, and announces the vote."""
         me.since = self.state.timer
         self.state.election_round += 1
         self._restart(me)
@@ -96,20 +105,20 @@ class Elections:
         me.decide_at = None
 
     def notify_all(self, me: Looking) -> None:
-        """Now, and again soon."""
+        """Announces the current vote, and resets the interval at which it is repeated."""
         state = self.state
         me.interval = state.options.notify_ticks_min
         me.notify_at = state.timer + me.interval
         self._broadcast(me)
 
     def _broadcast(self, me: Looking) -> None:
-        """To all voters, and to all who look: the one we vote for may be a voter by a configuration that we have not seen."""
+        """Notifies all voters and all looking nodes. The chosen candidate may be a voter in a configuration that this node has not seen."""
         state = self.state
         for name in sorted((state.configuration.voters | me.votes.keys()) - {state.node}):
             self.notify(name)
 
     def notify(self, peer: NodeId) -> None:
-        """Tell one node whom we vote for, or follow."""
+        """Tells one peer which node this node votes for or follows."""
         state, role = self.state, self.state.role
         match role:
             case Looking(ballot=ballot):
@@ -147,14 +156,14 @@ class Elections:
                 role.settled[sender] = message
                 voted = role.votes.get(sender)
                 if voted is not None and (message.round != state.election_round or message.leader != voted.leader):
-                    del role.votes[sender]  # else it has only decided before us, and its vote still counts
+                    del role.votes[sender]  # If neither differs, the sender has merely decided earlier, and its vote still counts.
                 if not heard:
                     self._show_ourselves(sender)
         elif message.state == LOOKING and state.configuration.get(sender) is not None:
             self.notify(sender)
 
     def _meet(self, sender: NodeId, message: Notification) -> bool:
-        """Remember when we were heard. Whether the sender shows that it hears us."""
+        """Records the sender's stamp and echo, and returns whether the sender has recently heard from this node."""
         state = self.state
         if sender not in self.stamps and len(self.stamps) >= CONTACTS_MAX:
             return False
@@ -165,8 +174,11 @@ class Elections:
         return self.hears_us(sender)
 
     def _note_stamp(self, peer: NodeId, stamp: int) -> None:
-        """The latest, for old ones come late; but an earlier one if nothing later was heard for a whole timeout: a disk that no
-        configuration of ours names yet counts its lives from 1 too."""
+        """Keeps the peer's latest stamp, because old notifications may arrive late.
+
+        An earlier stamp is accepted if no later one has arrived for a full timeout. A replacement disk restarts its incarnations at 1, and
+        it may not be in any known configuration yet.
+        """
         state, known = self.state, self.stamps.get(peer, 0)
         if stamp > known or state.timer - self.stamped_at.get(peer, 0) > state.options.election_ticks:
             if stamp >> COUNTER_BITS < known >> COUNTER_BITS:
@@ -175,11 +187,13 @@ class Elections:
             self.stamped_at[peer] = state.timer
 
     def meet_disk(self, peer: NodeId) -> None:
-        """Ask this before a stamp or a link of the peer is compared with earlier ones: a new disk counts its lives from 1 again, and how
-        far the lost one came says nothing of it."""
+        """Forgets a peer's stamp and link if its disk has changed. Call this before comparing either with an earlier value.
+
+        A new disk restarts its incarnations at 1, so the values of the lost disk are meaningless.
+        """
         state = self.state
         member = state.configuration.get(peer)
-        # Of one whose disk we did not know, we may have heard before it was a member, on a disk that is lost since.
+        # If the disk was unknown, the remembered values may date from before the peer was a member, on a disk that has since been lost.
         if member is not None and member.storage and self.disks.get(peer) != member.storage:
             self.disks[peer] = member.storage
             self.stamps.pop(peer, None)
@@ -196,7 +210,7 @@ class Elections:
             self._restart(me)
         me.settled.pop(sender, None)
         if sender not in self.stamps:
-            return  # one too many to remember
+            return  # The limit of remembered nodes has been reached.
         me.votes[sender] = Ballot(message.epoch, message.last_term, message.last_index, message.number, message.leader)
         if self._choose(me) or newer:
             self.notify_all(me)
@@ -204,13 +218,15 @@ class Elections:
             self._show_ourselves(sender)
 
     def _show_ourselves(self, peer: NodeId) -> None:
-        """So that it hears us, and shows that it does; once a tick, for if it never does it answers every time."""
+        """Notifies a peer so that it can echo this node's stamp. This happens once per tick, because a peer that never echoes always
+        replies.
+        """
         if self.shown.get(peer) != self.state.timer:
             self.shown[peer] = self.state.timer
             self.notify(peer)
 
     def _choose(self, me: Looking) -> bool:
-        """Vote for the best of those voted for that could be followed. Whether that is another than before."""
+        """Votes for the best eligible candidate, and returns whether the vote changed."""
         state = self.state
         best = self._first_ballot(me)
         for name, ballot in me.votes.items():
@@ -224,7 +240,9 @@ class Elections:
         return changed
 
     def _may_lead(self, me: Looking, ballot: Ballot) -> bool:
-        """Whether a vote for this candidate could be of use. One that holds less than we do would fail in discovery."""
+        """Returns whether a vote for this candidate could succeed. A candidate with an older history than this node's would fail in
+        discovery.
+        """
         state, leader, order = self.state, ballot.leader, self.state.rules.history_order
         held = order(state.current, *state.zxid)
         if order(ballot.epoch, ballot.last_term, ballot.last_index) < held or not self.hears_us(leader):
@@ -237,11 +255,13 @@ class Elections:
         return state.rules.quorum_of(others | {state.node}, state.configuration)
 
     def was_absent(self, leader: NodeId) -> None:
-        """It was elected in our eyes, and not in its own."""
+        """Temporarily excludes a node that appeared to have won the election but never acted as the leader."""
         self.absent[leader] = self.state.timer + GIVEN_UP_TIMEOUTS * self.state.options.election_ticks
 
     def tick(self, me: Looking) -> None:
-        """Say it again, ever more seldom: notifications may be lost, and a candidate that was heard may be dead."""
+        """Repeats the vote with exponential backoff, and abandons a stalled candidate. Notifications may be lost, and a candidate may have
+        died.
+        """
         state = self.state
         if me.ballot.leader not in ("", state.node) and state.timer >= me.give_up_at:
             self.hopeless[me.ballot.leader] = state.timer + GIVEN_UP_TIMEOUTS * state.options.election_ticks
@@ -255,7 +275,7 @@ class Elections:
     # Decisions
 
     def decide(self, me: Looking) -> NodeId | None:
-        """Whom to follow, perhaps ourselves; None while that is open."""
+        """Returns the node to follow, which may be this node, or None if the election is undecided."""
         for name, message in me.settled.items():
             if message.state == LEADING and self._may_join(me, name, message):
                 return name
@@ -277,14 +297,18 @@ class Elections:
         return None
 
     def _is_known(self, message: Notification) -> bool:
-        """Whether the sender's newest configuration is ours. One index is not enough: there may stand one here that was never
-        committed, and another there."""
+        """Returns whether the sender's newest configuration is the same as this node's.
+
+        Equal indexes are not enough, because this node may have an uncommitted configuration where the sender has a different one.
+        """
         ours = self.state.configuration
         return message.configuration == ours.index and (ours.index <= self.state.commit or message.configuration_term == ours.term)
 
     def _may_join(self, me: Looking, leader: NodeId, message: Notification) -> bool:
-        """The leader itself says that it leads, and a quorum, with us, follows it. A node whose configuration is not the leader's
-        cannot tell a quorum, nor can one that sees none: there the leader's word must do."""
+        """Returns whether to join a node that claims to be the leader. A quorum, including this node, must follow it.
+
+        A node that has a different configuration, or that sees no quorum, cannot verify this and accepts the leader's claim.
+        """
         state, configuration = self.state, self.state.configuration
         if not self.hears_us(leader):
             return False

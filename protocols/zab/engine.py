@@ -1,7 +1,7 @@
-"""The ZAB core: the transition table, the roles' beginnings, and one batch of effects per turn.
+"""The ZAB core: the transition table, the role changes, and one batch of effects per turn.
 
-Rule kept here: a frame is acted upon only in the order in which its channel hands it out, and only by the role that opened the
-channel; whatever breaks a channel, or a leader's claim, leads back to the election.
+Frames are processed only in the order in which their channel delivers them, and only by the role that opened the channel. A broken channel
+or a failed claim to leadership returns the node to the election.
 """
 
 from random import Random
@@ -51,10 +51,10 @@ FromFollower = AckEpoch | AckNewLeader | Ack
 
 
 class Zab(LeaderBasedCore[Leader]):
-    """One node of one ZAB group; see the package's page."""
+    """One node of a ZAB group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """A test-only subclass puts broken ones here."""
+    """The safety rules. Ablation tests replace them in a subclass."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Zab(LeaderBasedCore[Leader]):
             self.state, self.following, self.snapshots, self.discovery, self.leading, self.reads, self.membership, self.handover
         )
         self.led_epochs: set[int] = set()
-        """Epochs that this incarnation led: what it proposed in them is its own."""
+        """The epochs in which this incarnation was the leader. The proposals of those epochs are its own."""
         self._become_looking("started")
 
     @property
@@ -143,7 +143,7 @@ class Zab(LeaderBasedCore[Leader]):
     def _from_leader(self, sender: NodeId, message: FromLeader | Ping) -> None:
         me = self.state.role
         if not isinstance(me, Follower) or me.leader != sender or me.channel.link != message.link:
-            return  # of a link that we have left
+            return  # The message belongs to a previous link.
         me.heard = self.state.timer
         me.channel.confirm(message.received, self.state.timer)
         if isinstance(message, Ping):
@@ -162,7 +162,7 @@ class Zab(LeaderBasedCore[Leader]):
         self._mend(me)
 
     def _mend(self, me: Follower) -> None:
-        """A broken channel: the same leader again, on a new link, or the election."""
+        """Recovers from a broken channel, either by opening a new link to the same leader or by returning to the election."""
         if self.state.role is not me or not me.channel.broken:
             return
         if me.channel.broken == "anew":
@@ -189,7 +189,7 @@ class Zab(LeaderBasedCore[Leader]):
                     return
         elif not channel.broken:
             self.leading.on_pong(me, peer, message)
-        if channel.broken:  # Also after a pong: otherwise pings would keep the follower on a link that delivers nothing.
+        if channel.broken:  # This also applies after a pong. Otherwise pings would keep the follower on a link that delivers nothing.
             self.state.note("link_broken", peer=sender, why=channel.broken)
             self.state.send(sender, Closed(channel.link))
             peer.channel = None
@@ -219,9 +219,9 @@ class Zab(LeaderBasedCore[Leader]):
         state = self.state
         self.elections.meet_disk(sender)
         if message.link <= state.last_links.get(sender, 0):
-            return  # a late copy
+            return  # A late duplicate.
         if not isinstance(state.role, Leader):
-            # It may have seen our election before we did.
+            # The sender may have learned of this node's election before this node did.
             if state.configuration.get(sender) is not None:
                 state.callers[sender] = state.timer, message
             return
@@ -230,7 +230,7 @@ class Zab(LeaderBasedCore[Leader]):
             self._become_looking("discovery_failed", why=self.discovery.failed)
 
     def _on_hand_over(self, message: HandOver) -> None:
-        """The leader releases us from our promise to it, and names the next."""
+        """Follows the successor that the leader names. The handover releases this node from its lease promise."""
         self.promises.release()
         if message.to != self.state.node:
             self._become_follower(message.to, message.incarnation)
@@ -284,13 +284,13 @@ class Zab(LeaderBasedCore[Leader]):
         if isinstance(self.state.role, Leader):
             self.leading.on_transferred(self.state.role, to, snapshot.index, ok=ok)
 
-    # Roles change here only
+    # Role changes happen only here
 
     def _leave(self) -> None:
-        """End the role that we have; its links are of no use any more."""
+        """Leaves the current role and closes its links."""
         state = self.state
         if isinstance(state.role, Leader):
-            if not state.role.lease_forfeited:  # else our followers were told whom to follow
+            if not state.role.lease_forfeited:  # Otherwise the followers have already been told which node to follow.
                 self.leading.close_links(state.role)
             self.discovery.failed = ""
             if state.role.phase == BROADCAST:
@@ -311,7 +311,7 @@ class Zab(LeaderBasedCore[Leader]):
         state.note("following", leader=leader)
 
     def _become_leader(self) -> None:
-        """Elected, or handed over to: lead nothing yet."""
+        """Enters the leader role after an election or a handover. The node does not serve until its epoch is established."""
         state = self.state
         self._leave()
         me = state.role = Leader(since=state.timer, heartbeat_at=state.now)

@@ -1,8 +1,9 @@
-"""A follower's work in all phases: accept the leader's epoch, align the history with its, then log what it proposes.
+"""ZAB follower in all phases: accept the leader's epoch, synchronize with its history, and then log its proposals.
 
-Rules kept here: what a reply promises is durable before the reply leaves; the epoch becomes current only after its history, in
-the same batch or an earlier one; what comes twice is dropped; what cannot follow on what is here breaks the channel.
-When `channel.broken` is set the node returns to the election; `anew` asks for another link to the same leader.
+Whatever a reply promises is durable before the reply is sent. An epoch becomes current only once its history is in the same batch or an
+earlier one. Duplicates are dropped, and a frame that does not fit the local state breaks the channel.
+
+When `channel.broken` is set, the node returns to the election. The value `RECONNECT` instead requests a new link to the same leader.
 """
 
 from quorate.protocols.core import COUNTER_BITS, InvalidMessage, Message, NodeId, Snapshot
@@ -33,7 +34,7 @@ from quorate.protocols.zab.state import State
 
 
 class Following:
-    """How a node that does not lead comes to hold its leader's history."""
+    """Synchronizes a follower with its leader's history."""
 
     def __init__(self, state: State, promises: Promises, snapshots: Snapshots) -> None:
         self.state = state
@@ -42,18 +43,18 @@ class Following:
 
     def new_channel(self, link: int) -> Channel:
         options = self.state.options
-        # A sender's window, and as much again for what it says besides entries.
+        # This allows for the sender's window, and as much again for frames other than entries.
         early_max = 2 * options.window_messages + 16
         return self.state.rules.channel_type(
             link, retry_ticks=options.retry_ticks, retry_ticks_max=options.election_ticks, early_max=early_max
         )
 
     def follow(self, leader: NodeId, incarnation: int) -> Follower:
-        """Open a link to `leader`, as it lives now."""
+        """Opens a link to the given incarnation of `leader`."""
         state = self.state
         me = Follower(leader, self.new_channel(state.new_link()), heard=state.timer)
         opening = me.channel.frame(state.timer, 0, True, FollowerInfo, incarnation, state.accepted)
-        # No epoch that this node made or accepted is spoken of before it is durable.
+        # An epoch that this node created or accepted must be durable before it appears in a message.
         state.send_after_sync(leader, opening)
         return me
 
@@ -82,16 +83,16 @@ class Following:
             case Commit():
                 self._believe(me, message.index)
             case _:
-                self._break(me, f"{type(message).__name__} from a leader")
+                self._break(me, f"unexpected {type(message).__name__} from the leader")
 
     def _break(self, me: Follower, why: str) -> None:
         me.channel.broken = me.channel.broken or why
 
     def _on_leader_info(self, me: Follower, epoch: int) -> None:
-        """Discovery, step f.1.1: accept the epoch unless a later one was accepted; say what history is here."""
+        """Performs discovery step f.1.1: accepts the epoch unless a later one was accepted, and reports the local history."""
         state = self.state
         if state.rules.refuses_epoch(epoch, state.accepted):
-            self._break(me, f"epoch {epoch} after {state.accepted}")
+            self._break(me, f"epoch {epoch} is older than the accepted epoch {state.accepted}")
             return
         check_term(epoch, state.accepted)
         if epoch > state.accepted and self.promises.bind:
@@ -107,20 +108,20 @@ class Following:
         self._answer(me, AckEpoch, epoch, counts, state.current, *state.zxid)
 
     def _answer(self, me: Follower, make: type, *fields: int) -> None:
-        """One frame to the leader, once everything here is durable."""
+        """Sends one frame to the leader after all local writes are durable."""
         state = self.state
         state.send_after_sync(me.leader, me.channel.frame(state.timer, 0, True, make, *fields))
 
     def _on_alignment(self, me: Follower, message: Diff | Snap) -> None:
         log = self.state.log
         if message.index >= log.base and log.term_at(message.index) != message.term:
-            # Another disk, or a snapshot that was not taken in: say anew what is here.
+            # The disk has changed, or a snapshot was not installed. Reconnect to report the history again.
             me.channel.broken = "anew"
             return
         me.aligned, me.phase = True, SYNC
 
     def _on_trunc(self, me: Follower, message: Trunc, own_epochs: set[int]) -> None:
-        """The leader has nothing between (term, index) and what it was told of our end: all we hold above goes."""
+        """Truncates the log after (term, index). The leader has no entries between that position and the reported end of this log."""
         state, log = self.state, self.state.log
         me.phase = SYNC
         if message.index < log.base and me.snapped:
@@ -128,18 +129,18 @@ class Following:
             return
         meeting = log.last_at_most(message.term, message.index)
         if meeting < state.commit:
-            self._break(me, f"entries after {meeting} are to go; all up to {state.commit} is committed")
+            self._break(me, f"the leader requested truncation after {meeting}, but the log is committed up to {state.commit}")
             return
         if meeting < log.last and state.rules.truncates():
             self.snapshots.truncate(meeting, own_epochs)
         if log.term_at(message.index) == message.term or not state.rules.truncates():
             me.aligned = True
         else:
-            # Where the leader's history goes on we hold nothing of it: what is left meets it further down.
+            # This log does not have the entry from which the leader would continue, so the logs match at an earlier index.
             me.channel.broken = "anew"
 
     def _log(self, me: Follower, blob: bytes) -> int:
-        """Entries that follow on our log, or that it holds already. The last of them."""
+        """Appends entries that continue the log, skips those that it already has, and returns the last index."""
         state, log = self.state, self.state.log
         try:
             entries = unpack_run(blob, None, 0, me.epoch)
@@ -147,7 +148,7 @@ class Following:
             self._break(me, str(problem))
             return 0
         if not me.aligned or not entries:
-            self._break(me, "entries that nothing was agreed on")
+            self._break(me, "received entries before the log was synchronized, or an empty proposal")
             return 0
         last = entries[-1].index
         if entries[0].index <= log.last:
@@ -155,7 +156,7 @@ class Following:
             blob = b""
         if entries:
             if entries[0].index != log.last + 1 or entries[0].term < log.last_term:
-                self._break(me, f"entry {entries[0].index} after {log.last}")
+                self._break(me, f"entry {entries[0].index} does not follow entry {log.last}")
                 return 0
             self.snapshots.blobs.keep(blob, entries[0].index, last)
             log.extend(entries)
@@ -163,27 +164,27 @@ class Following:
         return last
 
     def _on_new_leader(self, me: Follower, message: NewLeader) -> None:
-        """Synchronization, step f.2.1: the history is in the log, this batch or an earlier one; now its epoch."""
+        """Performs synchronization step f.2.1: makes the epoch current, now that its history is in this batch or an earlier one."""
         state = self.state
         if not me.aligned or message.epoch != me.epoch or message.epoch != state.accepted:
-            self._break(me, f"NEWLEADER of epoch {message.epoch}")
+            self._break(me, f"unexpected NEWLEADER for epoch {message.epoch}")
             return
         if state.current < message.epoch:
             state.set_current(message.epoch)
         me.new_leader_due = True
 
     def _believe(self, me: Follower, index: int) -> None:
-        """The leader says that everything up to `index`, which it sent before, is committed."""
+        """Advances the commit index to `index`. The leader must already have sent all entries up to it."""
         state = self.state
         if index > state.log.last or not me.aligned:
-            self._break(me, f"commit {index} beyond {state.log.last}")
+            self._break(me, f"commit index {index} is beyond the synchronized log, which ends at {state.log.last}")
         elif index > state.commit:
             state.commit = index
 
-    # Besides the channel
+    # Messages outside the channel
 
     def on_ping(self, me: Follower, message: Ping) -> None:
-        """Answered at once: it acknowledges nothing that is not durable, so it need not wait behind the disk."""
+        """Replies immediately. The reply acknowledges only durable entries, so it does not have to wait for the disk."""
         state = self.state
         ours = message.epoch == me.epoch == state.accepted and me.epoch > 0
         if ours:
@@ -207,7 +208,7 @@ class Following:
             self._on_leader_info(me, me.held_epoch)
 
     def flush(self, me: Follower) -> None:
-        """The end of a turn: one acknowledgement for all that came in it, to leave when it is durable."""
+        """Ends a turn by sending one acknowledgement for all of its entries once they are durable."""
         state, options, channel = self.state, self.state.options, me.channel
         for frame in channel.overdue(state.timer):
             (state.send_after_sync if frame.after_sync else state.send)(me.leader, frame.message)
@@ -231,13 +232,13 @@ class Following:
     # Snapshots
 
     def install(self, me: Follower, snapshot: Snapshot) -> None:
-        """The leader's snapshot is durable here; it may have come late."""
+        """Installs a durable snapshot from the leader unless it is outdated."""
         if me.phase == DISCOVERY and not me.epoch:
-            return  # of an earlier link: the leader will be told a history that it is not in
+            return  # The snapshot belongs to an earlier link, and the history that the leader receives will not include it.
         if snapshot.index > self.state.commit and self.snapshots.install(snapshot):
             me.snapped = snapshot.index
 
 
 def opened_by(link: int) -> int:
-    """The incarnation of the node that opened this link."""
+    """Returns the incarnation of the node that opened this link."""
     return link >> COUNTER_BITS

@@ -1,7 +1,8 @@
-"""Leadership transfer between epochs: bring the target up to date, drop the lease, hand over, and follow.
+"""Leadership transfer between epochs: bring the target up to date, drop the lease, hand over, and follow the target.
 
-Two steps, so that a dead target costs nothing: the target alone is told first; when it says that it leads, everybody else is released to
-it and this node follows too. No election: whoever leads is checked in discovery like any other.
+The transfer has two steps, so that a dead target causes no outage. At first only the target is notified. Once it announces that it is
+leading, all other followers are released to it, and this node follows it too. There is no election, but discovery checks the new leader as
+usual.
 """
 
 from quorate.protocols.core import NodeId
@@ -13,14 +14,14 @@ from quorate.protocols.zab.state import State
 
 
 class Handover(LeadershipTransfer):
-    """How the target comes to lead."""
+    """Carries out a leadership transfer in ZAB."""
 
     def __init__(self, state: State) -> None:
         super().__init__(state)
         self.state: State = state
 
     def advance(self, me: Leader) -> None:
-        """Once a turn: tell the target when it holds the whole log, once on each link; the channel repeats it."""
+        """Notifies the target once it has the whole log. One message per link is enough, because the channel retransmits it."""
         running = self.running
         if running is None:
             return
@@ -32,7 +33,7 @@ class Handover(LeadershipTransfer):
             self.dismiss(me, running.to, running.to)
 
     def dismiss(self, me: Leader, name: NodeId, to: NodeId) -> None:
-        """Release `name` to follow `to`, which no promise to our lease will delay: so there is no lease any more."""
+        """Releases `name` to follow `to`. Lease promises do not delay the new leader, so the lease is dropped."""
         state, target, peer = self.state, me.peers.get(to), me.peers[name]
         if peer.channel is None or target is None or target.channel is None:
             return
@@ -41,7 +42,7 @@ class Handover(LeadershipTransfer):
         state.send(name, peer.channel.frame(state.timer, 0, False, HandOver, to, opened_by(target.channel.link)))
 
     def release(self, me: Leader, to: NodeId) -> None:
-        """Everybody else may go over to `to`."""
+        """Releases all other followers to `to`."""
         for name in me.peers:
             if name != to:
                 self.dismiss(me, name, to)

@@ -1,7 +1,7 @@
-"""A leader's work towards its followers: align each one's history, propose, count, commit; pings, the lease, who is still there.
+"""ZAB leader: synchronize each follower's history, propose and commit entries, and maintain the lease with pings.
 
-Proposals are pipelined on each follower's channel, in a window of frames and bytes, and leave before our own log is durable. A batch is
-packed once: the same bytes go to the log and to every follower that is where the batch starts.
+Proposals are pipelined on each follower's channel, in a window that is limited in frames and bytes. They are sent before the leader's own
+log is durable. A batch is packed once, and the same bytes go to the log and to every follower that needs this batch next.
 """
 
 from quorate.protocols.core import Entry, NodeId
@@ -32,7 +32,7 @@ from quorate.protocols.zab.state import State
 
 
 class Leading(Rounds[Leader], Followers[Leader]):
-    """How a leader brings its followers to its own history."""
+    """Replicates the leader's history to its followers."""
 
     def __init__(self, state: State, elections: Elections, following: Following) -> None:
         self.state = state
@@ -42,40 +42,37 @@ class Leading(Rounds[Leader], Followers[Leader]):
     # Members
 
     def meet_peers(self, me: Leader) -> None:
-        """Know every member of the configuration in force. A removed one is kept until its removal is committed."""
+        """Starts tracking every member of the current configuration. A removed member is tracked until its removal is committed."""
         state = self.state
         for name in state.configuration.names:
             if name != state.node and name not in me.peers:
                 me.peers[name] = Peer(CatchUp(state.log.last, state.timer))
 
     def on_changed(self, me: Leader) -> None:
-        """Another configuration is in force."""
         self.meet_peers(me)
         me.counting_due = True
-        # Quorums of the old configuration answered for the lease; the new one must do so anew.
+        # The lease was granted by a quorum of the old configuration, so the new configuration must grant it again.
         me.lease_from = None
 
     def forget(self, me: Leader, name: NodeId) -> None:
-        """Another disk stands under this name."""
         me.peers.pop(name, None)
         self.state.last_links.pop(name, None)
 
     def lacks(self, me: Leader, name: NodeId) -> str:
-        """Why the learner has not caught up; empty if it has."""
         state, peer = self.state, me.peers[name]
         if peer.channel is not None and peer.catch_up.done(peer.match, state.log.last, state.timer, state.options.election_ticks):
             return ""
-        return f"{name} holds {peer.match} of {state.log.last} entries"
+        return f"{name} has replicated {peer.match} of {state.log.last} entries"
 
     def connect(self, peer: Peer, message: FollowerInfo) -> None:
-        """A new link: what the peer acknowledged in this epoch stays true, all else begins anew."""
+        """Attaches a new link. The peer's acknowledgements in this epoch remain valid, and all other state is reset."""
         peer.channel = self.following.new_channel(message.link)
         peer.channel.accept(message.sequence, message)
         peer.heard = self.state.timer
         peer.accepted = message.accepted
         peer.info = None
         if peer.transfer.index:
-            peer.transfer = SnapshotTransfer()  # what was being streamed was asked for by the link before
+            peer.transfer = SnapshotTransfer()  # The running transfer was started for the previous link.
         peer.next = peer.commit_sent = 0
         peer.told_new_leader = peer.told_up_to_date = False
 
@@ -83,7 +80,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
         state = self.state
         state.send(to, channel.frame(state.timer, size, False, make, *fields))
 
-    # Answers
+    # Replies
 
     def heard(self, peer: Peer, received: int) -> None:
         assert peer.channel is not None, peer
@@ -91,7 +88,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
         peer.channel.confirm(received, self.state.timer)
 
     def on_durable(self, me: Leader, peer: Peer, index: int) -> None:
-        """The follower's log equals ours up to `index`, durably."""
+        """Records that the follower's log durably matches the leader's up to `index`."""
         state = self.state
         if index > state.log.last:
             state.note("ack_beyond_log", match=index, last=state.log.last)
@@ -119,7 +116,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
     # Counting
 
     def count_commits(self, me: Leader) -> None:
-        """Commit what a quorum of voters holds durably under our epoch, in order."""
+        """Advances the commit index to the highest entry that a quorum of voters has stored durably in this epoch."""
         if not me.counting_due or me.phase != BROADCAST:
             return
         me.counting_due = False
@@ -140,11 +137,11 @@ class Leading(Rounds[Leader], Followers[Leader]):
         me.count_rounds(self.state.configuration.voters, me.peers, self.state)
 
     def has_lease(self, me: Leader) -> bool:
-        """Whether no other leader can have been established yet, while clocks keep their bound."""
+        """Returns whether no other leader can have been established yet, provided that clock drift is within its bound."""
         return me.has_lease(self.state.configuration.voters, self.state)
 
     def has_lost_quorum(self, me: Leader) -> bool:
-        """Before an epoch is owned: too long without it. After that: no quorum of followers was heard for an election timeout."""
+        """Returns whether discovery has timed out or, after discovery, whether no quorum has responded within an election timeout."""
         state, options = self.state, self.state.options
         if me.phase == DISCOVERY:
             return state.timer - me.since >= options.discovery_ticks
@@ -158,7 +155,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
     # Sending
 
     def start_round(self, me: Leader, round_: int) -> None:
-        """Ping everyone who follows: it renews leadership and lease, and confirms reads. Invite those who do not."""
+        """Pings all followers, which renews leadership and the lease and confirms reads. Other members receive a notification instead."""
         state, options = self.state, self.state.options
         me.open_round(round_, state.now, options.heartbeat_ticks)
         for name, peer in me.peers.items():
@@ -173,10 +170,10 @@ class Leading(Rounds[Leader], Followers[Leader]):
                 state.send(name, Ping(channel.link, channel.received, me.epoch, me.round))
 
     def replicate(self, me: Leader, batch: list[Entry], packed: bytes) -> None:
-        """Send every follower what it lacks, as far as its window allows. `batch` is what the log is about to be given."""
+        """Sends each follower its missing entries, as far as its window allows. `batch` holds the entries that are about to be written."""
         state = self.state
         shared: dict[tuple[int, int], tuple[bytes, int]] = {}
-        """By first index and the highest that may be sent: a blob, and where it ends. Most followers are at the same place."""
+        """The blobs built so far and their last indexes, by first index and highest permitted index. Most followers need the same blob."""
         if batch and len(packed) <= state.options.proposal_bytes_max:
             shared[batch[0].index, state.log.last] = packed, state.log.last
         tells = state.now >= me.commit_told_at + state.options.commit_ticks
@@ -198,8 +195,10 @@ class Leading(Rounds[Leader], Followers[Leader]):
         return peer.channel.has_room(self.state.options.window_messages, self.state.options.window_bytes)
 
     def _feed(self, me: Leader, name: NodeId, peer: Peer, shared: dict[tuple[int, int], tuple[bytes, int]], *, votes: bool) -> None:
-        """Alignment, then what it lacks of our history from before this epoch, NEWLEADER, and then what is proposed. Voters are sent all
-        that is in our log, observers what is committed."""
+        """Sends a follower, in order: DIFF, TRUNC or SNAP, its missing entries from earlier epochs, NEWLEADER, and the new proposals.
+
+        Voters receive the whole log, and observers receive only committed entries.
+        """
         state = self.state
         transfer = peer.transfer
         if transfer.index and state.timer >= transfer.retry_at:
@@ -239,7 +238,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
         return pack(entries), first - 1 + len(entries)
 
     def _align(self, me: Leader, name: NodeId, peer: Peer) -> None:
-        """Synchronization, by what the follower said of its history: nothing to drop, something to drop, or a snapshot."""
+        """Chooses DIFF, TRUNC or a snapshot, based on the history that the follower reported."""
         info, log = peer.info, self.state.log
         if info is None or peer.channel is None:
             return
@@ -257,7 +256,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
             peer.next = meeting + 1
 
     def _stream(self, name: NodeId, peer: Peer) -> None:
-        """The follower lacks entries that are gone: it needs the snapshot that replaced them."""
+        """Sends the snapshot to a follower that needs compacted entries."""
         state = self.state
         snapshot = state.snapshot
         assert snapshot is not None and snapshot.index >= state.log.base, state
@@ -265,7 +264,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
             peer.transfer.begin(state, name, snapshot)
 
     def close_links(self, me: Leader) -> None:
-        """We lead no more: let everyone look for another at once."""
+        """Closes all links after this node has stepped down, so that the followers start an election immediately."""
         for name, peer in me.peers.items():
             if peer.channel is not None:
                 self.state.send(name, Closed(peer.channel.link))

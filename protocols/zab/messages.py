@@ -1,8 +1,7 @@
-"""The messages of ZAB, and what it persists besides entries. Tags 50 to 79 are ZAB's; a tag is never reused.
+"""The messages and the hard state of ZAB, which owns tags 50 to 79. A tag is never reused.
 
-Those whose first fields are `link, sequence, received` travel on FIFO channels (protocols/shared/fifo); `received` confirms the other
-direction.
-Junqueira, Reed & Serafini, DSN 2011, section V; the election is ZooKeeper's fast leader election.
+Messages that start with `link, sequence, received` are sent on FIFO channels (protocols/shared/fifo), where `received` acknowledges the
+other direction. See Junqueira, Reed & Serafini, DSN 2011, section V. The election is ZooKeeper's fast leader election.
 """
 
 from dataclasses import field
@@ -11,12 +10,12 @@ from quorate.protocols.core import Message, NodeId, message
 from quorate.protocols.core.values import LATE
 
 LOOKING, FOLLOWING, LEADING = 0, 1, 2
-"""What the sender of a notification is."""
+"""The possible states of the sender of a notification."""
 
 
 @message(50)
 class Epochs(Message):
-    """The promise: the last epoch proposed to this node that it accepted, and the last whose history it holds in full."""
+    """The hard state: the last epoch that this node accepted, and the last epoch whose initial history it has in full."""
 
     accepted: int
     current: int
@@ -27,7 +26,9 @@ class Epochs(Message):
 
 @message(51)
 class Notification(Message):
-    """My vote, or, if I am not looking, whom I follow. `stamp` is my clock; `echo` the last stamp that I have of yours."""
+    """The sender's vote or, if it is not looking, its leader. `stamp` is its clock, and `echo` is the last stamp it got from
+    the receiver.
+    """
 
     state: int
     round: int
@@ -37,11 +38,11 @@ class Notification(Message):
     last_index: int
     number: int
     configuration: int
-    """Index of the newest configuration that I know."""
+    """The index of the sender's newest configuration."""
     stamp: int
     echo: int
     configuration_term: int = field(default=0, metadata=LATE)
-    """In which epoch it was proposed (Configuration.term)."""
+    """The epoch in which that configuration was proposed (`Configuration.term`)."""
 
 
 # --- discovery ---
@@ -49,7 +50,7 @@ class Notification(Message):
 
 @message(52)
 class FollowerInfo(Message):
-    """Opens a link to the node that lives its `incarnation`: I follow you, and have accepted this epoch."""
+    """Opens a link to the given `incarnation` of the leader, and reports the follower's accepted epoch."""
 
     link: int
     sequence: int
@@ -60,7 +61,7 @@ class FollowerInfo(Message):
 
 @message(53)
 class LeaderInfo(Message):
-    """The new epoch: later than any that a quorum has accepted."""
+    """Proposes a new epoch, which is later than any epoch that a quorum has accepted."""
 
     link: int
     sequence: int
@@ -70,7 +71,9 @@ class LeaderInfo(Message):
 
 @message(54)
 class AckEpoch(Message):
-    """I have accepted that epoch, from you first (`counts`); this is the history that I hold."""
+    """Acknowledges an epoch and reports the follower's history. `counts` is True if the follower first accepted the epoch from
+    this leader.
+    """
 
     link: int
     sequence: int
@@ -87,7 +90,7 @@ class AckEpoch(Message):
 
 @message(55)
 class Diff(Message):
-    """Your log ends at (term, index), as mine does there: what follows comes as proposals."""
+    """Confirms that the follower's last entry, (term, index), matches the leader's log. The later entries follow as proposals."""
 
     link: int
     sequence: int
@@ -98,7 +101,7 @@ class Diff(Message):
 
 @message(56)
 class Trunc(Message):
-    """Drop what you hold after (term, index); then as Diff."""
+    """Tells the follower to truncate its log after (term, index). The later entries follow as proposals."""
 
     link: int
     sequence: int
@@ -109,7 +112,7 @@ class Trunc(Message):
 
 @message(57)
 class Snap(Message):
-    """You were streamed the snapshot that ends at (term, index); then as Diff."""
+    """Reports that the snapshot ending at (term, index) has been streamed to the follower. The later entries follow as proposals."""
 
     link: int
     sequence: int
@@ -120,7 +123,7 @@ class Snap(Message):
 
 @message(58)
 class NewLeader(Message):
-    """You have been sent all that was there before this epoch: make it durable, then make the epoch your current one."""
+    """Marks the end of the entries from earlier epochs. The follower makes them durable, and then makes this epoch its current one."""
 
     link: int
     sequence: int
@@ -130,7 +133,7 @@ class NewLeader(Message):
 
 @message(59)
 class AckNewLeader(Message):
-    """My current epoch is this one, durably, and so is my log up to `index`."""
+    """Acknowledges that this epoch is durably the follower's current one, and that its log is durable up to `index`."""
 
     link: int
     sequence: int
@@ -141,7 +144,7 @@ class AckNewLeader(Message):
 
 @message(60)
 class UpToDate(Message):
-    """A quorum holds the epoch's history: serve. Everything up to `commit` is committed."""
+    """Tells the follower to start serving, because a quorum has the epoch's history. The log is committed up to `commit`."""
 
     link: int
     sequence: int
@@ -154,7 +157,7 @@ class UpToDate(Message):
 
 @message(61)
 class Proposal(Message):
-    """Entries (protocols/log.pack) that follow what I sent before."""
+    """Packed entries that follow those sent earlier on the channel."""
 
     link: int
     sequence: int
@@ -164,7 +167,7 @@ class Proposal(Message):
 
 @message(62)
 class Ack(Message):
-    """Everything that you proposed up to `index` is durable here."""
+    """Acknowledges that all proposals up to `index` are durable on the follower."""
 
     link: int
     sequence: int
@@ -174,7 +177,7 @@ class Ack(Message):
 
 @message(63)
 class Commit(Message):
-    """Everything up to `index` is committed; I have sent you all of it."""
+    """Announces that the log is committed up to `index`. The leader has already sent all of those entries."""
 
     link: int
     sequence: int
@@ -184,7 +187,7 @@ class Commit(Message):
 
 @message(64)
 class Inform(Message):
-    """To observers: entries that are committed already."""
+    """Committed entries for an observer."""
 
     link: int
     sequence: int
@@ -194,7 +197,10 @@ class Inform(Message):
 
 @message(65)
 class HandOver(Message):
-    """Node `to`, in this incarnation of it, leads next: follow it at once, or lead if that is you. My lease is dropped."""
+    """Names the next leader and its incarnation. The receiver follows that node immediately, or becomes the leader if it is that node.
+
+    The sender has dropped its lease.
+    """
 
     link: int
     sequence: int
@@ -203,12 +209,12 @@ class HandOver(Message):
     incarnation: int
 
 
-# --- liveness: not sequenced, never behind a gap or a disk ---
+# --- liveness: not sequenced, and never delayed by a gap or by the disk ---
 
 
 @message(66, is_heartbeat=True)
 class Ping(Message):
-    """I lead. `round` counts up: an answer to it proves that you followed me after it was sent."""
+    """The leader's heartbeat. `round` increases, and a reply proves that the receiver still followed the leader after the ping was sent."""
 
     link: int
     received: int
@@ -218,7 +224,7 @@ class Ping(Message):
 
 @message(67, is_heartbeat=True)
 class Pong(Message):
-    """The answer, or (round 0) the bare news of what arrived. `durable` is how far the leader's history is durable here."""
+    """The reply to a ping or, with round 0, only an acknowledgement of frames. The leader's history is on disk up to `durable`."""
 
     link: int
     received: int
@@ -228,6 +234,6 @@ class Pong(Message):
 
 @message(68)
 class Closed(Message):
-    """I know no such link, or no longer."""
+    """Reports that a link is unknown or has been closed."""
 
     link: int

@@ -1,7 +1,7 @@
-"""The figures of a ZAB node: those of leases (protocols/shared/options), and those of its election and its channels.
+"""The options of a ZAB node: the lease options (protocols/shared/options) and those of its election and channels.
 
-In ZooKeeper's words: election_ticks is syncLimit, discovery_ticks initLimit, settle_ticks finalizeWait, and half of
-heartbeat_ticks is its tick.
+In ZooKeeper's terms, election_ticks is syncLimit, discovery_ticks is initLimit, settle_ticks is finalizeWait, and half of heartbeat_ticks
+is one ZooKeeper tick.
 """
 
 from dataclasses import dataclass
@@ -11,21 +11,21 @@ from quorate.protocols.shared.options import LeaseOptions, require, require_posi
 
 @dataclass(frozen=True, slots=True)
 class ZabOptions(LeaseOptions):
-    """Same on all nodes. ValueError if the figures contradict each other."""
+    """The options of ZAB, which must be the same on all nodes. Raises ValueError if the values are inconsistent."""
 
     discovery_ticks: int = 300
-    """A node that was elected and has no quorum for its epoch by then looks again."""
+    """The time after which an elected node without a quorum for its epoch returns to the election."""
     settle_ticks: int = 2
-    """After a quorum agrees, this long a better vote may still come; not if everybody has voted."""
+    """How long a node waits for a better vote after a quorum agrees. It does not wait if all voters agree."""
     notify_ticks_min: int = 2
-    """Between repeated notifications; doubles each time."""
+    """The initial interval between repeated notifications, which doubles each time."""
     notify_ticks_max: int = 20
     retry_ticks: int = 20
-    """A frame without a confirmation for so long is sent again; doubles each time, up to election_ticks."""
+    """The time after which an unacknowledged frame is retransmitted. It doubles each time, up to `election_ticks`."""
     proposal_bytes_max: int = 1 << 20
-    """One message of entries; a single larger entry still travels."""
+    """The maximum size of one proposal message. A single entry that is larger is still sent."""
     window_messages: int = 256
-    """Frames without a confirmation, per follower."""
+    """The maximum number of unacknowledged frames per follower."""
     window_bytes: int = 16 << 20
 
     def __post_init__(self) -> None:
@@ -33,11 +33,11 @@ class ZabOptions(LeaseOptions):
         require_positive(self, "settle_ticks notify_ticks_min retry_ticks proposal_bytes_max window_messages window_bytes")
         require(
             self.discovery_ticks >= self.election_ticks,
-            f"discovery_ticks ({self.discovery_ticks}) must be at least election_ticks ({self.election_ticks}): "
-            "an epoch waits for promises to the last lease",
+            f"discovery_ticks ({self.discovery_ticks}) must be at least election_ticks ({self.election_ticks}), because a new "
+            "epoch has to wait for the previous lease to expire",
         )
         require(
             self.notify_ticks_min <= self.notify_ticks_max <= self.election_ticks // 2,
-            f"notify_ticks must rise from min ({self.notify_ticks_min}) to max ({self.notify_ticks_max}), at most half of election_ticks: "
-            "a vote counts only for who was heard within it",
+            f"notify_ticks_max ({self.notify_ticks_max}) must be at least notify_ticks_min ({self.notify_ticks_min}) and at "
+            "most half of election_ticks, because a node votes only for candidates that it has heard from within election_ticks",
         )

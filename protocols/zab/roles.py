@@ -1,4 +1,4 @@
-"""The roles of a ZAB node. Each holds only its own state, so that a follower cannot have votes."""
+"""The roles of a ZAB node. Each role holds only its own state, so a follower cannot have votes, for example."""
 
 from dataclasses import dataclass, field
 
@@ -9,12 +9,12 @@ from quorate.protocols.shared.progress import CatchUp, SnapshotTransfer
 from quorate.protocols.zab.messages import AckEpoch, Notification
 
 DISCOVERY, SYNC, BROADCAST = "discovery", "synchronization", "broadcast"
-"""Phases 1 to 3 of the paper; phase 0 is Looking."""
+"""Phases 1 to 3 of the paper. Phase 0 is the `Looking` role."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ballot:
-    """A vote: for whom, and the history that it stands for. `number` 0 is a vote for nobody."""
+    """A vote for a candidate, with the end of that candidate's history. A `number` of 0 is an empty vote."""
 
     epoch: int = 0
     last_term: int = 0
@@ -27,15 +27,17 @@ class Ballot:
 class Looking:
     ballot: Ballot
     votes: dict[NodeId, Ballot] = field(default_factory=dict)
-    """Of this round, our own among them."""
+    """The votes of this round, including this node's own."""
     settled: dict[NodeId, Notification] = field(default_factory=dict)
-    """Those who follow or lead."""
+    """The latest notification of each node that is following or leading."""
     since: int = 0
-    """Timer tick at which we began to look."""
+    """The timer tick at which this node started looking."""
     decide_at: int | None = None
-    """A quorum agrees on our ballot: no better vote until this tick, and it is decided."""
+    """The timer tick at which the election is decided unless a better vote arrives. It is set once a quorum agrees with this
+    node's vote.
+    """
     give_up_at: int = 0
-    """Then we give up the candidate that we vote for."""
+    """The timer tick at which this node abandons the candidate that it votes for."""
     notify_at: int = 0
     interval: int = 0
 
@@ -45,33 +47,33 @@ class Follower:
     leader: NodeId
     channel: Channel
     heard: int
-    """Timer tick of the leader's last word on this link."""
+    """The timer tick of the leader's last message on this link."""
     phase: str = DISCOVERY
     epoch: int = 0
-    """The leader's, once accepted."""
+    """The leader's epoch, once it has been accepted."""
     held_epoch: int = 0
-    """The leader's, not accepted yet: a promise to another lease is in the way."""
+    """The leader's epoch while a promise to another leader's lease prevents this node from accepting it."""
     aligned: bool = False
-    """Our log is known to be a prefix of the leader's history."""
+    """True if the local log is known to be a prefix of the leader's history."""
     snapped: int = 0
-    """Where the snapshot ends that was installed on this link."""
+    """The last index of the snapshot that was installed on this link."""
     ack_due: bool = False
     new_leader_due: bool = False
 
 
 @dataclass(slots=True)
 class Peer:
-    """One member as its leader sees it. What it acknowledged in this epoch outlives its links."""
+    """A leader's view of one member. The member's acknowledgements in this epoch remain valid across links."""
 
     catch_up: CatchUp
     heard: int | None = None
-    """Timer tick of its last word on the current link; None without a link."""
+    """The timer tick of the member's last message on the current link, or None if there is no link."""
     channel: Channel | None = None
     accepted: int = 0
     info: AckEpoch | None = None
-    """What it said of its history, until it is told how to come by ours."""
+    """The history that the member reported, from which the leader decides how to synchronize it."""
     next: int = 0
-    """The first index that it has not been sent on this link; 0 while its log is not aligned."""
+    """The next index to send on this link, or 0 until the member's log has been aligned."""
     told_new_leader: bool = False
     told_up_to_date: bool = False
     match: int = 0
@@ -92,10 +94,10 @@ class Peer:
 
 @dataclass(slots=True)
 class Leader(Leadership):
-    """`first_index` is where its own epoch begins, from the synchronization phase on."""
+    """The leader role. From the synchronization phase on, `first_index` is the first index of its epoch."""
 
     since: int = field(kw_only=True)
-    """Timer tick at which it was elected."""
+    """The timer tick at which this node was elected."""
     phase: str = DISCOVERY
     epoch: int = 0
     told_epoch: bool = False

@@ -1,7 +1,7 @@
-"""Every safety rule of the engine, each one method on this one page.
+"""The safety rules of ZAB, with one method per rule.
 
-The engine asks these and nobody else, so a test can switch off exactly one safeguard by overriding one method, and show
-the invariant that breaks without it. Steps: Junqueira, Reed & Serafini, DSN 2011, section V, unless another source is named.
+The engine makes these decisions only through its rules. A test can therefore disable exactly one safeguard by overriding one method, and
+show which invariant breaks. Step numbers refer to Junqueira, Reed & Serafini, DSN 2011, section V, unless another source is named.
 """
 
 from collections.abc import Collection, Sequence
@@ -13,13 +13,13 @@ from quorate.protocols.shared.rules import LeaseRules
 
 
 class Rules(LeaseRules):
-    """The rules as the paper has them."""
+    """The rules of ZAB as published."""
 
     log_type: type[Log] = Log
-    """Log.clip keeps the rule for truncation against writes in flight."""
+    """The log class. `Log.clip` implements the rule for truncation while writes are in flight."""
 
     channel_type: type[Channel] = Channel
-    """FIFO channels: what is handed out comes in order, without gaps, once (section III)."""
+    """The channel class. A FIFO channel delivers frames in order, without gaps or duplicates (section III)."""
 
     # Persistence
 
@@ -28,11 +28,11 @@ class Rules(LeaseRules):
         return accepted
 
     def current_to_persist(self, current: int) -> int:
-        """So is the current epoch (synchronization, step f.2.1)."""
+        """The current epoch is also durable before it is acknowledged (synchronization, step f.2.1)."""
         return current
 
     def acks_new_leader_after_sync(self) -> bool:
-        """A follower acknowledges NEWLEADER when the epoch's history and then its number are durable, never before."""
+        """A follower acknowledges NEWLEADER only after the epoch's history, and then its number, are durable."""
         return True
 
     def acks_proposals_after_sync(self) -> bool:
@@ -40,37 +40,44 @@ class Rules(LeaseRules):
         return True
 
     def tells_epoch_after_sync(self) -> bool:
-        """Nobody hears of an epoch from a node that could forget, in a crash, that it made it."""
+        """A leader announces an epoch only after it is durable, so that a crash cannot make the leader forget that it created the epoch."""
         return True
 
     def own_match(self, log: Log) -> int:
-        """The leader counts itself as far as its own log is durable."""
+        """The leader counts only the durable part of its own log."""
         return log.durable
 
     # Election
 
     def is_old_round(self, theirs: int, ours: int) -> bool:
-        """A vote of an earlier round counts no more (fast leader election). This one keeps the cluster going: what a leader
-        elected by wrong votes could break, discovery prevents."""
+        """A vote from an earlier round is ignored (fast leader election).
+
+        This rule serves liveness. Discovery prevents a leader that was elected with stale votes from violating safety.
+        """
         return theirs < ours
 
     def is_two_way(self, heard_ticks_ago: int | None, election_ticks: int) -> bool:
-        """Nobody votes for a node that does not show that it hears: a permanent one-way partition would elect it for ever.
-        Our own addition, for the network is not TCP's."""
+        """A node votes only for a candidate that has shown that it receives this node's messages.
+
+        Otherwise a permanent one-way partition would elect that candidate again and again. This rule is an addition to the paper, because
+        the network here does not behave like TCP.
+        """
         return heard_ticks_ago is not None and heard_ticks_ago <= election_ticks
 
     # Discovery
 
     def history_order(self, epoch: int, last_term: int, last_index: int) -> tuple[int, int, int]:
-        """Histories compare by current epoch, then by last zxid: nobody leads while a follower of its quorum holds more."""
+        """Histories compare by current epoch and then by last zxid. A node cannot lead while a follower in its quorum has a more recent
+        one.
+        """
         return epoch, last_term, last_index
 
     def next_epoch(self, heard: Collection[int]) -> int:
-        """Later than every epoch that a quorum has accepted (discovery, step l.1.1)."""
+        """The new epoch is later than every epoch that a quorum has accepted (discovery, step l.1.1)."""
         return max(heard) + 1
 
     def ack_counts(self, epoch: int, accepted: int, *, same_leader: bool) -> bool:
-        """One leader per epoch: a node that accepted this very epoch from another says so, and is not counted."""
+        """An epoch has only one leader. A node that has accepted the same epoch from another leader reports that, and is not counted."""
         return epoch > accepted or same_leader
 
     def refuses_epoch(self, epoch: int, accepted: int) -> bool:
@@ -78,17 +85,17 @@ class Rules(LeaseRules):
         return epoch < accepted
 
     def quorum_of(self, nodes: Collection[NodeId], configuration: Configuration) -> bool:
-        """Only voters count, each once."""
+        """Only voters count, and each counts once."""
         return 2 * len(configuration.voters.intersection(nodes)) > len(configuration.voters)
 
     # Synchronization
 
     def truncates(self) -> bool:
-        """What the leader's history does not hold goes before anything of it comes (TRUNC)."""
+        """A follower removes the entries that are not in the leader's history before it receives any of that history (TRUNC)."""
         return True
 
     def current_at_discovery(self) -> bool:
-        """The epoch becomes current with NEWLEADER, once its history is here; not when it is accepted."""
+        """An epoch becomes current with NEWLEADER, once its history has arrived, and not when it is accepted."""
         return False
 
     def may_establish(self, acked: Collection[NodeId], configuration: Configuration) -> bool:
@@ -98,15 +105,15 @@ class Rules(LeaseRules):
     # Reads
 
     def may_read(self, commit: int, first_index: int) -> bool:
-        """An established leader has committed all that was before its epoch."""
+        """An established leader has committed all entries from before its epoch."""
         return commit >= first_index - 1
 
     # Membership
 
     def governing(self, configurations: Sequence[Configuration], commit: int) -> Configuration:
-        """The latest configuration of the log is in force from its proposal on, committed or not."""
+        """The latest configuration in the log takes effect when it is proposed, whether or not it is committed."""
         return configurations[-1]
 
     def own_term_committed(self, commit: int, first_index: int) -> bool:
-        """An established leader needs no entry of its own: a quorum's current epoch shuts out all earlier leaders."""
+        """An established leader needs no entry of its own, because the current epoch of a quorum excludes all earlier leaders."""
         return commit >= first_index - 1

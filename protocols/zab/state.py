@@ -1,7 +1,8 @@
-"""What the parts of a ZAB node share: identity, persistent state, clocks, and the effects being gathered.
+"""The state that the components of a ZAB node share: identity, persistent state, clocks and pending effects.
 
-Persistent (durable before it is answered): accepted epoch, current epoch, history. All else is rebuilt after a restart; the commit
-index starts at the snapshot. An entry's term is the epoch of its zxid, its index the counter, which here never starts anew.
+The accepted epoch, the current epoch and the history are persistent, and are durable before any response depends on them. Everything else
+is rebuilt after a restart, and the commit index starts at the snapshot. An entry's term is the epoch of its zxid. Its index is the counter,
+which is never reset in this implementation.
 """
 
 from random import Random
@@ -16,7 +17,7 @@ from quorate.protocols.zab.rules import Rules
 
 
 class State(LogState[Leader], ElectedState[Leader]):
-    """One node's state. Parts read it freely; roles change in the engine only."""
+    """The state of one node. All components may read it, but only the engine changes the role."""
 
     def __init__(
         self,
@@ -39,14 +40,14 @@ class State(LogState[Leader], ElectedState[Leader]):
         self.accepted = promise.accepted if promise else 0
         self.current = promise.current if promise else 0
         self.accepted_from: NodeId = ""
-        """Whom the accepted epoch was acknowledged to; not remembered across a restart."""
+        """The leader to which the accepted epoch was acknowledged. This is not persisted."""
         self.role: Role = Looking(Ballot())
         self.election_round = 0
         self.links_opened = 0
         self.last_links: dict[NodeId, int] = {}
-        """The highest link that each peer has opened to this incarnation: a frame that opens an older one is a late copy."""
+        """The highest link that each peer has opened to this incarnation. A frame that opens an older link is a late duplicate."""
         self.callers: dict[NodeId, tuple[int, FollowerInfo]] = {}
-        """Nodes that follow this one before it leads: (timer tick, how it opened its link)."""
+        """The nodes that started following this node before it became the leader, each with the timer tick and its opening message."""
 
     def __repr__(self) -> str:
         role = type(self.role).__name__
@@ -55,12 +56,12 @@ class State(LogState[Leader], ElectedState[Leader]):
         return f"<{role} {self.node}{phase} {epochs} commit={self.commit}/{self.log.last} durable={self.log.durable}>"
 
     def own_term(self) -> int:
-        """The accepted epoch: what a leader leads, and what never falls."""
+        """Returns the accepted epoch, which never decreases and is the epoch of a leader's proposals."""
         return self.accepted
 
     @property
     def leader(self) -> NodeId | None:
-        """Known once it serves us."""
+        """The name of the leader once this node is in the broadcast phase, otherwise None."""
         match self.role:
             case Leader(phase=phase) if phase == BROADCAST:
                 return self.node
@@ -70,7 +71,7 @@ class State(LogState[Leader], ElectedState[Leader]):
 
     @property
     def serving(self) -> Leader | None:
-        """Our role if we lead an established epoch."""
+        """This node's role if it is the leader of an established epoch, otherwise None."""
         role = self.role
         return role if isinstance(role, Leader) and role.phase == BROADCAST else None
 
@@ -80,11 +81,11 @@ class State(LogState[Leader], ElectedState[Leader]):
 
     @property
     def zxid(self) -> tuple[int, int]:
-        """The end of our history: (epoch, counter)."""
+        """The last position in the local history, as (epoch, counter)."""
         return self.log.last_term, self.log.last
 
     def new_link(self) -> int:
-        """A number that this node never gave to a link before, in this life or an earlier one."""
+        """Returns a link number that this node has never used, in this or any earlier incarnation."""
         self.links_opened += 1
         return (self.incarnation << COUNTER_BITS) | self.links_opened
 

@@ -1,6 +1,6 @@
-"""The end of a turn: go on with the phase, count, report outcomes, replicate.
+"""The end of a turn: advance the phase, count commits, report outcomes and replicate.
 
-Everything that arrived in a turn shares one batch in the log and one proposal per follower; its entries are packed once.
+All events of a turn share one log batch and one proposal per follower, and the entries are packed once.
 """
 
 from quorate.protocols.shared.membership import LogMembership
@@ -16,7 +16,7 @@ from quorate.protocols.zab.state import State
 
 
 class Turn:
-    """What is to be done before the batch ends."""
+    """Performs the work that precedes the end of each batch."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Turn:
         self.outcomes = Outcomes(state, membership, snapshots)
 
     def lead(self, me: Leader) -> bool:
-        """A leader's turn. Whether its removal is committed: it led until now."""
+        """Ends a leader's turn. Returns whether its own removal has been committed, in which case it must step down."""
         state, leading = self.state, self.leading
         self.discovery.advance(me)
         leading.count_commits(me)
@@ -57,13 +57,13 @@ class Turn:
         state.write_own(me)
         leading.replicate(me, state.out.entries, state.out.packed)
         if len(me.peers) >= len(state.configurations[-1].members):
-            take_removed(state, me.peers)  # they were told of their removal just now, if they could be
+            take_removed(state, me.peers)  # They have just been notified of their removal, if they were reachable.
         if removed:
             self._hand_on(me)
         return removed
 
     def follow(self) -> None:
-        """Everybody else's turn."""
+        """Ends the turn of a node that is not the leader."""
         state = self.state
         if isinstance(state.role, Follower):
             self.following.flush(state.role)
@@ -72,7 +72,9 @@ class Turn:
         state.write_received(self.snapshots.blobs)
 
     def _hand_on(self, me: Leader) -> None:
-        """Our removal is committed: let the best of the voters take over at once, and everybody else follow it."""
+        """Hands over to the most up-to-date voter and releases the other followers to it, after this leader's removal has been
+        committed.
+        """
         best = max(sorted(self.state.configuration.voters), key=lambda name: me.peers[name].match)
         if me.peers[best].match == self.state.log.last:
             self.handover.dismiss(me, best, best)
