@@ -39,7 +39,7 @@ class Work(Protocol[TaskIn, ResultOut]):
     def begin(self) -> Callable[[TaskIn], ResultOut]:
         """Called once in each worker. Returns the function that runs a task."""
 
-    def called(self, task: TaskIn) -> str:
+    def describe(self, task: TaskIn) -> str:
         """Returns a description of the task for error messages, such as "seed 7"."""
 
 
@@ -100,36 +100,36 @@ class WorkerPool(Generic[Task, TaskResult]):
     def run(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, TaskResult]]:
         """Yields each task with its result, in order of completion, until all tasks that were taken from `tasks` are done."""
         left = iter(tasks)
-        given: dict[Connection, Task] = {}
+        assigned: dict[Connection, Task] = {}
         for channel in self._workers:
-            self._give(channel, left, given)
-        while given:
-            ready = wait(list(given))
-            for channel in [one for one in given if one in ready]:
+            self._assign(channel, left, assigned)
+        while assigned:
+            ready = wait(list(assigned))
+            for channel in [one for one in assigned if one in ready]:
                 try:
-                    answer: TaskResult | TaskFailure = channel.recv()
+                    result: TaskResult | TaskFailure = channel.recv()
                 except (EOFError, ConnectionError):
-                    self._died(channel, given)
-                task = given[channel]
-                if isinstance(answer, TaskFailure):
-                    raise RuntimeError(f"the simulator crashed on {self._work.called(task)}:\n{answer.text}")
-                self._give(channel, left, given)
-                yield task, answer
+                    self._died(channel, assigned)
+                task = assigned[channel]
+                if isinstance(result, TaskFailure):
+                    raise RuntimeError(f"the simulator crashed on {self._work.describe(task)}:\n{result.text}")
+                self._assign(channel, left, assigned)
+                yield task, result
 
-    def _give(self, channel: Connection, left: Iterator[Task], given: dict[Connection, Task]) -> None:
-        given.pop(channel, None)
+    def _assign(self, channel: Connection, left: Iterator[Task], assigned: dict[Connection, Task]) -> None:
+        assigned.pop(channel, None)
         for task in left:
-            given[channel] = task
+            assigned[channel] = task
             try:
                 channel.send(task)
             except ConnectionError:
-                self._died(channel, given)
+                self._died(channel, assigned)
             return
 
-    def _died(self, channel: Connection, given: dict[Connection, Task]) -> None:
+    def _died(self, channel: Connection, assigned: dict[Connection, Task]) -> None:
         process = self._workers[channel]
         process.join(STOP_S)
-        raise WorkerDied(f"the worker process that ran {self._work.called(given[channel])} died (exit code {process.exitcode})")
+        raise WorkerDied(f"the worker process that ran {self._work.describe(assigned[channel])} died (exit code {process.exitcode})")
 
 
 def serve(channel: Connection, work: Work[Task, TaskResult]) -> None:
@@ -139,9 +139,9 @@ def serve(channel: Connection, work: Work[Task, TaskResult]) -> None:
         while True:
             task = channel.recv()
             try:
-                answer: TaskResult | TaskFailure = do(task)
+                result: TaskResult | TaskFailure = do(task)
             except Exception:
-                answer = TaskFailure(traceback.format_exc())
-            channel.send(answer)
+                result = TaskFailure(traceback.format_exc())
+            channel.send(result)
     except (EOFError, ConnectionError):
         return

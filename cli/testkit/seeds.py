@@ -30,7 +30,7 @@ class SeedJob:
     def begin(self) -> "Callable[[int], SeedOutcome]":
         return partial(run_seed, self, self.subject())
 
-    def called(self, seed: int) -> str:
+    def describe(self, seed: int) -> str:
         return f"seed {seed}"
 
     def what(self) -> str:

@@ -156,7 +156,7 @@ def result_json(job: SeedJob, case: Case, result: Result) -> dict[str, Json]:
     violation = result.violation
     strikes: list[Json] = [
         {"number": strike.number, "at_ms": strike.at_ns / MILLISECOND, "fault": recorded(strike.fault), "hit": strike.hit}
-        for strike in result.strikes
+        for strike in result.injected_faults
     ]
     return {
         "engine": job.engine,
@@ -175,7 +175,7 @@ def result_json(job: SeedJob, case: Case, result: Result) -> dict[str, Json]:
 def size(result: Result) -> str:
     parts = (
         (result.events, "event"),
-        (len(result.strikes), "fault"),
+        (len(result.injected_faults), "fault"),
         (result.settings.nodes, "node"),
         (result.settings.clients, "client"),
     )
@@ -185,7 +185,9 @@ def size(result: Result) -> str:
 def shrink_summary(before: Result, small: ShrinkResult) -> str:
     summary = "nothing more can be removed" if small.minimal else "it may be possible to remove more"
     lines = [f"seed {before.seed}: {size(before)}", f"shrunk in {counted(small.runs, 'run')}: {size(small.result)}; {summary}"]
-    lines += [f"{strike.at_ns / MILLISECOND:>12.3f} ms  {strike.number} {strike.fault} {strike.hit}" for strike in small.result.strikes]
+    lines += [
+        f"{strike.at_ns / MILLISECOND:>12.3f} ms  {strike.number} {strike.fault} {strike.hit}" for strike in small.result.injected_faults
+    ]
     return "\n".join(lines)
 
 

@@ -37,7 +37,7 @@ def show(name: str) -> None:
     old = settled_leader(nodes, SEED)
     [(_, old_epoch)] = nodes.leading()
     nodes.cut(minority([old, *(other for other in nodes.following() if other != old)]))
-    nodes.rest(3 * SECOND)
+    nodes.advance(3 * SECOND)
     leading = nodes.leading()
     resource = Resource()
     for leader, epoch in leading:

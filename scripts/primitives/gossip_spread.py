@@ -46,12 +46,12 @@ class Moment(NamedTuple):
 
 def moments() -> list[Moment]:
     world = GossipWorld(NODES, SEED)
-    world.rest(SETTLED_MS)
+    world.advance(SETTLED_MS)
     world.crash(VICTIM)
     seen = []
     for ms in range(0, END_MS + 1, STEP_MS):
         seen.append(Moment(ms, [world[name].members[VICTIM].status for name in world.running]))
-        world.rest(STEP_MS)
+        world.advance(STEP_MS)
     return seen
 
 

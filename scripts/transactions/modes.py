@@ -104,7 +104,7 @@ class ByMessage(InDatabases):
         async with transfers.begin() as deal:
             await transfers.debit(ACCOUNT, CENTS)
             await deal.send(topic, [ACCOUNT, arriving])
-        async for message in transfers.tx.messages(topic, group="shop"):
+        async for message in transfers.coordinator.messages(topic, group="shop"):
             await service()
             await transfers.receive(message)
             await message.done()

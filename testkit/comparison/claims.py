@@ -222,7 +222,7 @@ def evaluate(results: Results) -> tuple[list[Claim], list[tuple[str, str]]]:
     order = list(dict.fromkeys(claim.note for claim in claims))
     claims.sort(key=lambda claim: order.index(claim.note))
     claimed = {claim.note for claim in claims}
-    return claims, [(f"{note} ({'; '.join(cases)})" if note in claimed else note, why) for (note, why), cases in unmeasured.items()]
+    return claims, [(f"{note} ({'; '.join(cases)})" if note in claimed else note, reason) for (note, reason), cases in unmeasured.items()]
 
 
 def _missing_reason(results: Results, comparison: Comparison) -> str:

@@ -25,7 +25,7 @@ def results_to_json(results: Results) -> dict[str, Json]:
             for row in rows
         },
         "claims": [{"note": one.note, "case": one.case, "verdict": one.verdict.value, "evidence": one.evidence} for one in claims],
-        "not_measured": [{"what": what, "why": why} for what, why in (*results.missing, *unmeasured)],
+        "not_measured": [{"what": what, "why": reason} for what, reason in (*results.missing, *unmeasured)],
     }
 
 

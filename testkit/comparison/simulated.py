@@ -142,8 +142,8 @@ def run(step: Step) -> tuple[Cells, list[str]]:
         if step.name in _ELECTION_MEASURES:
             return dict(_ELECTION_MEASURES[step.name](step)), []
         return dict(_MEASURES[step.name](simulated_engine(step.engine), step)), []
-    except MeasurementError as stuck:
-        return {}, [str(stuck)]
+    except MeasurementError as error:
+        return {}, [str(error)]
     except Violation as violation:
         return {}, [f"an invariant was violated during the measurement: {violation}"]
 
@@ -291,7 +291,7 @@ class StepWorker:
         gc.set_threshold(*GC_THRESHOLDS)
         return run
 
-    def called(self, step: Step) -> str:
+    def describe(self, step: Step) -> str:
         return step.words
 
 
@@ -305,13 +305,13 @@ def simulate(steps: Sequence[Step], results: Results, show: ShowProgress, worker
             done += step.weight
             show(done, step.words)
     cells: dict[tuple[str, str], Cell] = {}
-    gone: dict[tuple[str, str], list[str]] = {}
+    missing_steps: dict[tuple[str, str], list[str]] = {}
     for step in steps:
         cells |= {(key, step.engine): cell for key, cell in found[step][0].items()}
-        for why in found[step][1]:
-            gone.setdefault((step.engine, why), []).append(step.what)
+        for reason in found[step][1]:
+            missing_steps.setdefault((step.engine, reason), []).append(step.what)
     # Measurements that are missing for the same reason are listed together.
-    results.missing += sorted((f"{engine}: {', '.join(sorted(what))}", why) for (engine, why), what in gone.items())
+    results.missing += sorted((f"{engine}: {', '.join(sorted(what))}", reason) for (engine, reason), what in missing_steps.items())
     for section in results.about:
         for row in section.rows:
             for engine in (*results.engines, *REFERENCES):

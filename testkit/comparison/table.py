@@ -75,8 +75,8 @@ def text(results: Results, width: int) -> Iterator[str]:
     gone = [*results.missing, *unmeasured]
     if gone:
         yield from ("", "Not measured")
-        for what, why in gone:
-            yield from _wrap(f"  {what}: {why}", width, "    ")
+        for what, reason in gone:
+            yield from _wrap(f"  {what}: {reason}", width, "    ")
 
 
 def _text_lines(line: Line, columns: Sequence[str], width: int) -> Iterator[str]:

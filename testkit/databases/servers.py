@@ -70,7 +70,7 @@ class Server(ABC):
     def _command(self) -> list[str]: ...
 
     @abstractmethod
-    def _answers(self) -> bool: ...
+    def _is_ready(self) -> bool: ...
 
     @abstractmethod
     def url(self, database: str, driver: str, user: str | None = None) -> str: ...
@@ -102,7 +102,7 @@ class Server(ABC):
             start_new_session=True,
         )
         deadline = monotonic() + START_S_MAX
-        while not self._answers():
+        while not self._is_ready():
             if keeper.poll() is not None or monotonic() > deadline:
                 log = self.folder / "log"
                 raise Unavailable(f"{self.binary} failed to start: {log.read_text()[-2000:] if log.exists() else 'it wrote no log'}")
@@ -177,7 +177,7 @@ class PostgreSQL(Server):
         }
         return [str(self.program("postgres")), "-D", "data", *(f"--{name}={value}" for name, value in settings.items())]
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         probe = [str(self.program("pg_isready")), "-q", "-h", "127.0.0.1", "-p", str(self.port)]
         return subprocess.run(probe, timeout=START_S_MAX).returncode == 0
 
@@ -225,7 +225,7 @@ class MariaDB(Server):
             "--innodb-buffer-pool-size=64M",
         ]
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             socket.create_connection(("127.0.0.1", self.port), timeout=5).close()
         except OSError:

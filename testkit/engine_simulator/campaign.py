@@ -66,7 +66,7 @@ class Result:
     A violation in the SAFETY phase can be reproduced with `run(events, liveness=False)`. A violation in a later phase requires the later
     phases, but may be reproducible with fewer steps.
     """
-    strikes: list[InjectedFault] = field(default_factory=list)
+    injected_faults: list[InjectedFault] = field(default_factory=list)
     coverage: dict[tuple[str, str, str], int] = field(default_factory=dict)
     """The number of injected faults, by (fault, role of the affected node, phase of the cluster)."""
     sometimes: dict[str, int] = field(default_factory=dict)
@@ -147,7 +147,7 @@ class Campaign:
         result.events = self.world.events
         result.steps = min(events, result.events)
         result.fingerprint = self.world.checker.fingerprint
-        result.strikes = self.nemesis.strikes
+        result.injected_faults = self.nemesis.injected_faults
         result.coverage = self.world.coverage.faults
         result.sometimes = {**self.world.coverage.sometimes, **self.workload.counts, **self.world.checker.exactly_once.counts}
         result.counts = {**self.nemesis.counts, **self.workload.counts}
@@ -171,7 +171,7 @@ class Campaign:
         if not quorum:
             world.coverage.reach("liveness not owed: no quorum is left")
             return
-        world.trace.say("--", f"the quorum {' '.join(quorum)} is healed")
+        world.trace.record("--", f"the quorum {' '.join(quorum)} is healed")
         self._heal(quorum)
         if not self.nemesis.keep_primary(quorum):
             world.coverage.reach("liveness not owed: no primary is left")
@@ -237,7 +237,7 @@ class Campaign:
     def _convergence(self) -> None:
         """Heals all faults and checks that all members of the last configuration apply everything that was committed by then."""
         world = self.world
-        world.trace.say("--", "all faults are healed")
+        world.trace.record("--", "all faults are healed")
         self._heal(list(world.nodes))
         self.workload.on = False
         if not self._quorum() or not self.nemesis.keep_primary(list(world.nodes)):

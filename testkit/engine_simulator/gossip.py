@@ -27,7 +27,7 @@ class Host:
     """A live process, which may be paused."""
 
     node: GossipNode
-    is_stalled: bool = False
+    is_paused: bool = False
     inbox: list[tuple[NodeId, Packet, bool]] = field(default_factory=list)
 
 
@@ -58,7 +58,7 @@ class GossipWorld:
     ) -> None:
         self.names = tuple(names)
         self.seed = seed
-        self.told: list[ReportedEvent] = []
+        self.reported: list[ReportedEvent] = []
         self._make = make
         self._join = tuple(join) or self.names[:1]
         self._options = options
@@ -98,7 +98,7 @@ class GossipWorld:
     def stall(self, name: NodeId, ms: int) -> None:
         """Pauses a node for `ms` milliseconds."""
         host = self._hosts[name]
-        host.is_stalled = True
+        host.is_paused = True
         self.schedule.after(ms * MILLISECOND, self._wake, host)
 
     def cut(self, pairs: Iterable[Pair]) -> None:
@@ -111,7 +111,7 @@ class GossipWorld:
         self._datagrams.heal(pairs)
         self._streams.heal(pairs)
 
-    def rest(self, ms: int) -> None:
+    def advance(self, ms: int) -> None:
         """Advances virtual time by `ms` milliseconds."""
         self.schedule.run_until(self.schedule.now + ms * MILLISECOND)
 
@@ -122,7 +122,7 @@ class GossipWorld:
         return {name, *(peer.name for peer in self[name].live())}
 
     def events(self, kind: type[Event]) -> list[ReportedEvent]:
-        return [told for told in self.told if isinstance(told.event, kind)]
+        return [reported for reported in self.reported if isinstance(reported.event, kind)]
 
     # --- event handling ---
 
@@ -130,20 +130,20 @@ class GossipWorld:
         if self._hosts.get(host.node.name) is not host:
             return
         self.schedule.after(TICK_MS * MILLISECOND, self._tick, host)
-        if not host.is_stalled:
+        if not host.is_paused:
             host.node.tick(self.now_ms)
-            self._carry_out(host.node)
+            self._execute(host.node)
 
     def _wake(self, host: Host) -> None:
-        host.is_stalled = False
+        host.is_paused = False
         if self._hosts.get(host.node.name) is not host:
             return
         host.node.tick(self.now_ms)
-        self._carry_out(host.node)
+        self._execute(host.node)
         inbox, host.inbox = host.inbox, []
         for source, packet, is_stream in inbox:
             host.node.receive(source, packet, is_stream=is_stream)
-            self._carry_out(host.node)
+            self._execute(host.node)
 
     def _deliver_datagram(self, source: NodeId, destination: NodeId, message: Message) -> None:
         self._deliver(source, destination, message, is_stream=False)
@@ -156,15 +156,15 @@ class GossipWorld:
         host = self._hosts.get(destination)
         if host is None:
             return
-        if host.is_stalled:
+        if host.is_paused:
             if len(host.inbox) < INBOX_MAX:
                 host.inbox.append((source, message, is_stream))
             return
         host.node.receive(source, message, is_stream=is_stream)
-        self._carry_out(host.node)
+        self._execute(host.node)
 
-    def _carry_out(self, node: GossipNode) -> None:
+    def _execute(self, node: GossipNode) -> None:
         effects = node.take()
-        self.told += [ReportedEvent(self.now_ms, node.name, event) for event in effects.events]
+        self.reported += [ReportedEvent(self.now_ms, node.name, event) for event in effects.events]
         for send in effects.sends:
             (self._streams if send.is_stream else self._datagrams).send(node.name, send.to, send.packet)

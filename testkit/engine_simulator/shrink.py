@@ -81,7 +81,7 @@ class _Shrinker:
         while before != self.best:
             before = self.best
             self._fewer_steps()
-            self._fewer_strikes()
+            self._fewer_faults()
             self._fewer_steps()
             self._fewer_clients()
             self._fewer_nodes()
@@ -115,8 +115,8 @@ class _Shrinker:
                 less //= 2
             less = min(less, self.best.steps // 2)
 
-    def _fewer_strikes(self) -> None:
-        kept = [strike.number for strike in self.result.strikes]
+    def _fewer_faults(self) -> None:
+        kept = [injected.number for injected in self.result.injected_faults]
         if not kept or self._only([]) or not self._only(kept):
             return
         parts = 2

@@ -103,7 +103,7 @@ class Trace:
         self.lines: list[str] = []
         self.digest = 0
 
-    def say(self, who: str, what: str) -> None:
+    def record(self, who: str, what: str) -> None:
         if self.on:
             line = f"{self._schedule.now / MILLISECOND:>10.3f} {who} {what}" if self._timed else f"{who} {what}"
             self.lines.append(line)
@@ -111,15 +111,15 @@ class Trace:
 
     def receives(self, name: NodeId, sender: NodeId, message: Message) -> None:
         if self._timed:
-            self.say(name, f"< {sender} {describe(message)}")
+            self.record(name, f"< {sender} {describe(message)}")
 
     def takes(self, name: NodeId, effects: Effects) -> None:
         """Adds one line for each effect, in execution order."""
         for note in effects.notes:
             facts = " ".join(f"{key}={value}" for key, value in note.fields.items())
-            self.say(name, f"* {note.kind} {facts}".rstrip())
+            self.record(name, f"* {note.kind} {facts}".rstrip())
         for send in effects.sends:
-            self.say(name, f"> {send.to} {describe(send.message)}")
+            self.record(name, f"> {send.to} {describe(send.message)}")
         if effects.writes:
             parts = [f"writes {effects.serial}:"]
             if effects.snapshot is not None:
@@ -130,18 +130,18 @@ class Trace:
                 parts.append(describe(effects.promise))
             if effects.entries:
                 parts.append(describe_entries(effects.entries))
-            self.say(name, " ".join(parts))
+            self.record(name, " ".join(parts))
         for send in effects.sends_after_sync:
-            self.say(name, f">> {send.to} {describe(send.message)}")
+            self.record(name, f">> {send.to} {describe(send.message)}")
         if effects.committed:
-            self.say(name, f"commits {describe_entries(effects.committed)}")
+            self.record(name, f"commits {describe_entries(effects.committed)}")
         for ready in effects.reads:
-            self.say(name, f"may answer a read from {ready.index}")
+            self.record(name, f"may answer a read from {ready.index}")
         for refused in effects.refused:
-            self.say(name, f"refuses: {refused.reason.value}" + (f", ask {refused.leader}" if refused.leader else ""))
+            self.record(name, f"refuses: {refused.reason.value}" + (f", ask {refused.leader}" if refused.leader else ""))
         for transfer in effects.transfers:
-            self.say(name, f"streams snapshot {transfer.snapshot.index}/{transfer.snapshot.term} to {transfer.to}")
+            self.record(name, f"streams snapshot {transfer.snapshot.index}/{transfer.snapshot.term} to {transfer.to}")
 
     def synced(self, name: NodeId, serial: int) -> None:
         if self._timed:
-            self.say(name, f"synced {serial}")
+            self.record(name, f"synced {serial}")

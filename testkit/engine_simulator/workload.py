@@ -104,7 +104,7 @@ class Client:
         self._uncertain = False
         """True if an earlier attempt of the call may have taken effect, or still may."""
         self._tries = 0
-        self._asked: list[Operation] = []
+        self._pending: list[Operation] = []
         """The requests that are awaiting a response."""
         self._attempt = 0
         self._target: NodeId | None = None
@@ -136,14 +136,14 @@ class Client:
         self._attempt += 1
         attempt = self._attempt
         data = self._envelope(call) if call.writes else call.payload
-        self._asked = [Operation(self._kind, self._settled, data) for _ in targets]
-        for target, operation in zip(targets, tuple(self._asked)):
+        self._pending = [Operation(self._kind, self._settled, data) for _ in targets]
+        for target, operation in zip(targets, tuple(self._pending)):
             if rng.randrange(PPM) < settings.delayed_ppm:
                 workload.schedule.after(rng.randrange(LATE_NS_MAX), self._arrive, target, operation)
             else:
                 self._arrive(target, operation)
-        if self._asked and attempt == self._attempt:
-            workload.schedule.after(workload.next_timeout_ns(), self._overdue, attempt)
+        if self._pending and attempt == self._attempt:
+            workload.schedule.after(workload.next_timeout_ns(), self._on_timeout, attempt)
 
     def _arrive(self, target: NodeId, operation: Operation) -> None:
         """Delivers the request to the node, possibly after the client has given up."""
@@ -171,34 +171,34 @@ class Client:
             return open_session(self._nonce, self._workload.rng.choice(TTL_MS))
         return in_session(self._session, self._sequence, self._mark, call.payload)
 
-    def _overdue(self, attempt: int) -> None:
+    def _on_timeout(self, attempt: int) -> None:
         if attempt == self._attempt:
-            for operation in tuple(self._asked):
+            for operation in tuple(self._pending):
                 if operation.node:
                     self._workload.servers.give_up(operation.node, operation)
                 self._settled(operation, Outcome.UNKNOWN, None)
 
     # --- responses ---
 
-    def _settled(self, operation: Operation, outcome: Outcome, instead: NodeId | None) -> None:
-        if operation not in self._asked:
+    def _settled(self, operation: Operation, outcome: Outcome, redirect: NodeId | None) -> None:
+        if operation not in self._pending:
             return  # a duplicate of the request completed first
-        self._asked.remove(operation)
+        self._pending.remove(operation)
         self._workload.count(operation.kind, outcome)
         if outcome is Outcome.DONE:
             self._done(operation)
         elif operation.kind == "write":
             self._uncertain |= outcome is Outcome.UNKNOWN and self._session > 0
             self._tries += self._uncertain
-            self._target = instead
-            if not self._asked:
+            self._target = redirect
+            if not self._pending:
                 if self._tries > self._workload.settings.retries:
                     self._end(Outcome.UNKNOWN)
                 else:
-                    self._pause(0 if instead else LEADERLESS_PAUSE_NS)
+                    self._schedule_next(0 if redirect else LEADERLESS_PAUSE_NS)
         else:
-            self._target = instead
-            self._end(outcome, pause_ns=0 if instead else LEADERLESS_PAUSE_NS)
+            self._target = redirect
+            self._end(outcome, pause_ns=0 if redirect else LEADERLESS_PAUSE_NS)
 
     def _done(self, operation: Operation) -> None:
         result = operation.result
@@ -209,26 +209,26 @@ class Client:
         status = result[0]
         if status == Status.OPENED:
             self._session, _ = opened(result)
-            self._sequence, self._mark, self._asked = 1, 0, []
-            self._pause(0)
+            self._sequence, self._mark, self._pending = 1, 0, []
+            self._schedule_next(0)
         elif status == Status.EXPIRED or (self._workload.history_may_change and status != Status.DONE):
-            uncertain = self._uncertain or bool(self._asked)
-            self._asked = []
+            uncertain = self._uncertain or bool(self._pending)
+            self._pending = []
             self._renew()
             # The call can safely be retried in a new session only if no earlier attempt may have taken effect.
             if uncertain:
                 self._end(Outcome.UNKNOWN)
             else:
-                self._pause(0)
+                self._schedule_next(0)
         elif status == Status.DONE:
-            self._answered(result[1:])
+            self._on_response(result[1:])
         else:
             raise Violation(
                 SAME_ANSWER,
                 f"{operation.node} returns {Status(status).name} for ({self._session}, {self._sequence}) while the client is still waiting",
             )
 
-    def _answered(self, payload: bytes) -> None:
+    def _on_response(self, payload: bytes) -> None:
         """Handles the state machine's response. It belongs to this call unless the session ID has been reused by another client."""
         workload, call = self._workload, self._call
         assert call is not None, self
@@ -245,7 +245,7 @@ class Client:
         """Completes the current call and schedules the next one."""
         workload, call = self._workload, self._call
         assert call is not None, self
-        self._call, self._asked = None, []
+        self._call, self._pending = None, []
         if workload.observer is not None:
             workload.observer.settled(self._process, call, outcome, result, workload.schedule.now)
         if outcome is Outcome.UNKNOWN:
@@ -259,9 +259,9 @@ class Client:
             self.idle_until_ns = workload.schedule.now + idle_ns
             workload.schedule.after(idle_ns, self.act)
         else:
-            self._pause(pause_ns)
+            self._schedule_next(pause_ns)
 
-    def _pause(self, least_ns: int) -> None:
+    def _schedule_next(self, least_ns: int) -> None:
         self._attempt += 1
         workload = self._workload
         workload.schedule.after(workload.rng.randrange(2 * max(workload.settings.think_ns, least_ns)) + 1, self.act)
@@ -314,15 +314,15 @@ class Workload:
     def acknowledged(self) -> None:
         """Called when a write is acknowledged. May schedule an immediate read on any node to check that the write is visible."""
         if self.rng.randrange(PPM) < self.settings.read_back_ppm:
-            self.schedule.after(self.rng.randrange(self.settings.think_ns), self._look)
+            self.schedule.after(self.rng.randrange(self.settings.think_ns), self._read_back)
 
-    def _look(self) -> None:
+    def _read_back(self) -> None:
         names = self.servers.serving()
         for name in names if self.rng.random() < 0.5 else names and [self.rng.choice(names)]:
             kind = "lease" if self.rng.randrange(PPM) < self.settings.lease_ppm else "read"
-            self.servers.request(name, Operation(kind, self._looked, self.application.read(self.rng, 0).payload))
+            self.servers.request(name, Operation(kind, self._on_read_back, self.application.read(self.rng, 0).payload))
 
-    def _looked(self, operation: Operation, outcome: Outcome, _: NodeId | None) -> None:
+    def _on_read_back(self, operation: Operation, outcome: Outcome, _: NodeId | None) -> None:
         self.count(operation.kind, outcome)
 
     def count(self, kind: str, outcome: Outcome) -> None:

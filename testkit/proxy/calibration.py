@@ -55,7 +55,7 @@ async def calibrate(timing: PreciseTiming, rounds: int, frame_bytes: int) -> Cal
             echo = (await child.stdout.readline()).decode().strip()
             events = Events(timing)
             there, back = (Link(pair, Mode.MESSAGE, 0, events) for pair in ((SOURCE, DESTINATION), (DESTINATION, SOURCE)))
-            port = Port("127.0.0.1:0", f"127.0.0.1:{echo}", there, back, timing, PeerFramer, PeerFramer, is_of_peers=True)
+            port = Port("127.0.0.1:0", f"127.0.0.1:{echo}", there, back, timing, PeerFramer, PeerFramer, is_peer_link=True)
             await port.start()
             child.stdin.write(f"{port.address.rpartition(':')[2]}\n".encode())
             measured = json.loads(await child.stdout.readline())

@@ -44,9 +44,9 @@ class Port(Route):
         framer: Callable[[], Framer],
         reply_framer: Callable[[], Framer],
         *,
-        is_of_peers: bool,
+        is_peer_link: bool,
     ) -> None:
-        super().__init__(upstream, forward, backward, framer, reply_framer, is_of_peers)
+        super().__init__(upstream, forward, backward, framer, reply_framer, is_peer_link)
         self.listen = listen
         self.enabled = True
         self._timing = timing
@@ -81,8 +81,8 @@ class Port(Route):
                 raise OSError("the address is already in use")
             return _bind(host, port)
         except (OSError, ValueError) as error:
-            why = getattr(error, "strerror", None) or error
-            raise PortTaken(f"cannot listen on {listen} for {self.name}: {why}; choose another address") from None
+            reason = getattr(error, "strerror", None) or error
+            raise PortTaken(f"cannot listen on {listen} for {self.name}: {reason}; choose another address") from None
 
     async def is_at(self, listen: str) -> bool:
         """Returns whether the port is bound to `listen`, in any notation. Port 0 matches any port."""
@@ -99,7 +99,7 @@ class Port(Route):
                 before = self._reservation, self._server, self.listen
                 self._reservation, self._server, self.listen = reservation, None, listen
                 try:
-                    await self._listen_or_not()
+                    await self._update_listener()
                 except OSError as error:
                     reservation.close()
                     self._reservation, self._server, self.listen = before
@@ -113,9 +113,9 @@ class Port(Route):
     async def adjust(self) -> None:
         """Starts or stops listening, as the fault on the forward link requires."""
         async with self._changing:
-            await self._listen_or_not()
+            await self._update_listener()
 
-    async def _listen_or_not(self) -> None:
+    async def _update_listener(self) -> None:
         wanted = self.enabled and not self._stopped and not self.forward.fault.refuse
         if wanted and self._server is None and self._reservation is not None:
             listening = _bind(*self._reservation.getsockname()[:2])

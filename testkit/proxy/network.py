@@ -55,25 +55,25 @@ class ProxyNetwork:
         for pair in permutations(nodes, 2):
             self.links[pair] = Link(pair, peer_mode, seed, self.events)
         for pair in permutations(nodes, 2):
-            self._add_port(pair, where.get(pair, f"{host}:0"), nodes[pair[1]].peer, is_of_peers=True)
+            self._add_port(pair, where.get(pair, f"{host}:0"), nodes[pair[1]].peer, is_peer_link=True)
             if (source := nodes[pair[0]].tls) and (destination := nodes[pair[1]].tls):
                 self.ports[pair].tls = LinkTls(source, destination)
         for name, node in nodes.items():
             if node.client:
                 self.links[CLIENT, name] = Link((CLIENT, name), Mode.STREAM, seed, self.events)
                 self.links[name, CLIENT] = Link((name, CLIENT), Mode.STREAM, seed, self.events)
-                self._add_port((CLIENT, name), where.get((CLIENT, name), f"{host}:0"), node.client, is_of_peers=False)
+                self._add_port((CLIENT, name), where.get((CLIENT, name), f"{host}:0"), node.client, is_peer_link=False)
 
-    def _add_port(self, pair: Pair, listen: str, upstream: str, *, is_of_peers: bool) -> None:
+    def _add_port(self, pair: Pair, listen: str, upstream: str, *, is_peer_link: bool) -> None:
         back = self.links[pair[1], pair[0]]
-        framers = (PeerFramer, PeerFramer) if is_of_peers else (ClientFramer, ReplyFramer)
-        self.ports[pair] = Port(listen, upstream, self.links[pair], back, self.timing, *framers, is_of_peers=is_of_peers)
+        framers = (PeerFramer, PeerFramer) if is_peer_link else (ClientFramer, ReplyFramer)
+        self.ports[pair] = Port(listen, upstream, self.links[pair], back, self.timing, *framers, is_peer_link=is_peer_link)
 
     async def add_raw(self, name: str, listen: str, upstream: str) -> Port:
         """Adds a standalone port between two arbitrary addresses. It relays bytes without parsing frames."""
         there, back = (name, "upstream"), ("upstream", name)
         forward, backward = (Link(pair, Mode.STREAM, self.seed, self.events) for pair in (there, back))
-        port = Port(listen, upstream, forward, backward, self.timing, RawFramer, RawFramer, is_of_peers=False)
+        port = Port(listen, upstream, forward, backward, self.timing, RawFramer, RawFramer, is_peer_link=False)
         await port.start()
         return port
 

@@ -32,7 +32,7 @@ class Sink(Protocol):
     def writable(self) -> bool:
         """True if the sink is connected and its buffer is not full."""
 
-    def want(self) -> None:
+    def request_write(self) -> None:
         """Signals that there is data to write. The sink connects if necessary and calls `resumed` when it is writable."""
 
     def write(self, data: bytes) -> None: ...
@@ -77,7 +77,7 @@ class Pipe:
         """The timers for a reset or close that a fault has scheduled."""
         self._passed_bytes = 0
         self._stopped_reading = False
-        self._lost_of_stream = False
+        self._lost_stream_data = False
         self._finishing = self._closed = self._sink_is_gone = False
         self.identity: object = None
         """The storage IDs and the incarnation that identify the two nodes, or None before the welcome frame."""
@@ -90,7 +90,7 @@ class Pipe:
         self.fault: Fault
         self._policy: DirectedLink
         self._take_fault()
-        self._arm_ends()
+        self._schedule_ends()
 
     # Link changes.
 
@@ -109,14 +109,14 @@ class Pipe:
         self._take_fault()
         if was_stream:
             self._release_early()
-        self._arm_ends()
+        self._schedule_ends()
         self._passed_bytes = 0
         if self._sink_is_gone and not self.fault.half_open:
             self._shut()
             self._source.reset()
             return
-        if self._lost_of_stream and not self.fault.black_hole:
-            self._lost_of_stream = False
+        if self._lost_stream_data and not self.fault.black_hole:
+            self._lost_stream_data = False
             self.reset_both("data was lost in a black hole")
             return
         if self.fault.half_open:
@@ -137,7 +137,7 @@ class Pipe:
         if self.fault.slicer is None:
             self._pieces = deque((0, piece) for _, piece in self._pieces)
 
-    def _arm_ends(self) -> None:
+    def _schedule_ends(self) -> None:
         for timer in self._ends:
             timer.cancel()
         self._ends = []
@@ -169,7 +169,7 @@ class Pipe:
         """Called when the sink's connection has closed."""
         self._sink_is_gone = True
         if not self._closed:
-            self._give_up_frames()
+            self._abandon_frames()
             if not self.fault.half_open:
                 self._shut()
 
@@ -209,7 +209,7 @@ class Pipe:
             self._drop(frame)
             return True
         if fault.black_hole or fault.half_open:
-            self._lost_of_stream = self._lost_of_stream or stream
+            self._lost_stream_data = self._lost_stream_data or stream
             link.record_decision(policy.frames, frame, "dropped", LOST)
             self._drop(frame)
             return True
@@ -281,14 +281,14 @@ class Pipe:
             if self._pieces or not heap or heap[0][0] > now_ns:
                 break
             if not self._sink.writable:
-                self._sink.want()
+                self._sink.request_write()
                 if not self._sink.writable:
                     break
             if not self._deliver(heappop(heap)[2], now_ns, out):
                 return
         if out:
             self._sink.write(b"".join(out) if len(out) > 1 else out[0])
-        self._wake_for_the_next(now_ns)
+        self._schedule_next_write(now_ns)
         self._adjust_reading()
         if self._finishing:
             self._finish_if_done()
@@ -340,7 +340,7 @@ class Pipe:
             self.queued_bytes -= len(piece)
             self._sink.write(piece)
 
-    def _wake_for_the_next(self, now_ns: int) -> None:
+    def _schedule_next_write(self, now_ns: int) -> None:
         due_ns = self._pieces[0][0] if self._pieces else self._heap[0][0] if self._heap else 0
         if due_ns <= now_ns or self._closed:
             return  # either nothing is queued, or the sink will call `resumed` when it is writable
@@ -376,7 +376,7 @@ class Pipe:
             return
         if not self.fault.rule.stream and self.identity is not None:
             # Frames that are already due are waiting only for a slow reader, so they are still delivered.
-            self._give_up_frames(due_after_ns=self._timing.now_ns())
+            self._abandon_frames(due_after_ns=self._timing.now_ns())
         if self._heap or self._input or self._held or self._pieces:
             return
         self._shut()
@@ -386,7 +386,7 @@ class Pipe:
         else:
             self._sink.close()
 
-    def _give_up_frames(self, *, due_after_ns: int = -1) -> None:
+    def _abandon_frames(self, *, due_after_ns: int = -1) -> None:
         """Removes the frames in flight. A message link keeps them for the next connection, and a stream drops them."""
         leaving = [frame_copy for due_ns, _, frame_copy in sorted(self._heap) if due_ns > due_after_ns]
         self._heap = [each for each in self._heap if each[0] <= due_after_ns]

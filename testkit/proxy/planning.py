@@ -38,7 +38,7 @@ def plan_faults(
             name = ">".join(pair)
             if pair in faults:
                 raise BadRequest(f"link {name} appears twice in this transaction; combine its settings in one fault")
-            payload.check_link(name, modes[pair], is_of_peers=CLIENT not in pair)
+            payload.check_link(name, modes[pair], is_peer_link=CLIENT not in pair)
             fault = payload.fault(modes[pair])
             faults[pair] = replace(fault, rule=replace(fault.rule, cut=True)) if payload.shape is not None and fault.is_none else fault
     if (steps := sum(len(schedule.steps) for schedule in schedules)) > STEPS_MAX:

@@ -51,7 +51,7 @@ class Route:
     backward: Link
     framer: Callable[[], Framer]
     reply_framer: Callable[[], Framer]
-    is_of_peers: bool
+    is_peer_link: bool
     tls: LinkTls | None = None
     refusals: int = 0
     failed_dials: int = 0
@@ -125,7 +125,7 @@ class RelayEnd(asyncio.Protocol):
     def writable(self) -> bool:
         return self._transport is not None and not self._paused and not self._transport.is_closing()
 
-    def want(self) -> None:
+    def request_write(self) -> None:
         if self._transport is None and not self._ended:
             self._relay.dial()
 
@@ -144,14 +144,14 @@ class RelayEnd(asyncio.Protocol):
 
     def close(self) -> None:
         if self._transport is None:
-            self._end_undialled()
+            self._end_undialed()
         elif not self._transport.is_closing():
             self._transport.close()
 
     def reset(self) -> None:
         """Sends RST instead of FIN, which drops unsent data and gives the other side an error."""
         if self._transport is None:
-            self._end_undialled()
+            self._end_undialed()
             return
         connection = self._transport.get_extra_info("socket")
         if connection is not None:
@@ -159,7 +159,7 @@ class RelayEnd(asyncio.Protocol):
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         self._transport.abort()
 
-    def _end_undialled(self) -> None:
+    def _end_undialed(self) -> None:
         if not self._ended:
             self._ended = True
             self._relay.ended(self)
@@ -211,7 +211,7 @@ class Relay:
         self._source_identity: tuple[object, ...] = ()
         """The (storage ID, incarnation) of the source."""
         self._welcomed = False
-        self._dialling: asyncio.Task[None] | None = None
+        self._dialing: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
         return f"<Relay {self._route.forward.name} welcomed={self._welcomed}>"
@@ -219,13 +219,13 @@ class Relay:
     def received(self, end: RelayEnd, frames: list[Frame]) -> None:
         if not self._is_accepted and end is self.near and not self._accept_first_frame(frames[0]):
             return
-        if self._route.is_of_peers and not self._welcomed and end is self.far and frames[0].kind == "welcome":
+        if self._route.is_peer_link and not self._welcomed and end is self.far and frames[0].kind == "welcome":
             self._on_welcome(frames[0])
         end.into.put(frames)
 
     def _accept_first_frame(self, first: Frame) -> bool:
         """Checks the first frame and returns whether the connection is accepted."""
-        if not self._route.is_of_peers:
+        if not self._route.is_peer_link:
             self._is_accepted, self._is_probe = True, first.kind == PROBE
             return True
         source, destination = self._route.forward.pair
@@ -263,8 +263,8 @@ class Relay:
     def dial(self) -> None:
         if self._is_probe:
             self.far.connection_made(_Loopback(self.far))
-        elif self._dialling is None:
-            self._dialling = asyncio.get_running_loop().create_task(self._dial(), name=f"dial {self._route.forward.name}")
+        elif self._dialing is None:
+            self._dialing = asyncio.get_running_loop().create_task(self._dial(), name=f"dial {self._route.forward.name}")
 
     async def _dial(self) -> None:
         source, destination = self._route.forward.pair
@@ -303,7 +303,7 @@ class Relay:
 
     def close(self) -> None:
         """Resets both sides and cancels any connection attempt, as when the proxy stops."""
-        if self._dialling is not None:
-            self._dialling.cancel()
+        if self._dialing is not None:
+            self._dialing.cancel()
         self.near.reset()
         self.far.reset()

@@ -107,10 +107,10 @@ async def serve(config: ProxyConfig, on_listening: Callable[[Control], None]) ->
         try:
             await control.listen(config.control)
         except OSError as error:
-            why = error.strerror or error
-            raise PortTaken(f"cannot listen on {config.control} for the control API: {why}; set control to another address") from None
+            reason = error.strerror or error
+            raise PortTaken(f"cannot listen on {config.control} for the control API: {reason}; set control to another address") from None
         async with asyncio.TaskGroup() as tasks:
-            works = [control.transactions.keep_ports(), *(node.tls.keep_checking() for node in network.nodes.values() if node.tls)]
+            works = [control.transactions.maintain_ports(), *(node.tls.keep_checking() for node in network.nodes.values() if node.tls)]
             keeping = [tasks.create_task(work) for work in works]
             on_listening(control)
             await stopping.wait()

@@ -42,35 +42,35 @@ class FrameRecord(NamedTuple):
 class TappedFrame:
     """A handle with which a pipe updates the record of an in-flight frame. Updates are ignored once the ring has overwritten the record."""
 
-    __slots__ = ("_place", "_tap")
+    __slots__ = ("_position", "_tap")
 
-    def __init__(self, tap: "Tap", place: int) -> None:
+    def __init__(self, tap: "Tap", position: int) -> None:
         self._tap = tap
-        self._place = place
+        self._position = position
 
     def decided(self, copies: int, *, corrupted: bool = False) -> None:
         """Records the number of copies that are expected to arrive."""
         tap = self._tap
-        if (slot := tap.slot(self._place)) is not None:
+        if (slot := tap.slot(self._position)) is not None:
             tap.copies[slot] = copies
             tap.marks[slot] |= CORRUPTED * corrupted
 
     def held(self) -> None:
         """Records that a cut is holding the frame back."""
-        if (slot := self._tap.slot(self._place)) is not None:
+        if (slot := self._tap.slot(self._position)) is not None:
             self._tap.marks[slot] |= HELD
 
     def lost(self) -> None:
         """Records that one copy will not arrive."""
-        if (slot := self._tap.slot(self._place)) is not None:
+        if (slot := self._tap.slot(self._position)) is not None:
             self._tap.copies[slot] -= 1
 
     def arrived(self, now_ns: int) -> None:
         tap = self._tap
-        if (slot := tap.slot(self._place)) is None:
+        if (slot := tap.slot(self._position)) is None:
             return
         if tap.arrived_ns[slot]:
-            tap.later_ns.setdefault(self._place, []).append(now_ns)
+            tap.later_ns.setdefault(self._position, []).append(now_ns)
         else:
             tap.arrived_ns[slot] = now_ns
 
@@ -94,14 +94,14 @@ class Tap:
         self.count = 0
         """The total number of frames so far, which is also the position of the next frame."""
 
-    def slot(self, place: int) -> int | None:
+    def slot(self, position: int) -> int | None:
         """Returns the ring slot of the frame at a position, or None if it has been overwritten."""
-        return place % self._keep if place >= self.count - self._keep else None
+        return position % self._keep if position >= self.count - self._keep else None
 
     def see(self, link: str, kind: str, term: int) -> TappedFrame:
         """Records a frame that has just been read, and returns the handle that its pipe updates."""
-        place, kinds = self.count, self._kinds
-        slot = place % self._keep
+        position, kinds = self.count, self._kinds
+        slot = position % self._keep
         self.count += 1
         self._counts[link] += 1
         kind = kind if kind in kinds or len(kinds) < KINDS_MAX else OTHER
@@ -112,8 +112,8 @@ class Tap:
         self._sent_ns[slot], self.arrived_ns[slot] = self._timing.now_ns(), 0
         self.copies[slot], self.marks[slot] = 1, 0
         if self.later_ns:
-            self.later_ns.pop(place - self._keep, None)
-        return TappedFrame(self, place)
+            self.later_ns.pop(position - self._keep, None)
+        return TappedFrame(self, position)
 
     @property
     def missed(self) -> int:
@@ -124,17 +124,17 @@ class Tap:
         """Returns the records of the frames that were sent in the given interval, in order."""
         kept = range(self.missed, self.count)
 
-        def sent_ns(place: int) -> int:
-            return self._sent_ns[place % self._keep]
+        def sent_ns(position: int) -> int:
+            return self._sent_ns[position % self._keep]
 
         first, end = bisect_left(kept, from_ns, key=sent_ns), bisect_right(kept, until_ns, key=sent_ns)
         links, kinds = list(self._links), list(self._kinds)
-        return [record for place in kept[first:end] for record in self._records(place, links, kinds)]
+        return [record for position in kept[first:end] for record in self._records(position, links, kinds)]
 
-    def _records(self, place: int, links: list[str], kinds: list[str]) -> Iterator[FrameRecord]:
-        slot = place % self._keep
+    def _records(self, position: int, links: list[str], kinds: list[str]) -> Iterator[FrameRecord]:
+        slot = position % self._keep
         link, kind = links[self._link_of[slot]], kinds[self._kind_of[slot]]
-        arrivals_ns = [ns for ns in (self.arrived_ns[slot], *self.later_ns.get(place, ())) if ns]
+        arrivals_ns = [ns for ns in (self.arrived_ns[slot], *self.later_ns.get(position, ())) if ns]
         for copy in range(max(self.copies[slot], 1)):
             arrived_ns = arrivals_ns[copy] if copy < len(arrivals_ns) else None
             fate = self._fate(slot, copy, arrived_ns)

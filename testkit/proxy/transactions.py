@@ -71,62 +71,62 @@ class FaultTransactions:
         if payload.id not in self.active and len(self.active) >= TRANSACTIONS_MAX:
             raise Overloaded(f"the limit of {TRANSACTIONS_MAX} active fault transactions has been reached; heal some of them first")
         now_ns = network.timing.now_ns()
-        made = FaultTransaction(payload.id, payload.seed, faults, now_ns, now_ns + round(payload.ttl_s * NS_PER_S))
+        transaction = FaultTransaction(payload.id, payload.seed, faults, now_ns, now_ns + round(payload.ttl_s * NS_PER_S))
         taken: dict[str, list[str]] = {}
         for pair in faults:
-            if (in_force := self._in_force.get(pair)) is not None and in_force.id != made.id:
+            if (in_force := self._in_force.get(pair)) is not None and in_force.id != transaction.id:
                 taken.setdefault(in_force.id, []).append(network.links[pair].name)
         before = self._remove(payload.id)
-        self.active[made.id] = made
-        made.resting = {pair for schedule in schedules for step in schedule.steps for pair in step.pairs}
-        self._begin(made, schedules)
+        self.active[transaction.id] = transaction
+        transaction.resting = {pair for schedule in schedules for step in schedule.steps for pair in step.pairs}
+        self._begin(transaction, schedules)
         links: list[str] = [network.links[pair].name for pair in faults]
-        network.events.add("faults", id=made.id, seed=made.seed, ttl_s=payload.ttl_s, links=[*links])
+        network.events.add("faults", id=transaction.id, seed=transaction.seed, ttl_s=payload.ttl_s, links=[*links])
         self._apply({*faults, *before})
         await network.adjust()
-        return made, taken
+        return transaction, taken
 
-    def _begin(self, made: FaultTransaction, schedules: Sequence[ShapeSchedule]) -> None:
-        made.timers[EXPIRY_TIMER] = self._network.timing.call_at(made.until_ns, lambda: self._expire(made))
+    def _begin(self, transaction: FaultTransaction, schedules: Sequence[ShapeSchedule]) -> None:
+        transaction.timers[EXPIRY_TIMER] = self._network.timing.call_at(transaction.until_ns, lambda: self._expire(transaction))
         for number, schedule in enumerate(schedules, EXPIRY_TIMER + 1):
             steps = iter(schedule)
-            self._step(made, next(steps), apply=False)
-            self._schedule_next(made, number, steps)
+            self._step(transaction, next(steps), apply=False)
+            self._schedule_next(transaction, number, steps)
 
-    def _schedule_next(self, made: FaultTransaction, number: int, steps: Iterator[Step]) -> None:
+    def _schedule_next(self, transaction: FaultTransaction, number: int, steps: Iterator[Step]) -> None:
         """Schedules the next step of a shape."""
         step = next(steps, None)
-        if step is None or made.began_ns + step.after_ns >= made.until_ns:
+        if step is None or transaction.began_ns + step.after_ns >= transaction.until_ns:
             return
 
         def take() -> None:
-            self._step(made, step)
-            self._schedule_next(made, number, steps)
+            self._step(transaction, step)
+            self._schedule_next(transaction, number, steps)
 
-        made.timers[number] = self._network.timing.call_at(made.began_ns + step.after_ns, take)
+        transaction.timers[number] = self._network.timing.call_at(transaction.began_ns + step.after_ns, take)
 
-    def _step(self, made: FaultTransaction, step: Step, *, apply: bool = True) -> None:
+    def _step(self, transaction: FaultTransaction, step: Step, *, apply: bool = True) -> None:
         if step.cut:
-            made.resting.difference_update(step.pairs)
+            transaction.resting.difference_update(step.pairs)
         else:
-            made.resting.update(step.pairs)
+            transaction.resting.update(step.pairs)
         if apply:
             links = [self._network.links[pair].name for pair in step.pairs]
-            self._network.events.add("step", id=made.id, cut=step.cut, links=[*links])
+            self._network.events.add("step", id=transaction.id, cut=step.cut, links=[*links])
             self._apply(step.pairs)
             self._changed.set()
 
-    def _expire(self, made: FaultTransaction) -> None:
-        if self.active.get(made.id) is made:
-            self._end(made.id, "expired")
+    def _expire(self, transaction: FaultTransaction) -> None:
+        if self.active.get(transaction.id) is transaction:
+            self._end(transaction.id, "expired")
             self._changed.set()
 
     async def heal(self, id: str | None = None) -> dict[str, str]:
         """Heals one transaction, or all active ones. Returns "healed" for each, or its earlier outcome if it had already ended."""
         if id is not None and id not in self.active:
             if id not in self._ended:
-                living = ", ".join(self.active) or "none"
-                raise UnknownTransaction(f"unknown fault transaction {id!r}; active transactions: {living}")
+                active_ids = ", ".join(self.active) or "none"
+                raise UnknownTransaction(f"unknown fault transaction {id!r}; active transactions: {active_ids}")
             return {id: self._ended[id]}
         chosen = [id] if id is not None else list(self.active)
         for one in chosen:
@@ -170,7 +170,7 @@ class FaultTransactions:
                 self._in_force[pair] = newest
                 link.set(newest.faults[pair], newest.seed, newest.id)
 
-    async def keep_ports(self) -> None:
+    async def maintain_ports(self) -> None:
         """Opens and closes ports when faults change on a timer. This runs for the lifetime of the proxy."""
         while True:
             await self._changed.wait()

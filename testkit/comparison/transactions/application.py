@@ -24,15 +24,15 @@ IN_FLIGHT = 8
 
 async def main() -> None:
     endpoints, kind, bank, shop, works = json.loads(sys.stdin.readline())
-    tx = Coordinator(endpoints)
-    transfers = KINDS[kind](tx, bank, shop)
+    coordinator = Coordinator(endpoints)
+    transfers = KINDS[kind](coordinator, bank, shop)
 
     async def work(account: int) -> None:
         for cents in itertools.count(1):
             with suppress(QuorateError):
                 await transfers.move(account, cents % 100)
 
-    async with tx, asyncio.TaskGroup() as tasks:
+    async with coordinator, asyncio.TaskGroup() as tasks:
         tasks.create_task(transfers.serve())
         for account in range(IN_FLIGHT if works else 0):
             tasks.create_task(work(account))

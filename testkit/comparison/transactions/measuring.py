@@ -54,16 +54,16 @@ class Run:
         async with AsyncExitStack() as entered:
             for name in KINDS:
                 self._observers[name] = await entered.enter_async_context(aclosing(await AccountObserver.create(self._server)))
-            await self._measure_living()
+            await self._measure_without_crashes()
             await self._measure_crashes(results)
         for (row, kind), samples in self._samples.items():
             results.put(row, kind, of(samples))
         return results
 
-    async def _measure_living(self) -> None:
-        tx = Coordinator(self._endpoints)
-        kinds = {name: kind(tx, *self._observers[name].urls) for name, kind in KINDS.items()}
-        async with tx:
+    async def _measure_without_crashes(self) -> None:
+        coordinator = Coordinator(self._endpoints)
+        kinds = {name: kind(coordinator, *self._observers[name].urls) for name, kind in KINDS.items()}
+        async with coordinator:
             serving = [asyncio.create_task(kind.serve()) for kind in kinds.values()]
             for round_ in range(self._plan.rounds):
                 for in_flight in IN_FLIGHT:

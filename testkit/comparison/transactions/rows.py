@@ -63,8 +63,8 @@ def _lower(results: Results, note: str, key: str, pairs: list[tuple[str, str]]) 
     for lower, higher in pairs:
         one, other = results.measurement(key, lower), results.measurement(key, higher)
         if one is not None and other is not None:
-            said = [format_measurement(each, row.unit, row.digits) for each in (one, other)]
-            evidence = f"{lower} {said[0]}, {higher} {said[1]}; {counted(one.samples, 'sample')} each"
+            values = [format_measurement(each, row.unit, row.digits) for each in (one, other)]
+            evidence = f"{lower} {values[0]}, {higher} {values[1]}; {counted(one.samples, 'sample')} each"
             yield Claim(note, f"{lower} below {higher}, {row.words}", below(one.rounded(row.digits), other.rounded(row.digits)), evidence)
 
 

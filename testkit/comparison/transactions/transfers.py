@@ -73,10 +73,10 @@ class Transfers:
     name: ClassVar[str]
     mode: ClassVar[Literal["xa", "local", "at"]] = "local"
 
-    def __init__(self, tx: Coordinator, bank: str | AsyncEngine, shop: str | AsyncEngine) -> None:
-        self.tx = tx
-        self.bank = tx.database(f"bank_{self.name}", bank, mode=self.mode)
-        self.shop = tx.database(f"shop_{self.name}", shop, mode=self.mode)
+    def __init__(self, coordinator: Coordinator, bank: str | AsyncEngine, shop: str | AsyncEngine) -> None:
+        self.coordinator = coordinator
+        self.bank = coordinator.database(f"bank_{self.name}", bank, mode=self.mode)
+        self.shop = coordinator.database(f"shop_{self.name}", shop, mode=self.mode)
         self.debit, self.credit = self._legs()
 
     def _legs(self) -> tuple[Leg, Leg]:
@@ -92,7 +92,7 @@ class Transfers:
 
     def begin(self) -> AbstractAsyncContextManager[object]:
         """Returns the transaction that encloses `debit` and `credit`."""
-        return self.tx.begin()
+        return self.coordinator.begin()
 
     async def move(self, account: int, cents: int) -> None:
         """Moves money from the bank's account to the shop's account. Returns as soon as the mode lets the caller continue."""
@@ -132,7 +132,7 @@ class ThreePhaseTransfers(Transfers):
         return debit, self.shop.action(deposit)
 
     def begin(self) -> AbstractAsyncContextManager[object]:
-        return self.tx.begin(phases=3)
+        return self.coordinator.begin(phases=3)
 
 
 class TccTransfers(Transfers):
@@ -190,8 +190,8 @@ class OutboxTransfers(MessageDrivenTransfers):
 
     name = "outbox"
 
-    def __init__(self, tx: Coordinator, bank: str | AsyncEngine, shop: str | AsyncEngine) -> None:
-        super().__init__(tx, bank, shop)
+    def __init__(self, coordinator: Coordinator, bank: str | AsyncEngine, shop: str | AsyncEngine) -> None:
+        super().__init__(coordinator, bank, shop)
         self._outbox = self.bank.outbox(self._receive, lease=CLAIM_S)
 
     async def _receive(self, topic: str, message: OutboxMessage) -> None:
@@ -210,12 +210,12 @@ class TransactionalMessageTransfers(MessageDrivenTransfers):
     topic = "compare.transfers"
 
     async def move(self, account: int, cents: int) -> None:
-        async with self.tx.begin() as deal:
-            await deal.send(self.topic, [account, cents])
+        async with self.coordinator.begin() as tx:
+            await tx.send(self.topic, [account, cents])
             await self.debit(account, cents)
 
     async def serve(self) -> None:
-        async for message in self.tx.messages(self.topic, group="shop"):
+        async for message in self.coordinator.messages(self.topic, group="shop"):
             await self.receive(message)
             await message.done()
 

@@ -19,10 +19,10 @@ from quorate.testkit.engine_simulator.world.requests import Requests
 class SendsTooEarly(Node):
     """Sends messages immediately even if they must wait for the sync."""
 
-    def carry_out(self, effects: Effects) -> None:
+    def execute(self, effects: Effects) -> None:
         effects.sends = [*effects.sends, *effects.sends_after_sync]
         effects.sends_after_sync = []
-        super().carry_out(effects)
+        super().execute(effects)
 
 
 class LetsEmptyBatchesOvertake(Node):
@@ -54,7 +54,7 @@ class ForgetsToClip(Log):
 
 
 class _MatchesOldestWrite(Requests):
-    def asked(self, entry: Entry) -> Operation | None:
+    def take_request(self, entry: Entry) -> Operation | None:
         token = next((token for token, operation in self.open.items() if operation.kind == "write"), None)
         return None if token is None else self.open.pop(token)
 
@@ -99,9 +99,9 @@ class CountsOneTickATurn(Node):
 
 
 class _SkipsApplyWait(Requests):
-    def answer(self) -> None:
+    def serve_reads(self) -> None:
         self.reads = [(0, operation) for _, operation in self.reads]
-        super().answer()
+        super().serve_reads()
 
 
 class AnswersBeforeApplying(Node):

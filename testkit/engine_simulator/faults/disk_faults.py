@@ -43,29 +43,29 @@ class DiskFaults:
 
     def _stall(self, injection: Injection) -> bool:
         """Makes an fsync hang forever. The operator kills the node later."""
-        node = self._hit(injection)
+        node = self._choose_target(injection)
         if node is not None:
             node.disk.stall()
-            self._attend(injection, node)
+            self._schedule_replacement(injection, node)
         return node is not None
 
     def _fail(self, injection: Injection) -> bool:
         """Makes an fsync fail with EIO. The replica stops and is restarted later."""
-        node = self._hit(injection)
+        node = self._choose_target(injection)
         if node is not None:
             node.disk.fail()
-            self._attend(injection, node)
+            self._schedule_replacement(injection, node)
         return node is not None
 
     def _full(self, injection: Injection) -> bool:
         """Makes writes fail with ENOSPC. The replica stops at its next batch and restarts once space is available."""
-        node = self._hit(injection)
+        node = self._choose_target(injection)
         if node is not None:
             node.disk.full = True
-            self._world.schedule.after(injection.rng.randrange(OPERATOR_DELAY_NS_MAX), self._make_room, injection, node)
+            self._world.schedule.after(injection.rng.randrange(OPERATOR_DELAY_NS_MAX), self._free_space, injection, node)
         return node is not None
 
-    def _make_room(self, injection: Injection, node: Node) -> None:
+    def _free_space(self, injection: Injection, node: Node) -> None:
         if self._repairs.on:
             node.disk.full = False
             if node.core is None:
@@ -73,23 +73,23 @@ class DiskFaults:
 
     def _flip_bit(self, injection: Injection) -> bool:
         """Flips a bit in a stored batch. The node detects the corruption at startup and refuses to start until the member is replaced."""
-        node = self._spare(injection)
+        node = self._choose_expendable(injection)
         if node is None or not node.disk.flip_bit():
             return False
         injection.add_hits(node)
-        self._world.schedule.after(injection.rng.randrange(OPERATOR_DELAY_NS_MAX), self._lose, injection, node)
+        self._world.schedule.after(injection.rng.randrange(OPERATOR_DELAY_NS_MAX), self._lose_disk, injection, node)
         return True
 
     def _wipe(self, injection: Injection) -> bool:
         """Wipes a disk. The node restarts under its old name with an empty disk, and is replaced later."""
-        node = self._spare(injection)
+        node = self._choose_expendable(injection)
         if node is None:
             return False
         injection.add_hits(node)
-        self._lose(injection, node)
+        self._lose_disk(injection, node)
         return True
 
-    def _lose(self, injection: Injection, node: Node) -> None:
+    def _lose_disk(self, injection: Injection, node: Node) -> None:
         """Kills the node and gives it a new, empty disk. The operator replaces the member later."""
         if not self._repairs.on:
             return
@@ -101,13 +101,13 @@ class DiskFaults:
         self._repairs.restart_later(injection, node)
         self._membership.replace_later(injection, node)
 
-    def _hit(self, injection: Injection) -> Node | None:
+    def _choose_target(self, injection: Injection) -> Node | None:
         node = injection.choose_node()
         if node is not None:
             injection.add_hits(node)
         return node
 
-    def _spare(self, injection: Injection) -> Node | None:
+    def _choose_expendable(self, injection: Injection) -> Node | None:
         """Chooses a member whose disk can be lost without the others losing their quorum. Returns None if the chosen node does
         not qualify.
         """
@@ -118,7 +118,7 @@ class DiskFaults:
         others = [name for name in world.nodes if name != node.name]
         return node if world.is_quorum(others) else None
 
-    def _attend(self, injection: Injection, node: Node) -> None:
+    def _schedule_replacement(self, injection: Injection, node: Node) -> None:
         self._world.schedule.after(
             injection.rng.randrange(OPERATOR_DELAY_NS_MAX), self._repairs.replace_process, injection, node, node.incarnation
         )

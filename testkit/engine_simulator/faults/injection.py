@@ -54,8 +54,8 @@ class Injection:
         return min(running, key=lambda node: mix(self._key, node.number), default=None)
 
     def __str__(self) -> str:
-        told = ", ".join(f"{name} ({was})" for name, was in self.hit)
-        return f"{told}: {self.detail}" if told and self.detail else told or self.detail
+        targets = ", ".join(f"{name} ({role})" for name, role in self.hit)
+        return f"{targets}: {self.detail}" if targets and self.detail else targets or self.detail
 
 
 Fault = Callable[[Injection], bool]

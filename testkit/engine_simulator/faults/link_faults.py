@@ -97,16 +97,20 @@ class LinkFaults:
             return False
         injection.add_hits_by_name(names[:2])
         pairs = injection.rng.choice((shapes.isolate(names, names[0]), [(names[0], names[1])]))
-        return self._play(injection, shapes.flapping(pairs, injection.rng.randrange(FLAP_NS_MAX) + 1, injection.rng.randint(2, 8)))
+        return self._schedule_steps(
+            injection, shapes.flapping(pairs, injection.rng.randrange(FLAP_NS_MAX) + 1, injection.rng.randint(2, 8))
+        )
 
     def _swizzle(self, injection: Injection) -> bool:
         names = injection.shuffled()
         victims = names[: injection.rng.randint(1, len(names))]
         injection.add_hits_by_name(victims)
         pairs = [pair for victim in victims for pair in shapes.isolate(names, victim)]
-        return self._play(injection, shapes.swizzle(list(dict.fromkeys(pairs)), injection.rng.randrange(SWIZZLE_NS_MAX) + 1, injection.rng))
+        return self._schedule_steps(
+            injection, shapes.swizzle(list(dict.fromkeys(pairs)), injection.rng.randrange(SWIZZLE_NS_MAX) + 1, injection.rng)
+        )
 
-    def _play(self, injection: Injection, steps: list[Step]) -> bool:
+    def _schedule_steps(self, injection: Injection, steps: list[Step]) -> bool:
         """Schedules a sequence of cuts and heals."""
         injection.detail = f"{len(steps)} steps"
         for step in steps:

@@ -29,7 +29,7 @@ class MembershipFaults:
             "remove": self._remove,
         }
 
-    def _ask(self, injection: Injection, operation: Operation) -> bool:
+    def _request(self, injection: Injection, operation: Operation) -> bool:
         leader = self._world.leader()
         if leader is None:
             return False
@@ -39,7 +39,7 @@ class MembershipFaults:
     def _change(self, injection: Injection, change: MembershipChange) -> bool:
         name = change.member.name if isinstance(change, AddLearner) else change.name
         injection.detail = f"{type(change).__name__} {name}"
-        return self._ask(injection, Operation("change", self.settled, change=change))
+        return self._request(injection, Operation("change", self.settled, change=change))
 
     def settled(self, operation: Operation, outcome: Outcome, _: NodeId | None) -> None:
         name = f"{operation.kind} {outcome.value}"
@@ -62,7 +62,7 @@ class MembershipFaults:
             injection.detail += ", before its machine is cut off"
             delay_ns = injection.rng.randrange(DEPARTURE_TICKS_MAX * self._world.settings.tick_ns)
             self._world.schedule.after(delay_ns, self._cut_off, injection, leader.name)
-        return self._ask(injection, Operation("transfer", self.settled, to=to))
+        return self._request(injection, Operation("transfer", self.settled, to=to))
 
     def _cut_off(self, injection: Injection, name: NodeId) -> None:
         if self._repairs.on:

@@ -42,10 +42,10 @@ class Nemesis:
         self._world = world
         self._omitted = omitted
         self._times = Random(f"{world.seed}/nemesis")
-        self._looking = Random(f"{world.seed}/operator")
+        self._check_times = Random(f"{world.seed}/operator")
         self._number = 0
         self._repairs = Repairs(world)
-        self.strikes: list[InjectedFault] = []
+        self.injected_faults: list[InjectedFault] = []
         self._changes = MembershipFaults(world, self._repairs)
         faults = {
             **ProcessFaults(world, self._repairs).faults,
@@ -56,21 +56,21 @@ class Nemesis:
         assert set(faults) == set(ENGINE_FAULTS), set(faults) ^ set(ENGINE_FAULTS)
         self._faults = faults
         self._operator = Operator(world, self._changes) if world.engine.manual_failover else None
-        self._looks = 0
+        self._check_count = 0
 
     @property
     def counts(self) -> dict[str, int]:
         """The number of injections of each fault, and the outcomes of membership changes and leadership transfers."""
         counts = dict(self._changes.outcomes)
-        for strike in self.strikes:
-            counts[strike.fault] = counts.get(strike.fault, 0) + 1
+        for injected in self.injected_faults:
+            counts[injected.fault] = counts.get(injected.fault, 0) + 1
         return counts
 
     def start(self) -> None:
         if self._world.settings.fault_ns and any(self._world.settings.weights):
             self._next()
             if self._operator is not None:
-                self._look_later()
+                self._schedule_check()
 
     def keep_primary(self, names: Sequence[NodeId]) -> bool:
         """Makes the operator keep one of `names` primary, if the engine has manual failover. Returns False if none of them is eligible."""
@@ -81,41 +81,41 @@ class Nemesis:
 
     def _next(self) -> None:
         delay = self._times.randrange(2 * self._world.settings.fault_ns) + 1
-        self._world.schedule.after(delay, self._strike, self._number)
+        self._world.schedule.after(delay, self._on_fault_due, self._number)
         self._number += 1
 
-    def _strike(self, number: int) -> None:
+    def _on_fault_due(self, number: int) -> None:
         if not self._repairs.on:
             return
         if number not in self._omitted:
             self._inject(number)
         self._next()
 
-    def _look_later(self) -> None:
+    def _schedule_check(self) -> None:
         """Schedules the operator's next check. Checks have their own times and numbers, so they do not affect the runs of other engines."""
-        delay = self._looking.randrange(4 * self._world.settings.repair_ns) + 1
-        self._world.schedule.after(delay, self._look, MANUAL_PROMOTION_FIRST_NUMBER + self._looks)
-        self._looks += 1
+        delay = self._check_times.randrange(4 * self._world.settings.repair_ns) + 1
+        self._world.schedule.after(delay, self._check, MANUAL_PROMOTION_FIRST_NUMBER + self._check_count)
+        self._check_count += 1
 
-    def _look(self, number: int) -> None:
+    def _check(self, number: int) -> None:
         assert self._operator is not None, self
         if not self._repairs.on:
             return
         if number not in self._omitted:
-            self._carry_out(Injection(self._world, number), MANUAL_PROMOTION, self._operator.promote)
-        self._look_later()
+            self._apply(Injection(self._world, number), MANUAL_PROMOTION, self._operator.promote)
+        self._schedule_check()
 
     def _inject(self, number: int) -> None:
         injection = Injection(self._world, number)
         fault = injection.rng.choices(ENGINE_FAULTS, self._world.settings.weights)[0]
-        self._carry_out(injection, fault, self._faults[fault])
+        self._apply(injection, fault, self._faults[fault])
 
-    def _carry_out(self, injection: Injection, fault: str, act: Fault) -> None:
+    def _apply(self, injection: Injection, fault: str, act: Fault) -> None:
         world = self._world
-        during = world.phase()
+        phase = world.phase()
         if not act(injection):
             return
-        for _, was in injection.hit:
-            world.coverage.hit(fault, was, during)
-        self.strikes.append(InjectedFault(injection.number, world.schedule.now, fault, str(injection)))
-        world.trace.say("--", f"{injection.number} {fault} {injection}".rstrip())
+        for _, role in injection.hit:
+            world.coverage.hit(fault, role, phase)
+        self.injected_faults.append(InjectedFault(injection.number, world.schedule.now, fault, str(injection)))
+        world.trace.record("--", f"{injection.number} {fault} {injection}".rstrip())

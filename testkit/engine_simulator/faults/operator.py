@@ -33,15 +33,15 @@ class Operator:
         primary = world.leader()
         replicas = [node for node in world.nodes.values() if node.core is not None and not node.paused and not node.leads]
         if injection.rng.random() >= MISTAKEN_PROMOTION_PROBABILITY:
-            replicas = [node for node in replicas if primary is None or self._is_out_of_reach(primary, node)]
+            replicas = [node for node in replicas if primary is None or self._is_unreachable(primary, node)]
         careful = injection.rng.random() < BEST_REPLICA_PROBABILITY
         if not replicas:
             return False
         chosen = self._best(replicas) if careful else world.nodes[injection.choose([node.name for node in replicas])]
         injection.add_hits(chosen)
-        return self._ask(chosen)
+        return self._request(chosen)
 
-    def _is_out_of_reach(self, primary: Node, replica: Node) -> bool:
+    def _is_unreachable(self, primary: Node, replica: Node) -> bool:
         network = self._world.network
         return primary.paused or network.is_cut(primary.name, replica.name) or network.is_cut(replica.name, primary.name)
 
@@ -49,7 +49,7 @@ class Operator:
         """Returns the replica with the newest generation. Ties go to the longest log, then to the highest number."""
         return max(replicas, key=lambda node: (node.term, node.written.last, node.number))
 
-    def _ask(self, node: Node) -> bool:
+    def _request(self, node: Node) -> bool:
         return self._world.request(node.name, Operation("change", self._changes.settled, change=ForcePrimary(node.name)))
 
     # --- liveness phase ---
@@ -62,23 +62,23 @@ class Operator:
         self._kept = list(names)
         if not self._keeping:
             self._keeping = True
-            self._look()
-        return bool(self._able())
+            self._check()
+        return bool(self._eligible())
 
     def _voters(self) -> list[Node]:
         nodes = [self._world.nodes[name] for name in self._kept]
         return [node for node in nodes if node.core is not None and node.votes_in(node.core.configuration)]
 
-    def _able(self) -> list[Node]:
+    def _eligible(self) -> list[Node]:
         """Returns the voters that can be promoted.
 
         A replica that discarded its log to follow a primary that was then lost refuses promotion, regardless of its generation.
         """
         return [node for node in self._voters() if node.written.last > 0 or not node.term]
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         world = self._world
-        able = self._able()
+        able = self._eligible()
         if able and not any(node.leads for node in self._voters()):
-            self._ask(self._best(able))
-        world.schedule.after(world.engine.election_ticks * world.settings.tick_ns, self._look)
+            self._request(self._best(able))
+        world.schedule.after(world.engine.election_ticks * world.settings.tick_ns, self._check)

@@ -64,7 +64,7 @@ class ProcessFaults:
         injection.add_hits(*victims)
         injection.detail = f"at {act} {count}"
         for victim in victims:
-            victim.crash_point = CrashPoint(count, act, types, self._soon(injection, victim))
+            victim.crash_point = CrashPoint(count, act, types, self._quick_restart(injection, victim))
         return True
 
     def _kill_repeatedly(self, injection: Injection) -> bool:
@@ -111,7 +111,7 @@ class ProcessFaults:
     def _running(self) -> list[Node]:
         return [node for node in self._world.nodes.values() if node.core is not None]
 
-    def _soon(self, injection: Injection, dead: Node) -> Callable[[], None]:
+    def _quick_restart(self, injection: Injection, dead: Node) -> Callable[[], None]:
         """Returns a function that restarts the crashed node immediately, within one tick, or after the usual repair time."""
         tick_ns = self._world.settings.tick_ns
         delay = injection.rng.choice((0, injection.rng.randrange(tick_ns), injection.rng.randrange(tick_ns), None))

@@ -21,7 +21,7 @@ class ExactlyOnce:
     def __init__(self) -> None:
         self._results: dict[int, bytes] = {}
         self._effects: dict[tuple[int, int], int] = {}
-        self._answers: dict[tuple[int, int], bytes] = {}
+        self._responses: dict[tuple[int, int], bytes] = {}
         self._last: dict[int, int] = {}
         """The index of the last entry of each open session."""
         self.counts: dict[str, int] = {}
@@ -35,11 +35,11 @@ class ExactlyOnce:
             self._results[index] = result
             envelope = read(entry.data)
             if envelope is not None:
-                self._judge(who, index, envelope, result, took_effect)
+                self._check_first_result(who, index, envelope, result, took_effect)
         elif known != result:
             raise Violation(SAME_RESULT, f"{who} has result {result!r} for index {index}, but another node has {known!r}")
 
-    def _judge(self, who: object, index: int, envelope: Envelope, result: bytes, took_effect: bool) -> None:
+    def _check_first_result(self, who: object, index: int, envelope: Envelope, result: bytes, took_effect: bool) -> None:
         session, status = envelope.session, result[0]
         if status == Status.OPENED:
             self._last[int.from_bytes(result[1:9], "little")] = index
@@ -73,7 +73,7 @@ class ExactlyOnce:
         elif result[0] == Status.DONE:
             if not took_effect:
                 self._count("a copy answered again")
-            known = self._answers.setdefault(name, result)
+            known = self._responses.setdefault(name, result)
             if known != result:
                 raise Violation(
                     SAME_ANSWER, f"{who} returns {result!r} for {name} at index {index}, but the earlier response was {known!r}"

@@ -104,11 +104,11 @@ class LogshipChecker(InvariantChecker):
     def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         super().__init__(engine, bootstrap, nodes)
         self.committed_log: RewrittenLog = RewrittenLog(bootstrap)
-        self._places: dict[Position, WrittenEntry] = {}
+        self._positions: dict[Position, WrittenEntry] = {}
         self._histories: dict[int, History] = {}
-        self._handed_over: dict[int, int] = {}
+        self._switchovers: dict[int, int] = {}
         """The previous generation of each generation that began with a planned switchover."""
-        self._answered: dict[Position, int] = {}
+        self._acknowledged_writes: dict[Position, int] = {}
         """The tokens of the acknowledged writes, by position."""
         self.lost: set[Position] = set()
         """The positions of acknowledged writes that are missing from the newest primary's history."""
@@ -123,14 +123,14 @@ class LogshipChecker(InvariantChecker):
         if history is not None and history.primary == node.storage:
             for index in [index for index in history.terms if index > last]:
                 del history.terms[index]
-                self._places.pop((index, generation), None)
+                self._positions.pop((index, generation), None)
                 self._identities.pop((index, generation), None)
 
     def floor(self, node: ObservedNode) -> int:
         history = self._histories.get(node.term)
         return 0 if history is None else history.floor
 
-    def _saw(self, node: ObservedNode, index: int) -> None:
+    def _observe(self, node: ObservedNode, index: int) -> None:
         """Records that a client has observed the effect of `index` on this node."""
         history = self._histories.get(node.leads)
         if history is not None:
@@ -150,7 +150,7 @@ class LogshipChecker(InvariantChecker):
 
     def agreed(self, node: ObservedNode) -> int:
         primary, applied, term = self._primary(), node.machine.applied, node.machine.term
-        return 0 if primary is None or not self._is_of(primary.term, (applied, term)) else applied
+        return 0 if primary is None or not self._is_in_history(primary.term, (applied, term)) else applied
 
     def took(self, node: ObservedNode, core: Core, effects: Effects) -> None:
         term, leads, commit, last = self._view.summary(core)
@@ -171,7 +171,7 @@ class LogshipChecker(InvariantChecker):
         before, node.term, node.commit = node.term, term, commit
         begins = isinstance(core, Logship) and isinstance(core.state.role, Heir | Primary) and before < term
         if begins and all(note.kind != "promoted_by_hand" for note in effects.notes):
-            self._handed_over[term] = before
+            self._switchovers[term] = before
         if leads:
             self._begins(node, core, term)
         if effects.committed:
@@ -195,7 +195,7 @@ class LogshipChecker(InvariantChecker):
                 history.acked[node.storage] = max(history.acked.get(node.storage, 0), match)
 
     def applied(self, node: ObservedNode, entry: Entry, result: bytes) -> None:
-        written = self._places.get((entry.index, entry.term))
+        written = self._positions.get((entry.index, entry.term))
         if written is None or node.machine.digest != written.digest:
             raise Violation(
                 COMMITTED_PREFIXES,
@@ -212,7 +212,7 @@ class LogshipChecker(InvariantChecker):
         self.snapshot(node, image)
 
     def snapshot(self, node: ObservedNode, image: Image) -> None:
-        written = self._places.get((image.snapshot.index, image.snapshot.term))
+        written = self._positions.get((image.snapshot.index, image.snapshot.term))
         if written is None or image.digest != written.digest:
             raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which does not match a replay of any log")
 
@@ -223,11 +223,11 @@ class LogshipChecker(InvariantChecker):
                 FRESH_READ,
                 f"{node} serves a read at index {applied}, but its generation acknowledged index {operation.floor} before the read began",
             )
-        self._saw(node, applied)
+        self._observe(node, applied)
 
     def acknowledges(self, node: ObservedNode, operation: Operation, index: int) -> None:
-        place = (index, node.machine.term)
-        if self._places[place].entry.origin != operation.token:
+        position = (index, node.machine.term)
+        if self._positions[position].entry.origin != operation.token:
             raise Violation(
                 ANSWER_TRUE, f"{node} acknowledges {operation.data!r} at index {index}, but a different entry is committed there"
             )
@@ -235,8 +235,8 @@ class LogshipChecker(InvariantChecker):
             raise Violation(
                 REAL_TIME, f"{node} commits a write at index {index}, but index {operation.floor} was acknowledged before the write began"
             )
-        self._answered[place] = operation.token
-        self._saw(node, index)
+        self._acknowledged_writes[position] = operation.token
+        self._observe(node, index)
 
     def full_check(self) -> None:
         for node in self._nodes.values():
@@ -254,13 +254,13 @@ class LogshipChecker(InvariantChecker):
         term = previous.term if previous is not None else _base(log)[1]
         history = self._histories.get(node.term)
         for entry in entries:
-            place = (entry.index, entry.term)
-            if place not in self._places:
-                digest = self._places[before, term].digest if before else 0
-                self._places[place] = WrittenEntry(entry, term, chain(digest, entry))
+            position = (entry.index, entry.term)
+            if position not in self._positions:
+                digest = self._positions[before, term].digest if before else 0
+                self._positions[position] = WrittenEntry(entry, term, chain(digest, entry))
             if history is not None and history.primary == node.storage:
                 history.terms[entry.index] = entry.term
-            before, term = place
+            before, term = position
 
     def _begins_to_lead(self, node: ObservedNode, core: Core, term: int) -> None:
         node.leads, self._newest = term, max(self._newest, term)
@@ -274,14 +274,14 @@ class LogshipChecker(InvariantChecker):
         if history is None:
             terms = {index: entry.term for index, entry in node.written.entries.items()}
             history = self._histories[term] = History(node.storage, dict([_base(node.written)]) | terms)
-            history.floor = max((index for index, at in self._answered if node.written.holds(index, at)), default=0)
-            former = self._handed_over.get(term)
+            history.floor = max((index for index, at in self._acknowledged_writes if node.written.holds(index, at)), default=0)
+            former = self._switchovers.get(term)
             if former in self._histories:
-                self._begins_in_good_order(node, former)
+                self._check_switchover(node, former)
         elif history.primary != node.storage:
             raise Violation(ONE_PRIMARY, f"{node} is the primary of generation {term}, which already had the primary {history.primary}")
 
-    def _begins_in_good_order(self, node: ObservedNode, former: int) -> None:
+    def _check_switchover(self, node: ObservedNode, former: int) -> None:
         """Checks that the new primary holds everything that the previous generation committed, and marks that generation as closed."""
         history = self._histories[former]
         history.succeeded = True
@@ -303,7 +303,7 @@ class LogshipChecker(InvariantChecker):
         node.taken = committed[-1].index
         last = committed[-1]
         heard = sorted((one for one in self._histories if before <= one <= node.term), reverse=True)
-        generation = next((one for one in heard if self._is_of(one, (last.index, last.term))), None)
+        generation = next((one for one in heard if self._is_in_history(one, (last.index, last.term))), None)
         if generation is None:
             raise Violation(
                 PREFIX,
@@ -329,13 +329,13 @@ class LogshipChecker(InvariantChecker):
                 known.pop(member.number, None)
         super()._compare_matches(node, core, term)
 
-    def _is_of(self, generation: int, place: Position) -> bool:
+    def _is_in_history(self, generation: int, position: Position) -> bool:
         """Returns whether the position is in the history of `generation`, as far as that history is known."""
         history = self._histories.get(generation)
         if history is None:
             return False
         # The first position is the end of the primary's initial snapshot, which covers all lower indexes.
-        return history.terms.get(place[0]) == place[1] or place[0] < min(history.terms)
+        return history.terms.get(position[0]) == position[1] or position[0] < min(history.terms)
 
     def _is_on_primary(self, node: ObservedNode, generation: int, last: Entry) -> None:
         primary = self._histories[generation].primary
@@ -358,19 +358,19 @@ class LogshipChecker(InvariantChecker):
                 ACKNOWLEDGED, f"{node} commits index {last.index} with acknowledgements from only {holding}, but acks is {acks}"
             )
 
-    def _rewrite(self, place: Position, node: ObservedNode) -> None:
+    def _rewrite(self, position: Position, node: ObservedNode) -> None:
         """Replaces the committed log with the history that leads to this position. Any entries that this removes count as lost."""
         committed_log, path = self.committed_log, list[WrittenEntry]()
-        while place[0] and not (place[0] <= committed_log.end and committed_log.terms[place[0]] == place[1]):
-            written = self._places[place]
+        while position[0] and not (position[0] <= committed_log.end and committed_log.terms[position[0]] == position[1]):
+            written = self._positions[position]
             path.append(written)
-            place = (place[0] - 1, written.before)
+            position = (position[0] - 1, written.before)
         if not path:
             return
-        gone = [(index, committed_log.terms[index]) for index in range(place[0] + 1, committed_log.end + 1)]
+        gone = [(index, committed_log.terms[index]) for index in range(position[0] + 1, committed_log.end + 1)]
         if gone:
-            committed_log.cut(place[0])
-            lost = {one for one in gone if one in self._answered}
+            committed_log.cut(position[0])
+            lost = {one for one in gone if one in self._acknowledged_writes}
             self.lost |= lost
             node.coverage.reach("history rewritten")
             if lost:

@@ -40,7 +40,7 @@ class AdvisoryWorld:
         self.schedule = Schedule(Random(f"{seed}/ties"))
         self.counts = Counts()
         self.network = FixedLatencyNetwork(seed, self.schedule, self._deliver, Rule())
-        self.network.counts, self.network.physics, self.network.size, self.network.free_ns = self.counts, Latencies(), frame_bytes, {}
+        self.network.counts, self.network.latencies, self.network.size, self.network.free_ns = self.counts, Latencies(), frame_bytes, {}
         self.nodes: dict[int, ElectionNode] = {}
         """The running nodes."""
         self._lost: set[tuple[int, int]] = set()
@@ -75,16 +75,16 @@ class AdvisoryWorld:
         """Restarts a node with no memory of its previous state."""
         self.nodes[id] = self.make(id, self.ids)
         self._lost -= {(id, peer) for peer in self.ids}
-        self._look_around(lambda: self.rng.randrange(HEARTBEAT_NS))
+        self._schedule_detection(lambda: self.rng.randrange(HEARTBEAT_NS))
 
     def cut(self, pairs: Iterable[Pair]) -> None:
         """Cuts the given links."""
         self.network.cut(pairs)
-        self._look_around(lambda: SILENCE_NS - self.rng.randrange(HEARTBEAT_NS))
+        self._schedule_detection(lambda: SILENCE_NS - self.rng.randrange(HEARTBEAT_NS))
 
     def heal(self) -> None:
         self.network.heal()
-        self._look_around(lambda: self.rng.randrange(HEARTBEAT_NS))
+        self._schedule_detection(lambda: self.rng.randrange(HEARTBEAT_NS))
 
     # --- inspection ---
 
@@ -104,7 +104,7 @@ class AdvisoryWorld:
     def now(self) -> int:
         return self.schedule.now
 
-    def rest(self, ns: int) -> None:
+    def advance(self, ns: int) -> None:
         self.schedule.run_until(self.now + ns)
 
     def run(self, until: Callable[[], bool], within_ns: int, what: str) -> None:
@@ -148,7 +148,7 @@ class AdvisoryWorld:
 
     # --- failure detectors ---
 
-    def _look_around(self, after_ns: Callable[[], int]) -> None:
+    def _schedule_detection(self, after_ns: Callable[[], int]) -> None:
         """Schedules a check of every peer by every node, each after its own random delay."""
         for id in self.ids:
             for peer in self.ids:

@@ -31,7 +31,7 @@ class ElectionCluster(Protocol):
     @property
     def now(self) -> int: ...
 
-    def rest(self, ns: int) -> None:
+    def advance(self, ns: int) -> None:
         """Advances virtual time by `ns` nanoseconds."""
 
     def run(self, until: Callable[[], bool], within_ns: int, what: str) -> None:
@@ -66,7 +66,7 @@ class EngineElectionCluster(Harness):
 
 
 def engine_cluster(engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int) -> ElectionCluster:
-    made = EngineElectionCluster(engine, options, size, seed, nodes=nodes, physics=Latencies())
+    made = EngineElectionCluster(engine, options, size, seed, nodes=nodes, latencies=Latencies())
     made.boot()
     return made
 
@@ -80,20 +80,20 @@ def advisory_cluster(algorithm: str, seed: int, *, nodes: int) -> ElectionCluste
     return made
 
 
-def agreed_leader(electorate: ElectionCluster) -> NodeId | None:
+def agreed_leader(cluster: ElectionCluster) -> NodeId | None:
     """Returns the leader that all running nodes follow, or None if they disagree or the leader is down."""
-    following = electorate.following()
+    following = cluster.following()
     leaders = set(following.values())
     leader = leaders.pop()
     return leader if not leaders and leader in following else None
 
 
-def settled_leader(electorate: ElectionCluster, seed: int) -> NodeId:
+def settled_leader(cluster: ElectionCluster, seed: int) -> NodeId:
     """Waits until all nodes agree on a leader, runs for a further random time, and returns the leader."""
-    electorate.run(lambda: agreed_leader(electorate) is not None, AGREED_NS_MAX, "agreement on the first leader")
-    electorate.rest(SECOND + Random(f"{seed}/moment").randrange(SECOND))
-    leader = agreed_leader(electorate)
-    assert leader is not None, electorate
+    cluster.run(lambda: agreed_leader(cluster) is not None, AGREED_NS_MAX, "agreement on the first leader")
+    cluster.advance(SECOND + Random(f"{seed}/moment").randrange(SECOND))
+    leader = agreed_leader(cluster)
+    assert leader is not None, cluster
     return leader
 
 
@@ -105,12 +105,12 @@ class FailoverResult:
     messages: int
 
 
-def measure_failover(electorate: ElectionCluster, seed: int) -> FailoverResult:
-    leader = settled_leader(electorate, seed)
-    begun_ns, before = electorate.now, electorate.counts.copy()
-    electorate.kill(leader)
-    electorate.run(lambda: agreed_leader(electorate) is not None, AGREED_NS_MAX, "agreement on the next leader")
-    return FailoverResult(electorate.now - begun_ns, electorate.counts.since(before).total)
+def measure_failover(cluster: ElectionCluster, seed: int) -> FailoverResult:
+    leader = settled_leader(cluster, seed)
+    begun_ns, before = cluster.now, cluster.counts.copy()
+    cluster.kill(leader)
+    cluster.run(lambda: agreed_leader(cluster) is not None, AGREED_NS_MAX, "agreement on the next leader")
+    return FailoverResult(cluster.now - begun_ns, cluster.counts.since(before).total)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,13 +123,13 @@ class SplitBrainResult:
     """True if two nodes led in the same epoch, so that they could not be told apart."""
 
 
-def measure_split_brain(electorate: ElectionCluster, seed: int) -> SplitBrainResult:
-    leader = settled_leader(electorate, seed)
-    electorate.cut(minority([leader, *(name for name in electorate.following() if name != leader)]))
+def measure_split_brain(cluster: ElectionCluster, seed: int) -> SplitBrainResult:
+    leader = settled_leader(cluster, seed)
+    cluster.cut(minority([leader, *(name for name in cluster.following() if name != leader)]))
     together_ns, in_one_epoch = 0, False
     for _ in range(PARTITION_NS // SAMPLE_INTERVAL_NS):
-        electorate.rest(SAMPLE_INTERVAL_NS)
-        epochs = [epoch for _, epoch in electorate.leading()]
+        cluster.advance(SAMPLE_INTERVAL_NS)
+        epochs = [epoch for _, epoch in cluster.leading()]
         if len(epochs) > 1:
             together_ns += SAMPLE_INTERVAL_NS
             in_one_epoch = in_one_epoch or len(set(epochs)) < len(epochs)

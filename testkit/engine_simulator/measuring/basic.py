@@ -32,24 +32,24 @@ class Instance:
         acceptors = {name: Acceptor() for name in names}
         proposer, own = Proposer(1, names, VALUE), names[0]
 
-        def tell(message: Prepare | Accept) -> None:
+        def broadcast(message: Prepare | Accept) -> None:
             for name in names:
-                self._send(message, lambda name=name: answer(name, message), local=name == own)  # type: ignore[misc]
+                self._send(message, lambda name=name: respond(name, message), local=name == own)  # type: ignore[misc]
 
-        def answer(name: str, message: Prepare | Accept) -> None:
-            said = acceptors[name].receive(message)
-            assert said.write is not None, said  # this is the first message of a new ballot
-            self._sync(lambda: self._send(said.reply, lambda: hear(name, said.reply), local=name == own))
+        def respond(name: str, message: Prepare | Accept) -> None:
+            output = acceptors[name].receive(message)
+            assert output.write is not None, output  # this is the first message of a new ballot
+            self._sync(lambda: self._send(output.reply, lambda: on_reply(name, output.reply), local=name == own))
 
-        def hear(name: str, reply: Promise | Accepted | Refused) -> None:
-            say = proposer.receive(name, reply)
-            if say is not None:
-                tell(say)
+        def on_reply(name: str, reply: Promise | Accepted | Refused) -> None:
+            request = proposer.receive(name, reply)
+            if request is not None:
+                broadcast(request)
             if proposer.chosen is not None and self.took_ns < 0:
                 self.took_ns = self.schedule.now
 
         prepare = proposer.begin()
-        self._sync(lambda: tell(prepare))  # the round must be durable before it is used
+        self._sync(lambda: broadcast(prepare))  # the round must be durable before it is used
         while self.schedule.step():
             pass
 

@@ -26,20 +26,20 @@ def catch_up(engine: Engine, options: object, size: MessageSize, seed: int, *, b
     """Measures the catch-up of a follower that was down for `lag` writes. With `by_snapshot`, the other nodes have compacted
     most of them.
     """
-    rig = Harness(engine, options, size, seed, physics=Latencies(), compact_every=COMPACT_EVERY if by_snapshot else 0)
-    leader = rig.boot()
-    slow = Random(f"{seed}/slow").choice([node for node in rig.nodes.values() if node is not leader])
-    rig.crash(slow)
-    write_many(rig, lag)
-    rig.rest(SECOND)
-    begun_ns, before = rig.now, rig.counts.copy()
-    rig.start(slow)
-    rig.run_clock(slow)
-    rig.align([slow], ALIGNED_NS_MAX)
-    spent = rig.counts.since(before)
+    harness = Harness(engine, options, size, seed, latencies=Latencies(), compact_every=COMPACT_EVERY if by_snapshot else 0)
+    leader = harness.boot()
+    slow = Random(f"{seed}/slow").choice([node for node in harness.nodes.values() if node is not leader])
+    harness.crash(slow)
+    write_many(harness, lag)
+    harness.advance(SECOND)
+    begun_ns, before = harness.now, harness.counts.copy()
+    harness.start(slow)
+    harness.run_clock(slow)
+    harness.align([slow], ALIGNED_NS_MAX)
+    spent = harness.counts.since(before)
     ways = ("the log", "a snapshot")
     if bool(spent.messages["snapshot"]) != by_snapshot:
         raise MeasurementError(
             f"{engine.name}, seed {seed}: expected the follower to catch up from {ways[by_snapshot]}, but it used {ways[not by_snapshot]}"
         )
-    return CatchUp(rig.now - begun_ns, spent.total, spent.bytes)
+    return CatchUp(harness.now - begun_ns, spent.total, spent.bytes)

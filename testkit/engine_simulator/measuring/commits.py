@@ -44,10 +44,10 @@ def single_request(
     engine: Engine, options: object, size: MessageSize, seed: int, *, kind: str = "write", at_leader: bool = True, nodes: int = 3
 ) -> Cost:
     """Returns the cost of a single request. Taking the median of SAMPLE_COUNT requests excludes the heartbeats."""
-    rig = Harness(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
-    leader = rig.boot()
-    asked = leader if at_leader else next(node for node in rig.nodes.values() if node is not leader)
-    return _median_cost(rig, [asked], kind, INTERVAL_NS)
+    harness = Harness(engine, options, size, seed, nodes=nodes, latencies=COUNTABLE)
+    leader = harness.boot()
+    asked = leader if at_leader else next(node for node in harness.nodes.values() if node is not leader)
+    return _median_cost(harness, [asked], kind, INTERVAL_NS)
 
 
 def contended(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> Cost:
@@ -55,30 +55,30 @@ def contended(engine: Engine, options: object, size: MessageSize, seed: int, nod
 
     The delays are those of the later response.
     """
-    rig = Harness(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
-    leader = rig.boot()
-    other = next(node for node in rig.nodes.values() if node is not leader)
-    return _median_cost(rig, [leader, other], "write", CONTENDED_INTERVAL_NS)
+    harness = Harness(engine, options, size, seed, nodes=nodes, latencies=COUNTABLE)
+    leader = harness.boot()
+    other = next(node for node in harness.nodes.values() if node is not leader)
+    return _median_cost(harness, [leader, other], "write", CONTENDED_INTERVAL_NS)
 
 
 def read_after_write(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> int:
     """Returns the number of sequential fsyncs that a linearizable read waits for when it reaches the leader directly after a write."""
-    rig = Harness(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
-    leader = rig.boot()
-    rig.rest(SECOND)
+    harness = Harness(engine, options, size, seed, nodes=nodes, latencies=COUNTABLE)
+    leader = harness.boot()
+    harness.advance(SECOND)
     waited = []
     for _ in range(SAMPLE_COUNT):
-        write, read = rig.ask(leader), rig.ask(leader, "read")
-        _await_responses(rig, [write, read])
-        waited.append(read.took_ns % rig.physics.message_ns // rig.physics.fsync_ns)
-        rig.rest(INTERVAL_NS)
+        write, read = harness.submit(leader), harness.submit(leader, "read")
+        _await_responses(harness, [write, read])
+        waited.append(read.took_ns % harness.latencies.message_ns // harness.latencies.fsync_ns)
+        harness.advance(INTERVAL_NS)
     return median_low(waited)
 
 
-def _median_cost(rig: Harness, asked: list[Node], kind: str, apart_ns: int) -> Cost:
+def _median_cost(harness: Harness, asked: list[Node], kind: str, apart_ns: int) -> Cost:
     """Returns the median cost of SAMPLE_COUNT rounds of requests to the given nodes."""
-    rig.settle()
-    costs = [_measure_round(rig, asked, kind, apart_ns) for _ in range(SAMPLE_COUNT)]
+    harness.settle()
+    costs = [_measure_round(harness, asked, kind, apart_ns) for _ in range(SAMPLE_COUNT)]
     middle = median_low([cost.messages for cost in costs])
     typical = next(cost for cost in costs if cost.messages == middle)
     return Cost(
@@ -92,58 +92,64 @@ def _median_cost(rig: Harness, asked: list[Node], kind: str, apart_ns: int) -> C
     )
 
 
-def _measure_round(rig: Harness, asked: list[Node], kind: str, apart_ns: int) -> Cost:
+def _measure_round(harness: Harness, asked: list[Node], kind: str, apart_ns: int) -> Cost:
     """Sends one request to each of the given nodes at once, and returns the cost until the next round."""
-    before, begun_ns = rig.counts.copy(), rig.now
-    requests = [rig.ask(node, kind) for node in asked]
-    _await_responses(rig, requests)
+    before, begun_ns = harness.counts.copy(), harness.now
+    requests = [harness.submit(node, kind) for node in asked]
+    _await_responses(harness, requests)
     took_ns, redirected = [], False
     for request in requests:
         took_ns.append(request.took_ns)
         if not request.done and request.leader is not None:
             redirected = True
-            again = rig.ask(rig.nodes[request.leader], kind)
-            _await_responses(rig, [again])
-            took_ns[-1] += REDIRECT_DELAYS * rig.physics.message_ns + again.took_ns
+            again = harness.submit(harness.nodes[request.leader], kind)
+            _await_responses(harness, [again])
+            took_ns[-1] += REDIRECT_DELAYS * harness.latencies.message_ns + again.took_ns
             request = again
         if not request.done:
             raise MeasurementError(
-                f"{rig.engine.name}: a {kind} on {request.operation.node} had the outcome {request.outcome} in a healthy cluster"
+                f"{harness.engine.name}: a {kind} on {request.operation.node} had the outcome {request.outcome} in a healthy cluster"
             )
-    rig.rest(max(begun_ns + apart_ns - rig.now, 0))
-    spent = rig.counts.since(before)
-    delays, rest_ns = divmod(max(took_ns), rig.physics.message_ns)
+    harness.advance(max(begun_ns + apart_ns - harness.now, 0))
+    spent = harness.counts.since(before)
+    delays, rest_ns = divmod(max(took_ns), harness.latencies.message_ns)
     return Cost(
-        delays, rest_ns // rig.physics.fsync_ns, redirected, spent.total, spent.bytes, spent.fsyncs, dict(sorted(spent.messages.items()))
+        delays,
+        rest_ns // harness.latencies.fsync_ns,
+        redirected,
+        spent.total,
+        spent.bytes,
+        spent.fsyncs,
+        dict(sorted(spent.messages.items())),
     )
 
 
-def _await_responses(rig: Harness, requests: list[Request]) -> None:
-    rig.run(lambda: all(request.outcome is not None for request in requests), RESPONSE_NS_MAX, "a request")
+def _await_responses(harness: Harness, requests: list[Request]) -> None:
+    harness.run(lambda: all(request.outcome is not None for request in requests), RESPONSE_NS_MAX, "a request")
 
 
 def batched(engine: Engine, options: object, size: MessageSize, seed: int, in_flight: int, nodes: int = 3) -> tuple[float, float, float]:
     """Returns (messages, bytes, fsyncs) per write when the leader receives consecutive batches of `in_flight` writes, each in one turn."""
-    rig = Harness(engine, options, size, seed, nodes=nodes, physics=Latencies())
-    leader = rig.boot()
-    rig.rest(SECOND)
-    before, writes = rig.counts.copy(), 0
+    harness = Harness(engine, options, size, seed, nodes=nodes, latencies=Latencies())
+    leader = harness.boot()
+    harness.advance(SECOND)
+    before, writes = harness.counts.copy(), 0
     for _ in range(BATCHES):
-        made = rig.ask_many(leader, in_flight)
-        rig.run(lambda made=made: all(request.outcome is not None for request in made), RESPONSE_NS_MAX, "a batch")  # type: ignore[misc]
+        made = harness.submit_many(leader, in_flight)
+        harness.run(lambda made=made: all(request.outcome is not None for request in made), RESPONSE_NS_MAX, "a batch")  # type: ignore[misc]
         if not all(request.done for request in made):
             raise MeasurementError(f"{engine.name}: a batch of {in_flight} writes was refused in a healthy cluster")
         writes += in_flight
-    spent = rig.counts.since(before)
+    spent = harness.counts.since(before)
     return spent.total / writes, spent.bytes / writes, spent.fsyncs / writes
 
 
 def idle(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> tuple[float, float, Counter[str]]:
     """Returns the messages and bytes per second that an idle cluster sends, and the total number of messages of each type."""
-    rig = Harness(engine, options, size, seed, nodes=nodes, physics=COUNTABLE)
-    rig.boot()
-    rig.settle()
-    before: Counts = rig.counts.copy()
-    rig.rest(IDLE_NS)
-    spent, seconds = rig.counts.since(before), IDLE_NS / SECOND
+    harness = Harness(engine, options, size, seed, nodes=nodes, latencies=COUNTABLE)
+    harness.boot()
+    harness.settle()
+    before: Counts = harness.counts.copy()
+    harness.advance(IDLE_NS)
+    spent, seconds = harness.counts.since(before), IDLE_NS / SECOND
     return spent.total / seconds, spent.bytes / seconds, spent.messages

@@ -44,69 +44,69 @@ def crash(engine: Engine, options: object, size: MessageSize, seed: int, *, node
 
     If `closes` is True, the leader's connections close immediately. Otherwise no peer is notified, as in a machine failure.
     """
-    rig = Harness(engine, options, size, seed, nodes=nodes, physics=Latencies(closes=closes))
-    rig.boot()
+    harness = Harness(engine, options, size, seed, nodes=nodes, latencies=Latencies(closes=closes))
+    harness.boot()
     for _ in range(WARM_WRITES):
-        rig.write_one()
-    rig.rest(SECOND + Random(f"{seed}/crash").randrange(CRASH_NS))
-    leader = rig.leader()
-    assert leader is not None, rig
-    return _elect(rig, leader, None)
+        harness.write_one()
+    harness.advance(SECOND + Random(f"{seed}/crash").randrange(CRASH_NS))
+    leader = harness.leader()
+    assert leader is not None, harness
+    return _elect(harness, leader, None)
 
 
 def crash_with_lag(engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int, lag: int) -> Election:
     """Measures an election in which the leader crashes just as a follower resumes after being paused for `lag` writes."""
-    rig = Harness(engine, options, size, seed, nodes=nodes, physics=Latencies())
-    first = rig.boot()
-    rig.rest(SECOND + Random(f"{seed}/crash").randrange(CRASH_NS))
-    slow = Random(f"{seed}/slow").choice([node for node in rig.nodes.values() if node is not first])
-    pause_and_isolate(rig, slow)
-    write_many(rig, lag)
-    leader = rig.leader()
-    assert leader is not None, rig
-    rig.network.heal()
+    harness = Harness(engine, options, size, seed, nodes=nodes, latencies=Latencies())
+    first = harness.boot()
+    harness.advance(SECOND + Random(f"{seed}/crash").randrange(CRASH_NS))
+    slow = Random(f"{seed}/slow").choice([node for node in harness.nodes.values() if node is not first])
+    pause_and_isolate(harness, slow)
+    write_many(harness, lag)
+    leader = harness.leader()
+    assert leader is not None, harness
+    harness.network.heal()
     slow.resume()
-    return _elect(rig, leader, slow)
+    return _elect(harness, leader, slow)
 
 
-def pause_and_isolate(rig: Harness, node: Node) -> None:
+def pause_and_isolate(harness: Harness, node: Node) -> None:
     """Pauses a node and drops all of its messages."""
     node.paused = True
-    rig.network.cut(isolate(list(rig.nodes), node.name))
+    harness.network.cut(isolate(list(harness.nodes), node.name))
 
 
-def write_many(rig: Harness, count: int) -> None:
+def write_many(harness: Harness, count: int) -> None:
     """Commits `count` writes in large batches and waits until all running nodes have applied them."""
     left = count
     while left:
-        leader = rig.leader()
-        assert leader is not None, rig
-        made = rig.ask_many(leader, min(BULK, left))
-        rig.run(lambda made=made: all(request.outcome is not None for request in made), ELECTED_NS_MAX, "a batch of writes")  # type: ignore[misc]
+        leader = harness.leader()
+        assert leader is not None, harness
+        made = harness.submit_many(leader, min(BULK, left))
+        harness.run(lambda made=made: all(request.outcome is not None for request in made), ELECTED_NS_MAX, "a batch of writes")  # type: ignore[misc]
         left -= sum(request.done for request in made)
-    rig.align([node for node in rig.nodes.values() if node.core is not None and not node.paused], ELECTED_NS_MAX)
+    harness.align([node for node in harness.nodes.values() if node.core is not None and not node.paused], ELECTED_NS_MAX)
 
 
-def _elect(rig: Harness, leader: Node, slow: Node | None) -> Election:
-    begun_ns, before = rig.now, rig.counts.copy()
-    rig.tenures.attempts.clear()
-    led = set(rig.tenures.leaders)
-    rig.crash(leader)
-    rig.run(lambda: _successor(rig, led) is not None, ELECTED_NS_MAX, "an election")
-    elected_ns, messages = rig.now - begun_ns, rig.counts.since(before).total
-    successor = _successor(rig, led)
-    attempts = len(rig.tenures.attempts)
-    rig.write_one(within_ns=ALIGNED_NS_MAX)
-    served_ns, served = rig.now - begun_ns, rig.counts.since(before).total
+def _elect(harness: Harness, leader: Node, slow: Node | None) -> Election:
+    begun_ns, before = harness.now, harness.counts.copy()
+    harness.election_history.attempts.clear()
+    led = set(harness.election_history.leaders)
+    harness.crash(leader)
+    harness.run(lambda: _successor(harness, led) is not None, ELECTED_NS_MAX, "an election")
+    elected_ns, messages = harness.now - begun_ns, harness.counts.since(before).total
+    successor = _successor(harness, led)
+    attempts = len(harness.election_history.attempts)
+    harness.write_one(within_ns=ALIGNED_NS_MAX)
+    served_ns, served = harness.now - begun_ns, harness.counts.since(before).total
     if slow is not None:
-        rig.align([slow], ALIGNED_NS_MAX)
-    aligned_ns = rig.now - begun_ns if slow is not None else 0
+        harness.align([slow], ALIGNED_NS_MAX)
+    aligned_ns = harness.now - begun_ns if slow is not None else 0
     return Election(elected_ns, served_ns, attempts, messages, served, slow is not None and successor == slow.name, aligned_ns)
 
 
-def _successor(rig: Harness, led: set[tuple[NodeId, int]]) -> NodeId | None:
+def _successor(harness: Harness, led: set[tuple[NodeId, int]]) -> NodeId | None:
     """Returns the leader of a new term, that is, one whose (node, term) is not in `led`."""
-    for node in rig.nodes.values():
+    for node in harness.nodes.values():
         if node.core is not None and node.leads and (node.name, node.leads) not in led:
             return node.name
     return None

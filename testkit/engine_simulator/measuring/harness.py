@@ -73,17 +73,17 @@ class FixedLatencyNetwork(Network):
     """A network whose links all have the same latency and bandwidth and preserve order. Only cut links lose messages."""
 
     counts: Counts
-    physics: Latencies
+    latencies: Latencies
     size: MessageSize
     free_ns: dict[tuple[NodeId, NodeId], int]
     """The time at which each link will have sent all queued frames."""
 
     def in_flight_ns(self, source: NodeId, destination: NodeId) -> int:
         """Returns the time until all frames that were sent on the link have arrived."""
-        return max(self.free_ns.get((source, destination), 0) + self.physics.message_ns - self._schedule.now, 0)
+        return max(self.free_ns.get((source, destination), 0) + self.latencies.message_ns - self._schedule.now, 0)
 
     def send(self, source: NodeId, destination: NodeId, message: Message) -> bool:
-        size, physics, pair, now = self.size(message), self.physics, (source, destination), self._schedule.now
+        size, latencies, pair, now = self.size(message), self.latencies, (source, destination), self._schedule.now
         self.counts.messages[type(message).__name__] += 1
         self.counts.bytes += size
         link = self.link(source, destination)
@@ -92,10 +92,10 @@ class FixedLatencyNetwork(Network):
             return True
         ends_ns = max(now, self.free_ns.get(pair, 0))
         # With unlimited bandwidth, one nanosecond per frame preserves the order.
-        ends_ns += size * SECOND // physics.bytes_per_s if physics.bytes_per_s else 1
+        ends_ns += size * SECOND // latencies.bytes_per_s if latencies.bytes_per_s else 1
         self.free_ns[pair] = ends_ns
         link.queued += 1
-        self._schedule.after(ends_ns - now + physics.message_ns, self._arrive, link, link.connection, source, destination, message)
+        self._schedule.after(ends_ns - now + latencies.message_ns, self._arrive, link, link.connection, source, destination, message)
         return True
 
 
@@ -128,16 +128,16 @@ class ElectionHistory:
 class RecordingNode(Node):
     """A node that records its role changes whenever its core produces effects."""
 
-    tenures: ElectionHistory
+    election_history: ElectionHistory
 
-    def carry_out(self, effects: Effects) -> None:
-        tenures = self.tenures
+    def execute(self, effects: Effects) -> None:
+        election_history = self.election_history
         for note in effects.notes:
             if note.kind in ELECTION_NOTES:
-                tenures.attempts.add(note.fields.get("round", (self.name, self.host.schedule.now)))
-        if self.leads and (self.name, self.leads) not in tenures.leaders:
-            tenures.leaders.append((self.name, self.leads))
-        super().carry_out(effects)
+                election_history.attempts.add(note.fields.get("round", (self.name, self.host.schedule.now)))
+        if self.leads and (self.name, self.leads) not in election_history.leaders:
+            election_history.leaders.append((self.name, self.leads))
+        super().execute(effects)
 
 
 @dataclass(slots=True)
@@ -168,29 +168,29 @@ class Harness(World):
     network: FixedLatencyNetwork
 
     def __init__(
-        self, engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int = 3, physics: Latencies, compact_every: int = 0
+        self, engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int = 3, latencies: Latencies, compact_every: int = 0
     ) -> None:
         self.counts = Counts()
-        self.physics = physics
+        self.latencies = latencies
         self._size = size
         self._writes = 0
-        settings = Settings(nodes=nodes, hint_ppm=PPM if physics.closes else 0, compact_every=compact_every)
+        settings = Settings(nodes=nodes, hint_ppm=PPM if latencies.closes else 0, compact_every=compact_every)
         measured = replace(engine, options=lambda settings: options)
         super().__init__(
             measured, settings, seed, node_class=RecordingNode, disk_class=CountedDisk, machine=lambda: Machine(RegisterMachine())
         )
-        self.tenures = ElectionHistory()
+        self.election_history = ElectionHistory()
         for node in self.nodes.values():
             assert isinstance(node, RecordingNode) and isinstance(node.disk, CountedDisk), node
-            node.tenures, node.disk.counts = self.tenures, self.counts
+            node.election_history, node.disk.counts = self.election_history, self.counts
 
     def make_network(self) -> FixedLatencyNetwork:
         line = FixedLatencyNetwork(self.seed, self.schedule, self.deliver, self.settings.rule)
-        line.counts, line.physics, line.size, line.free_ns = self.counts, self.physics, self._size, {}
+        line.counts, line.latencies, line.size, line.free_ns = self.counts, self.latencies, self._size, {}
         return line
 
     def _fsync_ns(self, name: NodeId) -> int:
-        return self.physics.fsync_ns
+        return self.latencies.fsync_ns
 
     def hint(self, name: NodeId, peer: NodeId) -> None:
         """Reports a closed connection after its in-flight frames, so that no message from a dead leader arrives after the notification."""
@@ -203,8 +203,8 @@ class Harness(World):
         size = sum(map(len, image.encode()))
         self.counts.messages["snapshot"] += 1
         self.counts.bytes += size
-        physics = self.physics
-        took = physics.message_ns + (size * SECOND // physics.bytes_per_s if physics.bytes_per_s else 0)
+        latencies = self.latencies
+        took = latencies.message_ns + (size * SECOND // latencies.bytes_per_s if latencies.bytes_per_s else 0)
         self.streaming += 1
         self.schedule.after(took, self._finish, source, source.incarnation, transfer, image, False)
 
@@ -222,7 +222,7 @@ class Harness(World):
                 raise MeasurementError(f"{self.engine.name}, seed {self.seed}: {what} took more than {within_ns / SECOND:g} s; {self}")
             self.step()
 
-    def rest(self, ns: int) -> None:
+    def advance(self, ns: int) -> None:
         """Runs all events that are due in the next `ns` nanoseconds."""
         ends, over = self.now + ns, False
 
@@ -240,10 +240,10 @@ class Harness(World):
 
         An interval that starts here and lasts a multiple of half a tick never separates a heartbeat from its responses.
         """
-        self.rest(SECOND)
+        self.advance(SECOND)
         leader = self.leader()
         assert leader is not None, self
-        self.rest(leader.clock.until_next_ns(self.now) + leader.clock.tick_ns // 4)
+        self.advance(leader.clock.until_next_ns(self.now) + leader.clock.tick_ns // 4)
 
     def boot(self) -> Node:
         """Starts all nodes, and returns the leader once it is serving and all nodes have applied its log."""
@@ -275,11 +275,11 @@ class Harness(World):
         self._writes += 1
         return b"w k%07d %b" % (self._writes % KEYS, VALUE)
 
-    def ask(self, node: Node, kind: str = "write") -> Request:
+    def submit(self, node: Node, kind: str = "write") -> Request:
         """Submits one request to a node."""
-        return self.ask_many(node, 1, kind)[0]
+        return self.submit_many(node, 1, kind)[0]
 
-    def ask_many(self, node: Node, count: int, kind: str = "write") -> list[Request]:
+    def submit_many(self, node: Node, count: int, kind: str = "write") -> list[Request]:
         """Submits `count` requests, which the node handles in a single turn."""
         made = []
         for _ in range(count):
@@ -306,14 +306,14 @@ class Harness(World):
         while self.now <= limit:
             leader = self.leader()
             if leader is None:
-                self.rest(retry_ns)
+                self.advance(retry_ns)
                 continue
-            request = self.ask(leader)
+            request = self.submit(leader)
             while request.outcome is None and self.leader() is leader and self.now <= limit:
                 self.step()
             if request.done:
                 return request
-            self.rest(retry_ns)
+            self.advance(retry_ns)
         raise MeasurementError(f"{self.engine.name}, seed {self.seed}: no write was served within {within_ns / SECOND:g} s; {self}")
 
 

@@ -17,46 +17,46 @@ DURATION_NS = SECOND
 class Writer:
     """A closed-loop client. It sends each write to its own node first and follows any redirect to the leader."""
 
-    rig: Harness
+    harness: Harness
     home: Node
     request: Request | None = None
     begun_ns: int = 0
     took_ns: list[int] = field(default_factory=list)
 
     def begin(self) -> None:
-        self.begun_ns = self.rig.now
-        self.request = self.rig.ask(self.home)
+        self.begun_ns = self.harness.now
+        self.request = self.harness.submit(self.home)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Sends the next request if the response has arrived."""
         request = self.request
         if request is None or request.outcome is None:
             return
         if request.done:
-            self.took_ns.append(self.rig.now - self.begun_ns)
+            self.took_ns.append(self.harness.now - self.begun_ns)
             self.begin()
         else:
             self.request = None
-            asked = self.home if request.leader is None else self.rig.nodes[request.leader]
-            self.rig.schedule.after(REDIRECT_DELAYS * self.rig.physics.message_ns, self._again, asked)
+            asked = self.home if request.leader is None else self.harness.nodes[request.leader]
+            self.harness.schedule.after(REDIRECT_DELAYS * self.harness.latencies.message_ns, self._retry, asked)
 
-    def _again(self, asked: Node) -> None:
-        self.request = self.rig.ask(asked)
+    def _retry(self, asked: Node) -> None:
+        self.request = self.harness.submit(asked)
 
 
 def write_at_all_nodes(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> tuple[float, float]:
     """Returns (writes per second, 99th percentile latency in ms) for WRITERS clients spread evenly over the nodes."""
-    rig = Harness(engine, options, size, seed, nodes=nodes, physics=Latencies())
-    rig.boot()
-    rig.rest(SECOND)
-    homes = list(rig.nodes.values())
-    writers = [Writer(rig, homes[number % nodes]) for number in range(WRITERS)]
+    harness = Harness(engine, options, size, seed, nodes=nodes, latencies=Latencies())
+    harness.boot()
+    harness.advance(SECOND)
+    homes = list(harness.nodes.values())
+    writers = [Writer(harness, homes[number % nodes]) for number in range(WRITERS)]
     for writer in writers:
         writer.begin()
-    ends_ns = rig.now + DURATION_NS
-    while rig.now < ends_ns:
-        rig.step()
+    ends_ns = harness.now + DURATION_NS
+    while harness.now < ends_ns:
+        harness.step()
         for writer in writers:
-            writer.look()
+            writer.poll()
     took_ns = [took for writer in writers for took in writer.took_ns]
     return len(took_ns) * SECOND / DURATION_NS, quantile(took_ns, 0.99) / MILLISECOND

@@ -76,17 +76,17 @@ class PartitionResult:
 
 def measure_partition(engine: Engine, options: object, size: MessageSize, seed: int, shape: Shape) -> PartitionResult:
     """Measures one shape. Every PROBE_NS, a client that can reach all nodes sends a write to each node that claims to be the leader."""
-    rig = Harness(engine, options, size, seed, nodes=shape.nodes, physics=Latencies())
-    leader = rig.boot()
-    rest = [name for name in rig.nodes if name != leader.name]
+    harness = Harness(engine, options, size, seed, nodes=shape.nodes, latencies=Latencies())
+    leader = harness.boot()
+    rest = [name for name in harness.nodes if name != leader.name]
     Random(f"{seed}/shape").shuffle(rest)
-    rig.rest(SECOND)
-    rig.network.cut(shape.pairs([leader.name, *rest]))
-    begun_ns, led = rig.now, len(rig.tenures.leaders)
+    harness.advance(SECOND)
+    harness.network.cut(shape.pairs([leader.name, *rest]))
+    begun_ns, led = harness.now, len(harness.election_history.leaders)
     asked: list[Request] = []
-    while rig.now < begun_ns + DURATION_NS:
-        asked += [rig.ask(node) for node in rig.nodes.values() if node.leads]
-        rig.rest(PROBE_NS)
+    while harness.now < begun_ns + DURATION_NS:
+        asked += [harness.submit(node) for node in harness.nodes.values() if node.leads]
+        harness.advance(PROBE_NS)
     done = [request for request in asked if request.done]
     ends = sorted(request.ended_ns - begun_ns for request in done)
     last = max(done, key=lambda request: request.ended_ns, default=None)
@@ -94,7 +94,7 @@ def measure_partition(engine: Engine, options: object, size: MessageSize, seed: 
     return PartitionResult(
         len({at // SLOT_NS for at in ends}) / (DURATION_NS // SLOT_NS),
         max(later - earlier for earlier, later in zip([0, *ends], [*ends, DURATION_NS])) / MILLISECOND,
-        len(rig.tenures.leaders) - led,
+        len(harness.election_history.leaders) - led,
         min((request.disks for request in done), default=0),
         NOBODY if last is None or not fresh else OLD if last.operation.node == leader.name else ANOTHER,
     )

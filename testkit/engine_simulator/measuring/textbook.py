@@ -29,8 +29,8 @@ class TextbookRaft(Raft):
     def take(self) -> Effects | None:
         effects, role = super().take(), self.state.role
         if effects is not None and isinstance(role, Leader):
-            told = {send.to for send in effects.sends if isinstance(send.message, Append)}
-            beats = [send.to for send in effects.sends if isinstance(send.message, Heartbeat) and send.to not in told]
+            appended = {send.to for send in effects.sends if isinstance(send.message, Append)}
+            beats = [send.to for send in effects.sends if isinstance(send.message, Heartbeat) and send.to not in appended]
             effects.sends = [send for send in effects.sends if not isinstance(send.message, Heartbeat | Commit)]
             effects.sends += [Send(name, self._beat(role, name)) for name in beats]
         return effects

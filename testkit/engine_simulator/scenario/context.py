@@ -36,17 +36,17 @@ class ScenarioWorld(World):
     """A world in which nothing happens without a command."""
 
     def __init__(
-        self, engine: Engine, nodes: int, figures: OptionValues, own: Mapping[NodeId, OptionValues], node_class: type[Node]
+        self, engine: Engine, nodes: int, option_values: OptionValues, own: Mapping[NodeId, OptionValues], node_class: type[Node]
     ) -> None:
-        self._figures = figures
+        self._option_values = option_values
         self._own = own
         self.transfers: list[tuple[Node, Transfer, Image]] = []
         self.sync_ns: dict[NodeId, int] = {}
         """The duration of a sync on each disk that has been slowed down."""
         settings = Settings(nodes=nodes, rule=QUIET, hint_ppm=0, compact_every=0, fsync_ns=1)
         # Commands can move clocks far beyond the drift bound, so the lease invariant is disabled. Only an actual stale read is a violation.
-        stage = replace(engine, lease=None, options=lambda settings: engine.configure(**figures))
-        super().__init__(stage, settings, seed=1, node_class=node_class, trace=True, timed=False)
+        configured = replace(engine, lease=None, options=lambda settings: engine.configure(**option_values))
+        super().__init__(configured, settings, seed=1, node_class=node_class, trace=True, timed=False)
 
     def make_network(self) -> Network:
         self.mailbox = ManualNetwork(self.seed, self.schedule, self.deliver, self.settings.rule)
@@ -54,7 +54,7 @@ class ScenarioWorld(World):
         return self.mailbox
 
     def options_of(self, name: NodeId) -> object:
-        return self.engine.configure(**{**self._figures, **self._own.get(name, {})})
+        return self.engine.configure(**{**self._option_values, **self._own.get(name, {})})
 
     def _fsync_ns(self, name: NodeId) -> int:
         return self.sync_ns.get(name) or super()._fsync_ns(name)
@@ -69,31 +69,31 @@ class ScenarioContext:
     def __init__(self, engine: Engine, node_class: type[Node]) -> None:
         self.engine = engine
         self._node_class = node_class
-        self._stage: ScenarioWorld | None = None
+        self._world: ScenarioWorld | None = None
 
     @property
-    def stage(self) -> ScenarioWorld:
-        if self._stage is None:
+    def world(self) -> ScenarioWorld:
+        if self._world is None:
             raise CommandError("a scenario must begin with `cluster`")
-        return self._stage
+        return self._world
 
     @property
     def nodes(self) -> dict[NodeId, Node]:
-        return {} if self._stage is None else self._stage.nodes
+        return {} if self._world is None else self._world.nodes
 
-    def raise_curtain(self, nodes: int, figures: OptionValues, own: Mapping[NodeId, OptionValues]) -> None:
+    def start_cluster(self, nodes: int, option_values: OptionValues, own: Mapping[NodeId, OptionValues]) -> None:
         """Replaces the world with a new cluster of `nodes` nodes and starts them all."""
-        self._stage = stage = ScenarioWorld(self.engine, nodes, figures, own, self._node_class)
-        stage.trace.on = False
-        for node in stage.nodes.values():
-            stage.start(node)
-        stage.trace.on = True
+        self._world = world = ScenarioWorld(self.engine, nodes, option_values, own, self._node_class)
+        world.trace.on = False
+        for node in world.nodes.values():
+            world.start(node)
+        world.trace.on = True
 
-    def say(self, who: str, what: str) -> None:
-        self.stage.trace.say(who, what)
+    def record(self, who: str, what: str) -> None:
+        self.world.trace.record(who, what)
 
-    def let_happen(self) -> None:
+    def run_due_events(self) -> None:
         """Lets the disks sync, which is the only event that can be due, and runs a full invariant check."""
-        stage = self.stage
-        stage.schedule.run_until(stage.schedule.now + 1)
-        stage.checker.full_check()
+        world = self.world
+        world.schedule.run_until(world.schedule.now + 1)
+        world.checker.full_check()

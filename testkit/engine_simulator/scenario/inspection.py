@@ -23,53 +23,53 @@ def describe_node(node: Node) -> str:
 
 
 @verb("state [NODE...]")
-def state(scene: ScenarioContext, words: Arguments) -> None:
+def state(context: ScenarioContext, arguments: Arguments) -> None:
     """Prints the state of these nodes, or of all nodes."""
-    for name in words.names():
-        scene.say(name, describe_node(scene.nodes[name]))
+    for name in arguments.names():
+        context.record(name, describe_node(context.nodes[name]))
 
 
 @verb("log [NODE...]")
-def log(scene: ScenarioContext, words: Arguments) -> None:
+def log(context: ScenarioContext, arguments: Arguments) -> None:
     """Prints the logs of these nodes, or of all nodes."""
-    for name in words.names():
-        log = scene.nodes[name].written
+    for name in arguments.names():
+        log = context.nodes[name].written
         base = f"snapshot {log.base}/{log.snapshot.term} " if log.snapshot is not None else ""
-        scene.say(name, base + describe_entries(log.entries[index] for index in sorted(log.entries)))
+        context.record(name, base + describe_entries(log.entries[index] for index in sorted(log.entries)))
 
 
 @verb("expect leader|term|committed|voters|down|agreement ...")
-def expect(scene: ScenarioContext, words: Arguments) -> None:
+def expect(context: ScenarioContext, arguments: Arguments) -> None:
     """Fails unless a condition holds, and prints nothing. `leader NODE` and `leader nobody` check the leader. `term NUMBER` and `committed
     INDEX` check the NODEs listed after them, or all running nodes. `voters NODE...` checks the leader's configuration. `down NODE...`
     checks that the nodes are down. `agreement` checks that all running nodes have applied the same entries.
     """
-    match words.one_of("the condition", ("leader", "term", "committed", "voters", "down", "agreement")):
+    match arguments.one_of("the condition", ("leader", "term", "committed", "voters", "down", "agreement")):
         case "leader":
-            wanted, leader = words.word("NODE or nobody"), scene.stage.leader()
-            expect_equal(wanted if wanted == NOBODY else words.known(wanted), NOBODY if leader is None else leader.name, "the leader")
+            wanted, leader = arguments.word("NODE or nobody"), context.world.leader()
+            expect_equal(wanted if wanted == NOBODY else arguments.known(wanted), NOBODY if leader is None else leader.name, "the leader")
         case "term":
-            expect_on_each(scene, words, words.number("NUMBER"), "term")
+            expect_on_each(context, arguments, arguments.number("NUMBER"), "term")
         case "committed":
-            expect_on_each(scene, words, words.number("INDEX"), "commit")
+            expect_on_each(context, arguments, arguments.number("INDEX"), "commit")
         case "voters":
-            leader = scene.stage.leader()
+            leader = context.world.leader()
             known = () if leader is None or leader.core is None else leader.core.configuration.voters
-            expect_equal(sorted(words.names()), sorted(known), "the voters")
+            expect_equal(sorted(arguments.names()), sorted(known), "the voters")
         case "down":
-            for name in words.names():
-                expect_equal("down", describe_node(scene.nodes[name]), name)
+            for name in arguments.names():
+                expect_equal("down", describe_node(context.nodes[name]), name)
         case _:
-            digests = {name: (node.machine.applied, node.machine.digest) for name, node in scene.nodes.items() if node.core is not None}
+            digests = {name: (node.machine.applied, node.machine.digest) for name, node in context.nodes.items() if node.core is not None}
             if len(set(digests.values())) > 1:
                 raise ExpectationFailed(
                     "the applied states differ: index " + ", ".join(f"{applied} on {name}" for name, (applied, _) in digests.items())
                 )
 
 
-def expect_on_each(scene: ScenarioContext, words: Arguments, wanted: int, field: str) -> None:
-    for name in words.names() if words.more else [name for name, node in scene.nodes.items() if node.core is not None]:
-        node = scene.nodes[name]
+def expect_on_each(context: ScenarioContext, arguments: Arguments, wanted: int, field: str) -> None:
+    for name in arguments.names() if arguments.more else [name for name, node in context.nodes.items() if node.core is not None]:
+        node = context.nodes[name]
         expect_equal(wanted, "down" if node.core is None else getattr(node.core.status, field), f"{field} of {name}")
 
 

@@ -30,7 +30,7 @@ class Scenario:
     """Interprets one scenario file. A test can pass `node_class` to remove a safeguard from the driver."""
 
     def __init__(self, engine: Engine, node_class: type[Node] = Node) -> None:
-        self._scene = ScenarioContext(engine, node_class)
+        self._context = ScenarioContext(engine, node_class)
 
     def run(self, text: str, file: str = "scenario") -> str:
         """Runs the scenario and returns its text with the actual output in place of the expected output. `file` is used in
@@ -60,40 +60,40 @@ class Scenario:
         shown: list[str] = []
         for where, command in commands:
             try:
-                execute(self._scene, command.split())
-            except CommandError as mistake:
-                usage = f"; usage: {mistake.usage}" if mistake.usage else ""
-                raise ScenarioError(f"{where}: {mistake}, in: {command}{usage}") from None
-            except ExpectationFailed as unmet:
-                raise ScenarioError(f"{where}: {command}: {unmet}") from None
+                execute(self._context, command.split())
+            except CommandError as error:
+                usage = f"; usage: {error.usage}" if error.usage else ""
+                raise ScenarioError(f"{where}: {error}, in: {command}{usage}") from None
+            except ExpectationFailed as failure:
+                raise ScenarioError(f"{where}: {command}: {failure}") from None
             except Violation as violation:
-                self._scene.say("VIOLATION", f"{violation.invariant}: {violation.detail}")
-            shown += self._scene.stage.trace.lines
-            self._scene.stage.trace.lines.clear()
+                self._context.record("VIOLATION", f"{violation.invariant}: {violation.detail}")
+            shown += self._context.world.trace.lines
+            self._context.world.trace.lines.clear()
         return shown or ["ok"]
 
 
-def execute(scene: ScenarioContext, command: list[str]) -> None:
+def execute(context: ScenarioContext, command: list[str]) -> None:
     """Executes one command and then lets the disks sync."""
     name, *variant = resolve(command[0]).split()
     rest = [*command[1:2], *variant, *command[2:]]  # The variant follows the node: `drift n1 5` means `clock n1 drift 5`.
     found = VERBS.get(name)
     if found is None:
         raise CommandError(f"unknown command; the commands are {' '.join(sorted(VERBS))}")
-    words = Arguments(scene.nodes, rest)
+    arguments = Arguments(context.nodes, rest)
     try:
-        found.act(scene, words)
-        words.end()
-    except CommandError as mistake:
-        mistake.usage = mistake.usage or found.usage
+        found.act(context, arguments)
+        arguments.end()
+    except CommandError as error:
+        error.usage = error.usage or found.usage
         raise
-    scene.let_happen()
+    context.run_due_events()
 
 
 @verb("quietly COMMAND")
-def quietly(scene: ScenarioContext, words: Arguments) -> None:
+def quietly(context: ScenarioContext, arguments: Arguments) -> None:
     """Runs COMMAND and prints only notes, responses and replicas that stop."""
-    lines = scene.stage.trace.lines
+    lines = context.world.trace.lines
     before = len(lines)
-    execute(scene, [words.word("the command"), *words.rest()])
+    execute(context, [arguments.word("the command"), *arguments.rest()])
     lines[before:] = [line for line in lines[before:] if line.split()[1] in QUIET_KINDS]

@@ -48,9 +48,9 @@ def verb(usage: str) -> Callable[[VerbFunction], VerbFunction]:
 class Arguments:
     """The arguments of one command, which are consumed from left to right."""
 
-    def __init__(self, nodes: dict[NodeId, Node], words: list[str]) -> None:
+    def __init__(self, nodes: dict[NodeId, Node], arguments: list[str]) -> None:
         self._nodes = nodes
-        self._left = words
+        self._left = arguments
 
     @property
     def more(self) -> bool:

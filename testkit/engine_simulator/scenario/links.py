@@ -17,124 +17,124 @@ PendingMessage = tuple[NodeId, NodeId, Message]
 # --- messages ---
 
 
-def matching(scene: ScenarioContext, words: Arguments) -> list[PendingMessage]:
+def matching(context: ScenarioContext, arguments: Arguments) -> list[PendingMessage]:
     """Returns the in-flight messages on the links that the arguments name, or on all links if there are no arguments."""
-    waiting = scene.stage.mailbox.waiting
-    if not words.more:
+    waiting = context.world.mailbox.waiting
+    if not arguments.more:
         return list(waiting)
-    pairs = words.pairs()
+    pairs = arguments.pairs()
     return [one for one in waiting if one[:2] in pairs]
 
 
-def deliver_messages(scene: ScenarioContext, messages: list[PendingMessage]) -> None:
+def deliver_messages(context: ScenarioContext, messages: list[PendingMessage]) -> None:
     for one in messages:
-        scene.stage.mailbox.waiting.remove(one)
-        scene.stage.deliver(*one)
-        scene.let_happen()
+        context.world.mailbox.waiting.remove(one)
+        context.world.deliver(*one)
+        context.run_due_events()
 
 
-def deliver_all(scene: ScenarioContext) -> None:
+def deliver_all(context: ScenarioContext) -> None:
     """Delivers messages until none is in flight."""
     for _ in range(SETTLE_ROUNDS_MAX):
-        scene.let_happen()
-        if not scene.stage.mailbox.waiting:
+        context.run_due_events()
+        if not context.world.mailbox.waiting:
             return
-        deliver_messages(scene, list(scene.stage.mailbox.waiting))
-    scene.say("--", f"still not settled after {SETTLE_ROUNDS_MAX} rounds")
+        deliver_messages(context, list(context.world.mailbox.waiting))
+    context.record("--", f"still not settled after {SETTLE_ROUNDS_MAX} rounds")
 
 
 @verb("deliver [LINK...]")
-def deliver(scene: ScenarioContext, words: Arguments) -> None:
+def deliver(context: ScenarioContext, arguments: Arguments) -> None:
     """Delivers the messages in flight, but not the messages that the nodes send in response."""
-    deliver_messages(scene, matching(scene, words))
+    deliver_messages(context, matching(context, arguments))
 
 
 @verb("settle")
-def settle(scene: ScenarioContext, words: Arguments) -> None:
+def settle(context: ScenarioContext, arguments: Arguments) -> None:
     """Delivers messages until none is in flight."""
-    deliver_all(scene)
+    deliver_all(context)
 
 
 @verb("drop [LINK...]")
-def drop(scene: ScenarioContext, words: Arguments) -> None:
+def drop(context: ScenarioContext, arguments: Arguments) -> None:
     """Drops the messages in flight."""
-    for one in matching(scene, words):
-        scene.stage.mailbox.waiting.remove(one)
-        scene.say("--", f"lost {one[0]}>{one[1]} {describe(one[2])}")
+    for one in matching(context, arguments):
+        context.world.mailbox.waiting.remove(one)
+        context.record("--", f"lost {one[0]}>{one[1]} {describe(one[2])}")
 
 
 @verb("duplicate [LINK...]")
-def duplicate(scene: ScenarioContext, words: Arguments) -> None:
+def duplicate(context: ScenarioContext, arguments: Arguments) -> None:
     """Duplicates the messages in flight."""
-    scene.stage.mailbox.waiting += matching(scene, words)
+    context.world.mailbox.waiting += matching(context, arguments)
 
 
 @verb("waiting")
-def waiting(scene: ScenarioContext, words: Arguments) -> None:
+def waiting(context: ScenarioContext, arguments: Arguments) -> None:
     """Prints the messages in flight."""
-    for source, destination, message in scene.stage.mailbox.waiting:
-        scene.say(f"{source}>{destination}", describe(message))
+    for source, destination, message in context.world.mailbox.waiting:
+        context.record(f"{source}>{destination}", describe(message))
 
 
 # --- connectivity ---
 
 
 @verb("cut LINK...")
-def cut(scene: ScenarioContext, words: Arguments) -> None:
+def cut(context: ScenarioContext, arguments: Arguments) -> None:
     """Silently drops all messages that are sent on these links from now on. Messages already in flight still arrive."""
-    if not words.more:
+    if not arguments.more:
         raise CommandError("the link is missing")
-    scene.stage.network.cut(words.pairs())
+    context.world.network.cut(arguments.pairs())
 
 
 @verb("heal [LINK...]")
-def heal(scene: ScenarioContext, words: Arguments) -> None:
+def heal(context: ScenarioContext, arguments: Arguments) -> None:
     """Heals these links, or all links if none is given."""
-    scene.stage.network.heal(words.pairs() if words.more else None)
+    context.world.network.heal(arguments.pairs() if arguments.more else None)
 
 
 @verb("isolate NODE")
-def isolate(scene: ScenarioContext, words: Arguments) -> None:
+def isolate(context: ScenarioContext, arguments: Arguments) -> None:
     """Cuts NODE off from all other nodes, in both directions."""
-    scene.stage.network.cut(shapes.isolate(list(scene.nodes), words.node().name))
+    context.world.network.cut(shapes.isolate(list(context.nodes), arguments.node().name))
 
 
-def sides(words: Arguments) -> tuple[list[NodeId], list[NodeId]]:
+def sides(arguments: Arguments) -> tuple[list[NodeId], list[NodeId]]:
     left: list[NodeId] = []
-    while (word := words.word(f"{GROUP_SEPARATOR} between two groups of nodes")) != GROUP_SEPARATOR:
-        left.append(words.known(word))
-    right = [words.known(name) for name in words.rest()]
+    while (word := arguments.word(f"{GROUP_SEPARATOR} between two groups of nodes")) != GROUP_SEPARATOR:
+        left.append(arguments.known(word))
+    right = [arguments.known(name) for name in arguments.rest()]
     if not left or not right or set(left) & set(right):
         raise CommandError(f"expected two non-empty, disjoint groups of nodes separated by {GROUP_SEPARATOR}")
     return left, right
 
 
 @verb("partition NODE... / NODE...")
-def partition(scene: ScenarioContext, words: Arguments) -> None:
+def partition(context: ScenarioContext, arguments: Arguments) -> None:
     """Cuts two groups off from each other, in both directions."""
-    scene.stage.network.cut(shapes.halves(*sides(words)))
+    context.world.network.cut(shapes.halves(*sides(arguments)))
 
 
 @verb("one-way NODE... / NODE...")
-def one_way(scene: ScenarioContext, words: Arguments) -> None:
+def one_way(context: ScenarioContext, arguments: Arguments) -> None:
     """Cuts the links from the first group to the second. The reverse direction stays open."""
-    scene.stage.network.cut(shapes.one_way(*sides(words)))
+    context.world.network.cut(shapes.one_way(*sides(arguments)))
 
 
 @verb("bridge [NODE...]")
-def bridge(scene: ScenarioContext, words: Arguments) -> None:
+def bridge(context: ScenarioContext, arguments: Arguments) -> None:
     """Splits the nodes into two halves that can communicate only through the node in the middle of the list."""
-    scene.stage.network.cut(shapes.bridge(words.names()))
+    context.world.network.cut(shapes.bridge(arguments.names()))
 
 
 @verb("ring [NODE...]")
-def ring(scene: ScenarioContext, words: Arguments) -> None:
+def ring(context: ScenarioContext, arguments: Arguments) -> None:
     """Lets each node reach only its nearest neighbours in the list, so that every node sees a different majority."""
-    scene.stage.network.cut(shapes.ring(words.names()))
+    context.world.network.cut(shapes.ring(arguments.names()))
 
 
 @verb("unreachable NODE PEER")
-def unreachable(scene: ScenarioContext, words: Arguments) -> None:
+def unreachable(context: ScenarioContext, arguments: Arguments) -> None:
     """Notifies NODE that its connection to PEER has broken."""
-    node, peer = words.running(), words.node().name
-    node.tell(lambda core: core.unreachable(peer))
+    node, peer = arguments.running(), arguments.node().name
+    node.notify(lambda core: core.unreachable(peer))

@@ -59,9 +59,9 @@ class RegisterMachine:
         self.values: dict[bytes, bytes] = {}
 
     def apply(self, entry: Entry) -> bytes:
-        return b";".join([self._carry_out(act) for act in entry.data.split(b";")])
+        return b";".join([self._execute(act) for act in entry.data.split(b";")])
 
-    def _carry_out(self, act: bytes) -> bytes:
+    def _execute(self, act: bytes) -> bytes:
         values = self.values
         match act.split(b" "):
             case [b"r", key]:

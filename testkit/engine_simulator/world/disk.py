@@ -103,12 +103,12 @@ class SimulatedDisk:
         self._queue: deque[Batch] = deque()
         self._covered = 0
         """The number of queued batches that the running fsync covers, or 0 if no fsync is running."""
-        self._life = 0
+        self._crash_count = 0
         """The number of crashes so far. Completions that were scheduled before the last crash are ignored."""
         self.durable = LogContents()
         self.images: dict[str, Image] = {}
         self.failed = False
-        self.on_failed: Callable[[str], None] = lambda why: None
+        self.on_failed: Callable[[str], None] = lambda reason: None
         """A callback that is called once when a write or an fsync fails."""
         self.stalled = False
         self.full = False
@@ -138,7 +138,7 @@ class SimulatedDisk:
 
     def save(self, image: Image, done: Callable[[bool], None]) -> None:
         """Writes a snapshot image. Calls `done(True)` when the image is durable, or `done(False)` if the write fails."""
-        self._schedule.after(self._latency(), self._saved, self._life, image, done)
+        self._schedule.after(self._latency(), self._saved, self._crash_count, image, done)
 
     def forget(self, keep: set[str]) -> None:
         """Deletes all snapshot images that are not named in `keep`."""
@@ -154,7 +154,7 @@ class SimulatedDisk:
             self.torn += 1
         self._queue.clear()
         self._covered = 0
-        self._life += 1
+        self._crash_count += 1
         self.failed = self.stalled = False
 
     def flip_bit(self) -> bool:
@@ -200,10 +200,10 @@ class SimulatedDisk:
         self._covered = len(self._queue)
         # An fsync of empty batches is only a barrier. It takes no time, but it still completes in order.
         writes = any(batch.writes for batch in self._queue)
-        self._schedule.after(self._latency() if writes else 0, self._complete, self._life)
+        self._schedule.after(self._latency() if writes else 0, self._complete, self._crash_count)
 
     def _complete(self, life: int) -> None:
-        if life != self._life or self.stalled:
+        if life != self._crash_count or self.stalled:
             return
         if self.failed or self.full:
             self.stalled = True
@@ -216,7 +216,7 @@ class SimulatedDisk:
         if self._queue and not self.held:
             self._begin()
         for batch in done:
-            if life == self._life:  # an earlier callback may have crashed the node
+            if life == self._crash_count:  # an earlier callback may have crashed the node
                 batch.synced(batch.serial)
 
     def _keep(self, batch: Batch) -> None:
@@ -224,7 +224,7 @@ class SimulatedDisk:
         self._batches += batch.writes
 
     def _saved(self, life: int, image: Image, done: Callable[[bool], None]) -> None:
-        durable = life == self._life and not (self.failed or self.stalled or self.full)
+        durable = life == self._crash_count and not (self.failed or self.stalled or self.full)
         if durable:
             self.images[image.snapshot.id] = image
         done(durable)

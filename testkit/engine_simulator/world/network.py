@@ -65,12 +65,12 @@ class Network:
         deliver: Deliver,
         rule: Rule,
         queue_max: int = LINK_QUEUE_MAX,
-        broke: OnBroken = lambda source, destination: None,
+        on_broken: OnBroken = lambda source, destination: None,
     ) -> None:
         self._seed = seed
         self._schedule = schedule
         self._deliver = deliver
-        self._broke = broke
+        self._on_broken = on_broken
         self._rule = rule
         self._links: dict[Pair, Link] = {}
         self.queue_max = queue_max
@@ -127,9 +127,9 @@ class Network:
         """Queues a stream frame behind those that are already in flight."""
         frame = StreamFrame(self._schedule.now + delay, message, damaged)
         link.flow.append(frame)
-        self._schedule.after(delay, self._emerge, link, frame, source, destination)
+        self._schedule.after(delay, self._deliver_stream_frame, link, frame, source, destination)
 
-    def _emerge(self, link: Link, frame: StreamFrame, source: NodeId, destination: NodeId) -> None:
+    def _deliver_stream_frame(self, link: Link, frame: StreamFrame, source: NodeId, destination: NodeId) -> None:
         """Delivers the next frame of a stream, unless the frame was rescheduled or lost with its connection."""
         if not link.flow or link.flow[0] is not frame:
             return
@@ -152,7 +152,7 @@ class Network:
         self.lost += 1
         if connection == link.connection:
             self._close(link)
-            self._broke(source, destination)
+            self._on_broken(source, destination)
 
     def _close(self, link: Link) -> None:
         link.connection += 1

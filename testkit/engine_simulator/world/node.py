@@ -149,7 +149,7 @@ class Node(ObservedNode):
             self._inbox.append((sender, message))
             self._wake()
 
-    def tell(self, event: Callable[[Core], None]) -> None:
+    def notify(self, event: Callable[[Core], None]) -> None:
         """Passes any other event to the core, if the node is running."""
         if self.core is not None:
             event(self.core)
@@ -221,11 +221,11 @@ class Node(ObservedNode):
             effects = self.core.take()
             if effects is not None:
                 self.host.checker.took(self, self.core, effects)
-                self.carry_out(effects)
+                self.execute(effects)
 
     # --- executing effects; the node can crash after each step ---
 
-    def carry_out(self, effects: Effects) -> None:
+    def execute(self, effects: Effects) -> None:
         trace = self.host.trace
         if trace.on:
             trace.takes(self.name, effects)
@@ -345,14 +345,14 @@ class Node(ObservedNode):
             if self.crash_point is not None and self.crashes_after("apply"):
                 return False
         if self.requests.reads:
-            self.requests.answer()
+            self.requests.serve_reads()
         if self.core is None:
             return False
         if backlog:
-            self.host.schedule.after(self.host.settings.turn_ns + 1, self._go_on, self.incarnation)
+            self.host.schedule.after(self.host.settings.turn_ns + 1, self._continue_applying, self.incarnation)
         return True
 
-    def _go_on(self, incarnation: int) -> None:
+    def _continue_applying(self, incarnation: int) -> None:
         if incarnation == self.incarnation and self.core is not None and not self.paused:
             self._apply()
 
@@ -397,7 +397,7 @@ class Snapshots:
         node = self._node
         image = node.disk.images.get(transfer.snapshot.id)
         if image is None:  # a newer snapshot has replaced it
-            node.host.schedule.after(1, node.tell, lambda core: core.transferred(transfer.to, transfer.snapshot, False))
+            node.host.schedule.after(1, node.notify, lambda core: core.transferred(transfer.to, transfer.snapshot, False))
         else:
             node.host.transfer(node, transfer, image)
 
@@ -432,7 +432,7 @@ class Snapshots:
         if durable and snapshot.index > self.index:
             self.index = snapshot.index
             if not self._node.crashes_after("image"):
-                self._node.tell(lambda core: core.compact(snapshot))
+                self._node.notify(lambda core: core.compact(snapshot))
 
     def forget_older(self) -> None:
         """Deletes the images that are older than the snapshot at which the durable log begins."""

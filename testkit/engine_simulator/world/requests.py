@@ -29,7 +29,7 @@ class Requests:
         self.reads: list[tuple[int, Operation]] = []
         """The confirmed reads that are waiting for their index to be applied."""
         self._counter = 0
-        self._look_at = 0
+        self._next_check_tick = 0
 
     def all(self) -> list[Operation]:
         return [*self.open.values(), *self.queued]
@@ -78,9 +78,9 @@ class Requests:
     def propose_due(self, core: Core, ticks: int) -> None:
         """Proposes the state machine's due commands, once the leader has applied an entry of its own term."""
         node = self._node
-        if ticks < self._look_at:
+        if ticks < self._next_check_tick:
             return
-        self._look_at = ticks + DUE_CHECK_TICKS
+        self._next_check_tick = ticks + DUE_CHECK_TICKS
         if node.machine.term == node.leads:
             for command in node.machine.state.due(ticks * node.clock.tick_ns // MILLISECOND, node.leads):
                 core.propose(command, self._next_token())
@@ -89,13 +89,13 @@ class Requests:
 
     def applied(self, entry: Entry, result: bytes) -> None:
         """Completes the request, if any, that is waiting for an applied command."""
-        operation = self.asked(entry)
+        operation = self.take_request(entry)
         if operation is not None:
             operation.index, operation.result = entry.index, result
             self._checker.acknowledges(self._node, operation, entry.index)
             operation.settle(operation, Outcome.DONE, None)
 
-    def asked(self, entry: Entry) -> Operation | None:
+    def take_request(self, entry: Entry) -> Operation | None:
         """Removes and returns the request for a committed entry. It is found by the entry's origin, which never changes."""
         return self.open.pop(entry.origin, None)
 
@@ -106,7 +106,7 @@ class Requests:
             if operation is not None:
                 self.reads.append((ready.index, operation))
 
-    def answer(self) -> None:
+    def serve_reads(self) -> None:
         """Serves the reads whose index has been applied."""
         node = self._node
         applied = node.machine.applied

@@ -99,7 +99,7 @@ class World:
             self.add(one, self.bootstrap)
 
     def make_network(self) -> Network:
-        return Network(self.seed, self.schedule, self.deliver, self.settings.rule, broke=self._broke)
+        return Network(self.seed, self.schedule, self.deliver, self.settings.rule, on_broken=self._on_broken)
 
     def options_of(self, name: NodeId) -> object:
         """Returns the engine options for one node."""
@@ -113,7 +113,7 @@ class World:
         offset = self.rng.randrange(1_000 * self.settings.tick_ns)
         clock = NodeClock(self.settings.tick_ns, offset)
         node = self._node_class(self, joining, bootstrap, disk, clock, self.network.transport(joining.name))
-        disk.on_failed = lambda why: self.fail(node, why)
+        disk.on_failed = lambda reason: self.fail(node, reason)
         self.nodes[joining.name] = node
         self._numbers = max(self._numbers, joining.number)
         return node
@@ -128,13 +128,13 @@ class World:
         obstacle = "its log is damaged" if node.disk.damaged else "its disk is full" if node.disk.full else ""
         if obstacle:
             self.coverage.reach(f"start refused: {obstacle}")
-            self.trace.say(node.name, f"does not start: {obstacle}")
+            self.trace.record(node.name, f"does not start: {obstacle}")
             return False
         if node.disk.torn:
             node.disk.torn = 0
             self.coverage.reach("recovered: torn tail cut")
-            self.trace.say(node.name, "cuts a torn tail off its log")
-        self.trace.say(node.name, f"starts, incarnation {node.incarnation + 1}")
+            self.trace.record(node.name, "cuts a torn tail off its log")
+        self.trace.record(node.name, f"starts, incarnation {node.incarnation + 1}")
         node.start(crash_point)
         return True
 
@@ -152,7 +152,7 @@ class World:
         """Kills the node's process. Its connections close, and its disk keeps the synced batches and a prefix of the others."""
         if node.core is None:
             return
-        self.trace.say(node.name, "crashes")
+        self.trace.record(node.name, "crashes")
         node.stop()
         node.disk.crash()
         node.written = node.disk.durable.copy()
@@ -160,11 +160,11 @@ class World:
             if name != node.name:
                 self.hint(name, node.name)
 
-    def fail(self, node: Node, why: str) -> None:
+    def fail(self, node: Node, reason: str) -> None:
         """Stops a replica whose log cannot be written. It sends nothing until it is restarted, and no peer is notified."""
         if node.core is not None:
-            self.coverage.reach(f"stopped: {why}")
-            self.trace.say(node.name, f"stops: {why}")
+            self.coverage.reach(f"stopped: {reason}")
+            self.trace.record(node.name, f"stops: {reason}")
             node.stop()
             node.disk.crash()
             node.written = node.disk.durable.copy()
@@ -172,7 +172,7 @@ class World:
     def wipe(self, node: Node) -> None:
         """Gives a stopped node an empty disk with a new ID. The node keeps its name but has no knowledge of the cluster."""
         assert node.core is None, node
-        self.trace.say(node.name, "has lost its disk")
+        self.trace.record(node.name, "has lost its disk")
         node.disk.wipe()
         node.written = node.disk.durable.copy()
         node.number = self.next_number()
@@ -195,16 +195,16 @@ class World:
         if not self.network.is_cut(peer, name) and self.rng.randrange(PPM) < self.settings.hint_ppm:
             self.schedule.after(self.rng.randrange(HINT_NS_MAX), self._unreachable, name, peer)
 
-    def _broke(self, source: NodeId, destination: NodeId) -> None:
+    def _on_broken(self, source: NodeId, destination: NodeId) -> None:
         """Handles a connection that was closed because of a corrupted frame. Both nodes may be notified."""
-        self.trace.say(destination, f"closes the connection from {source}: a frame is damaged")
+        self.trace.record(destination, f"closes the connection from {source}: a frame is damaged")
         self.coverage.reach("connection closed for a damaged frame")
         self.hint(source, destination)
         self.hint(destination, source)
 
     def _unreachable(self, name: NodeId, peer: NodeId) -> None:
-        self.trace.say(name, f"loses its connection to {peer}")
-        self.nodes[name].tell(lambda core: core.unreachable(peer))
+        self.trace.record(name, f"loses its connection to {peer}")
+        self.nodes[name].notify(lambda core: core.unreachable(peer))
 
     def deliver(self, source: NodeId, destination: NodeId, message: Message) -> None:
         node = self.nodes.get(destination)
@@ -319,21 +319,21 @@ class World:
         there = target is not None and target.core is not None and self.admitted(source, target)
         if broken or target is None or not there or not alive or self.network.is_cut(source.name, transfer.to):
             self.coverage.reach("snapshot transfer broken")
-            self.trace.say(source.name, f"fails to stream snapshot {image.snapshot.index} to {transfer.to}")
+            self.trace.record(source.name, f"fails to stream snapshot {image.snapshot.index} to {transfer.to}")
             self._report(source, incarnation, transfer, False)
             return
         target.disk.save(image, lambda durable: self._stored(source, incarnation, target, transfer, image, durable))
 
     def _stored(self, source: Node, incarnation: int, target: Node, transfer: Transfer, image: Image, durable: bool) -> None:
         if durable:
-            self.trace.say(target.name, f"has stored snapshot {image.snapshot.index} from {source.name}")
+            self.trace.record(target.name, f"has stored snapshot {image.snapshot.index} from {source.name}")
             if not target.crashes_after("image"):
-                target.tell(lambda core: core.received(source.name, image.snapshot))
+                target.notify(lambda core: core.received(source.name, image.snapshot))
         self._report(source, incarnation, transfer, durable)
 
     def _report(self, source: Node, incarnation: int, transfer: Transfer, ok: bool) -> None:
         if source.incarnation == incarnation:
-            source.tell(lambda core: core.transferred(transfer.to, transfer.snapshot, ok))
+            source.notify(lambda core: core.transferred(transfer.to, transfer.snapshot, ok))
 
     # --- running ---
 

@@ -182,9 +182,9 @@ class FaultPayload(Payload):
             reset_after_ns=None if self.reset_after_ms is None else _ns(self.reset_after_ms),
         )
 
-    def check_link(self, link: str, mode: Mode, *, is_of_peers: bool) -> None:
+    def check_link(self, link: str, mode: Mode, *, is_peer_link: bool) -> None:
         """Raises BadRequest if this fault cannot be applied to the link."""
-        if not is_of_peers and (self.mode == "message" or self.corrupt):
+        if not is_peer_link and (self.mode == "message" or self.corrupt):
             raise BadRequest(
                 f"{link} is a client link and does not support corrupt or mode: message, because client frames have no checksum "
                 "and cannot be dropped individually; use a peer link"

@@ -108,9 +108,9 @@ class Toxiproxy:
         payload = ProxyPayload.model_validate(await request.json())
         if payload.name in self._all:
             raise _Refused(409, f"proxy already exists: {payload.name}")
-        return web.json_response(self._document(payload.name, await self._made(payload)), status=201)
+        return web.json_response(self._document(payload.name, await self._create_port(payload)), status=201)
 
-    async def _made(self, payload: ProxyPayload) -> Port:
+    async def _create_port(self, payload: ProxyPayload) -> Port:
         if not payload.name or not payload.upstream:
             raise _Refused(400, f"missing required field: {'upstream' if payload.name else 'name'}")
         if len(self._created) >= CREATED_MAX:
@@ -183,7 +183,7 @@ class Toxiproxy:
         for payload in [ProxyPayload.model_validate(each) for each in body]:
             port = self._all.get(payload.name)
             if port is None:
-                port = await self._made(payload)
+                port = await self._create_port(payload)
             elif not await self._matches(port, payload):
                 await self._move(payload.name, port, payload)
                 # A moved proxy counts as new: it has no toxics, and it is enabled unless the payload disables it.

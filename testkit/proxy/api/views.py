@@ -16,12 +16,12 @@ NOT_RULES = frozenset({"plain", "other"})
 
 def fault_view(fault: Fault) -> dict[str, object]:
     """Returns the mode and every field of `fault` that differs from a link without faults."""
-    said = asdict(fault)
-    rule = {name: value for name, value in said.pop("rule").items() if name not in NOT_RULES}
+    values = asdict(fault)
+    rule = {name: value for name, value in values.pop("rule").items() if name not in NOT_RULES}
     rule["jitter"] = fault.rule.jitter.value if fault.rule.jitter_ns else None
     rule["only"] = sorted(fault.rule.only)
     mode = "stream" if rule.pop("stream") else "message"
-    return {"mode": mode} | {name: value for name, value in (rule | said).items() if value not in (0, None, False, [])}
+    return {"mode": mode} | {name: value for name, value in (rule | values).items() if value not in (0, None, False, [])}
 
 
 def link_view(link: Link) -> dict[str, object]:
@@ -86,8 +86,8 @@ def ports_view(network: ProxyNetwork) -> list[dict[str, object]]:
     ]
 
 
-def samples(network: ProxyNetwork, living: int) -> Iterator[Sample]:
-    yield Sample("quorate_proxy_transactions", "gauge", "active fault transactions", {}, living)
+def samples(network: ProxyNetwork, active_count: int) -> Iterator[Sample]:
+    yield Sample("quorate_proxy_transactions", "gauge", "active fault transactions", {}, active_count)
     yield Sample("quorate_proxy_events", "counter", "events recorded", {}, network.events.count)
     for link in network.links.values():
         labels, counts = {"link": link.name}, link.counts

@@ -11,7 +11,7 @@ for seed in (3, 21, 43):
     campaign = Campaign(RAFT, seed, trace=True)
     result = campaign.run(1500)
     print(result.events, result.fingerprint, campaign.world.trace.digest, result.violation)
-    print(result.strikes, result.coverage, result.sometimes)
+    print(result.injected_faults, result.coverage, result.sometimes)
 """
 
 
@@ -34,7 +34,7 @@ for seed in (3, 21, 43):
     campaign = Campaign(ZAB, seed, trace=True)
     result = campaign.run(1500)
     print(result.events, result.fingerprint, campaign.world.trace.digest, result.violation)
-    print(result.strikes, result.coverage, result.sometimes)
+    print(result.injected_faults, result.coverage, result.sometimes)
 """
 
 

@@ -34,8 +34,8 @@ def idle_cost(count: int) -> Cost:
     for node in nodes:  # joining one by one would take a million events
         node.members = {other.name: other.claim for other in nodes if other is not node}
         node.view, node._claims = view, NewsQueue()
-    world.rest(PERIOD_MS)
-    assert not world.told
+    world.advance(PERIOD_MS)
+    assert not world.reported
     return total.per(count)
 
 

@@ -16,12 +16,12 @@ OPTIONS = FastPaxosOptions(
 
 def burst_ms(count: int, *, nodes: int, at_leader: bool = True) -> float:
     """How long so many writes take, all asked at one moment at so many nodes."""
-    rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, physics=Latencies())
+    rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, latencies=Latencies())
     leader = rig.boot()
-    rig.rest(SECOND)
+    rig.advance(SECOND)
     asked = sorted(rig.nodes.values(), key=lambda node: (node is leader) != at_leader)[:nodes]
     begun_ns = rig.now
-    made = [request for node in asked for request in rig.ask_many(node, count // nodes)]
+    made = [request for node in asked for request in rig.submit_many(node, count // nodes)]
     rig.run(lambda: all(request.outcome is not None for request in made), SECOND, "a burst")
 
     assert all(request.done for request in made)
@@ -46,13 +46,13 @@ def test_a_fast_round_ends_for_values_that_lost_in_it() -> None:
 
 def test_who_collides_all_the_time_is_sent_to_the_leader_for_a_while() -> None:
     """Two writes at once at two nodes, again and again: after some collisions the other node names the leader instead."""
-    rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, physics=Latencies())
+    rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, latencies=Latencies())
     leader = rig.boot()
     other = next(node for node in rig.nodes.values() if node is not leader)
-    rig.rest(SECOND)
+    rig.advance(SECOND)
     refused = []
     for _ in range(2 * OPTIONS.collisions_max):
-        made = [rig.ask(leader), rig.ask(other)]
+        made = [rig.submit(leader), rig.submit(other)]
         rig.run(lambda made=made: all(request.outcome is not None for request in made), SECOND, "two writes")  # type: ignore[misc]
         refused.append(not made[1].done)
 

@@ -49,9 +49,9 @@ class SyncsOnlyToJoin(GossipNode):
 def settled(names: list[str], seed: int = 1, **more: object) -> GossipWorld:
     """All know each other."""
     world = GossipWorld(names, seed, **more)
-    world.rest(8_000)
+    world.advance(8_000)
     assert all(world.view(name) == set(names) for name in names)
-    world.told.clear()
+    world.reported.clear()
     return world
 
 
@@ -59,9 +59,9 @@ def settled(names: list[str], seed: int = 1, **more: object) -> GossipWorld:
 def test_a_hundred_nodes_see_a_death_in_ten_seconds_and_none_that_is_not(seed: int) -> None:
     world = settled(HUNDRED, seed)
     world.stall("n07", 5_000)
-    world.rest(300)
+    world.advance(300)
     world.crash("n50")
-    world.rest(10_000)
+    world.advance(10_000)
 
     assert [{"n50"}] * 99 == [set(HUNDRED) - world.view(name) for name in world.running]
     assert {"n50"} == {told.event.peer.name for told in world.events(PeerDied)}
@@ -70,15 +70,15 @@ def test_a_hundred_nodes_see_a_death_in_ten_seconds_and_none_that_is_not(seed: i
 @pytest.mark.parametrize("seed", range(3))
 def test_ten_nodes_are_stable_while_half_of_all_datagrams_are_lost(seed: int) -> None:
     world = settled(TEN, seed, datagrams=HALF_LOST)
-    world.rest(30_000)
+    world.advance(30_000)
 
-    assert [] == world.told
+    assert [] == world.reported
 
 
 def deaths_after_a_stall(make: MakeNode) -> set[str]:
     world = settled(TEN, make=make)
     world.stall("n03", 5_000)
-    world.rest(20_000)
+    world.advance(20_000)
     return {told.event.peer.name for told in world.events(PeerDied)}
 
 
@@ -92,7 +92,7 @@ def test_only_a_refutation_with_a_higher_incarnation_saves_a_node_that_stood_sti
 def test_only_indirect_probes_save_from_suspicion_where_one_link_is_cut(make: MakeNode, is_suspected: bool) -> None:
     world = settled(TEN, make=make)
     world.cut([("n03", "n04"), ("n04", "n03")])
-    world.rest(20_000)
+    world.advance(20_000)
 
     assert is_suspected == any(world[name].suspicions_count for name in TEN)
 
@@ -116,7 +116,7 @@ def is_level(world: GossipWorld) -> bool:
 def level_after(world: GossipWorld, ms_max: int) -> bool:
     end_ms = world.now_ms + ms_max
     while not is_level(world) and world.now_ms < end_ms:
-        world.rest(100)
+        world.advance(100)
     return is_level(world)
 
 
@@ -139,9 +139,9 @@ def partitioned(make: MakeNode, steps: list[Step]) -> GossipWorld:
     world = settled(TEN, make=make)
     for step in steps:
         world.schedule.after(step.after_ns, world.cut if step.cut else world.heal, step.pairs)
-    world.rest(10)
+    world.advance(10)
     write(world, b"1")
-    world.rest(24_000)
+    world.advance(24_000)
     write(world, b"2")
     world.heal()
     return world
@@ -166,10 +166,10 @@ def test_without_anti_entropy_the_halves_never_meet_again() -> None:
 def test_a_node_that_is_cut_off_answers_from_what_it_has() -> None:
     world = settled(TEN)
     world["n00"].store.put("flags", b"dark", b"on")
-    world.rest(2_000)
+    world.advance(2_000)
     world.cut(SHAPES["isolate"])
     world["n00"].store.put("flags", b"dark", b"off")
-    world.rest(2_000)
+    world.advance(2_000)
 
     assert b"on" == world["n03"].store.entry("flags", b"dark")
     world["n03"].store.add("signups", 1)
@@ -179,7 +179,7 @@ def test_a_node_that_is_cut_off_answers_from_what_it_has() -> None:
 def test_a_write_is_everywhere_within_two_seconds() -> None:
     world = settled(HUNDRED)
     world["n42"].store.put("flags", b"dark", b"on")
-    world.rest(2_000)
+    world.advance(2_000)
 
     assert {b"on"} == {world[name].store.entry("flags", b"dark") for name in HUNDRED}
 
@@ -190,7 +190,7 @@ def test_a_node_that_restarts_at_once_is_a_member_again_though_nobody_noticed() 
     for name in ("n00", "n05"):
         world.crash(name)
         world.start(name)
-    world.rest(8_000)
+    world.advance(8_000)
 
     assert is_level(world)
     assert [] == world.events(PeerDied)
@@ -201,9 +201,9 @@ def test_a_node_that_restarts_at_once_is_a_member_again_though_nobody_noticed() 
 def test_by_heartbeats_a_death_is_seen_too_and_none_that_is_not(seed: int) -> None:
     world = settled(TEN, seed, options=GossipOptions(phi=8))
     world.stall("n03", 5_000)
-    world.rest(300)
+    world.advance(300)
     world.crash("n07")
-    world.rest(13_000)
+    world.advance(13_000)
 
     assert [{"n07"}] * 9 == [set(TEN) - world.view(name) for name in world.running]
     assert {"n07"} == {told.event.peer.name for told in world.events(PeerDied)}
@@ -216,7 +216,7 @@ def after_faults(seed: int) -> GossipWorld:
     flaky = Rule(MILLISECOND, 20 * MILLISECOND, 300_000, 200_000, 300_000, 50 * MILLISECOND)
     world = GossipWorld(names, seed, datagrams=flaky, join=names)
     for _ in range(rng.randint(5, 30)):
-        world.rest(rng.choice((10, 100, 1_000, 5_000, 20_000)))
+        world.advance(rng.choice((10, 100, 1_000, 5_000, 20_000)))
         down = [name for name in names if name not in world.running]
         name = rng.choice(world.running)
         match rng.choice(("write", "write", "crash", "leave", "restart", "stall", "cut", "heal")):
@@ -229,7 +229,7 @@ def after_faults(seed: int) -> GossipWorld:
                 world.crash(name)
             case "leave" if len(world.running) > 1:
                 world[name].leave()
-                world.rest(1_000)
+                world.advance(1_000)
                 if name in world.running:
                     world.crash(name)
             case "restart" if down:
@@ -243,7 +243,7 @@ def after_faults(seed: int) -> GossipWorld:
             case "heal":
                 world.heal()
     world.heal()
-    world.rest(60_000)  # the longest pause ends
+    world.advance(60_000)  # the longest pause ends
     return world
 
 

@@ -35,14 +35,14 @@ def test_the_sample_reaches_every_branch_of_the_engine() -> None:
 
 def test_a_seed_decides_what_the_operator_does_and_a_shrinker_may_leave_it_out() -> None:
     first, again = (Campaign(LOGSHIP, 3).run(3_000) for _ in range(2))
-    by_hand = [strike.number for strike in first.strikes if strike.fault == MANUAL_PROMOTION]
-    kept = frozenset(strike.number for strike in first.strikes if strike.fault != MANUAL_PROMOTION)
+    by_hand = [strike.number for strike in first.injected_faults if strike.fault == MANUAL_PROMOTION]
+    kept = frozenset(strike.number for strike in first.injected_faults if strike.fault != MANUAL_PROMOTION)
     without = SystemUnderTest(LOGSHIP).run(Case(3, steps=3_000, only=kept))
 
-    assert (first.fingerprint, first.strikes) == (again.fingerprint, again.strikes)
+    assert (first.fingerprint, first.injected_faults) == (again.fingerprint, again.injected_faults)
     assert by_hand
     assert all(number >= MANUAL_PROMOTION_FIRST_NUMBER for number in by_hand)
-    assert MANUAL_PROMOTION not in [strike.fault for strike in without.strikes]
+    assert MANUAL_PROMOTION not in [strike.fault for strike in without.injected_faults]
 
 
 def test_the_operator_promotes_who_holds_something_and_not_who_knows_the_newest_generation() -> None:
@@ -56,7 +56,7 @@ def test_the_operator_promotes_who_holds_something_and_not_who_knows_the_newest_
         world.run_clock(node)
     while not n3.written.last:
         world.step()
-    n2.tell(lambda core: core.receive("n1", Ship(5001, 5, 5001, 0, 1, b"")))
+    n2.notify(lambda core: core.receive("n1", Ship(5001, 5, 5001, 0, 1, b"")))
     assert (0, 5001) == (n2.written.last, n2.term)
     world.crash(n1)
     world.network.heal(isolate(["n1", "n2", "n3"], "n2"))

@@ -37,7 +37,7 @@ def elected(make: MakeNode, ring: Sequence[int], *begin: int) -> dict[str, int]:
     """The messages of a first election, by type; all agree on the highest then. Without `begin`, all nodes begin at once."""
     world = AdvisoryWorld(make, ring, seed=1)
     world.elect(*(begin or ring))
-    world.rest(SECOND // 2)
+    world.advance(SECOND // 2)
 
     assert {name_of(max(ring))} == set(world.following().values())
     return dict(world.counts.messages)
@@ -49,13 +49,13 @@ def after_faults(make: MakeNode, seed: int) -> AdvisoryWorld:
     ids = rng.sample(range(1, 8), rng.randint(2, 7))
     world = AdvisoryWorld(make, ids, seed)
     for _ in range(rng.randint(2, 8)):
-        world.rest(rng.choice((1, 3, 20, 200, 1_100, 2_000)) * MILLISECOND)
+        world.advance(rng.choice((1, 3, 20, 200, 1_100, 2_000)) * MILLISECOND)
         down = [id for id in ids if id not in world.nodes]
         match rng.choice(("crash", "restart", "cut", "heal")):
             case "crash" if len(world.nodes) > 1:
                 world.crash(rng.choice(sorted(world.nodes)))
             case "restart" if down:
-                world.rest(10 * MILLISECOND)  # its peers have noticed that it died
+                world.advance(10 * MILLISECOND)  # its peers have noticed that it died
                 world.restart(rng.choice(down))
             case "cut":
                 names = rng.sample([name_of(id) for id in ids], len(ids))
@@ -64,7 +64,7 @@ def after_faults(make: MakeNode, seed: int) -> AdvisoryWorld:
             case "heal":
                 world.heal()
     world.heal()
-    world.rest(5 * SECOND)
+    world.advance(5 * SECOND)
     return world
 
 
@@ -138,12 +138,12 @@ def test_after_any_faults_all_follow_the_highest_that_lives(make: MakeNode) -> N
 def test_a_higher_node_that_comes_back_takes_over_if_it_may(make: MakeNode, takes_over: bool, leader: str) -> None:
     world = AdvisoryWorld(partial(make, takes_over=takes_over), [2, 5, 1, 4, 3], seed=1)
     world.elect(1)
-    world.rest(SECOND)
+    world.advance(SECOND)
     world.crash(5)
-    world.rest(SECOND)
+    world.advance(SECOND)
     assert "n4" == agreed_leader(world)
     world.restart(5)
-    world.rest(SECOND)
+    world.advance(SECOND)
 
     assert leader == agreed_leader(world)
 
@@ -161,7 +161,7 @@ def test_without_a_log_both_sides_of_a_partition_have_a_leader(algorithm: str) -
 
 def raft_cut_off() -> tuple[EngineElectionCluster, Node]:
     """Five nodes, and their leader, which has just been cut off with one other."""
-    world = EngineElectionCluster(load("raft"), RAFT_OPTIONS, frame_bytes, 1, nodes=5, physics=Latencies())
+    world = EngineElectionCluster(load("raft"), RAFT_OPTIONS, frame_bytes, 1, nodes=5, latencies=Latencies())
     world.boot()
     leader = settled_leader(world, 1)
     world.cut(minority([leader, *(name for name in world.nodes if name != leader)]))
@@ -176,13 +176,13 @@ def holders(world: EngineElectionCluster, write: Request) -> list[str]:
 
 def test_with_a_log_a_deposed_leader_writes_nothing() -> None:
     world, old = raft_cut_off()
-    late = world.ask(old)  # it still leads, and does not know that hardly anybody hears it
-    world.rest(2 * SECOND)
+    late = world.submit(old)  # it still leads, and does not know that hardly anybody hears it
+    world.advance(2 * SECOND)
     new = world.write_one()
-    refused = world.ask(old)
+    refused = world.submit(old)
     assert old.name in holders(world, late)
     world.network.heal()
-    world.rest(2 * SECOND)
+    world.advance(2 * SECOND)
 
     assert (True, False, False) == (new.done, late.done, refused.done)
     assert ([], list(world.nodes)) == (holders(world, late), holders(world, new))
@@ -192,7 +192,7 @@ def test_with_a_log_two_that_take_themselves_for_the_leader_have_different_epoch
     """A leader that is paused does not notice that its time is over."""
     world, old = raft_cut_off()
     old.paused = True
-    world.rest(3 * SECOND)
+    world.advance(3 * SECOND)
     epochs = dict(world.leading())
 
     assert 2 == len(epochs)

@@ -43,7 +43,7 @@ def judged(model: str, mode: str, seed: int, omitted: frozenset[int] = frozenset
     checker = campaign.world.checker
     assert result.violation is None, result.violation
     assert isinstance(checker, LogshipChecker)
-    return check(recording.history({"seed": seed}), model, BUDGET), checker, {strike.fault for strike in result.strikes}
+    return check(recording.history({"seed": seed}), model, BUDGET), checker, {strike.fault for strike in result.injected_faults}
 
 
 @pytest.mark.parametrize("model", APPLICATIONS)

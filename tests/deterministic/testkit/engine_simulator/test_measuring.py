@@ -128,10 +128,10 @@ def test_closed_connections_are_heard_of_at_once_and_silence_after_an_election_t
 
 def test_the_news_of_a_death_comes_after_the_last_word() -> None:
     """Else a follower would believe in the dead leader again, and wait for a whole election timeout."""
-    slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 10_000, 1, physics=Latencies(bytes_per_s=1_000_000))
+    slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 10_000, 1, latencies=Latencies(bytes_per_s=1_000_000))
     leader = slow.boot()
     for _ in range(3):
-        slow.ask(leader)  # 10 ms on the line, each
+        slow.submit(leader)  # 10 ms on the line, each
     slow.crash(leader)
     died_ns = slow.now
     slow.run(lambda: slow.leader() is not None, 10 * SECOND, "an election")
@@ -141,10 +141,10 @@ def test_the_news_of_a_death_comes_after_the_last_word() -> None:
 
 @pytest.mark.parametrize(("engine", "question"), [("raft", "PreVote"), ("kraft", "PreVote"), ("multipaxos", "Ask")])
 def test_each_time_that_a_candidate_asks_two_others_is_an_attempt(engine: str, question: str) -> None:
-    world = Harness(load(engine), OPTIONS[engine], frame_bytes, 1, physics=Latencies())
+    world = Harness(load(engine), OPTIONS[engine], frame_bytes, 1, latencies=Latencies())
     world.boot()
 
-    assert world.counts.messages[question] == 2 * len(world.tenures.attempts) > 0
+    assert world.counts.messages[question] == 2 * len(world.election_history.attempts) > 0
 
 
 def test_all_who_vote_in_one_round_of_zab_make_one_attempt() -> None:
@@ -233,14 +233,14 @@ def test_a_write_is_acknowledged_when_two_of_three_disks_hold_it_and_by_log_ship
 
 
 def rig(seed: int = 1) -> Harness:
-    return Harness(RAFT, RAFT_OPTIONS, frame_bytes, seed, physics=COUNTABLE)
+    return Harness(RAFT, RAFT_OPTIONS, frame_bytes, seed, latencies=COUNTABLE)
 
 
 def test_what_does_not_come_is_an_error_that_says_what_was_waited_for() -> None:
     world = rig()
     leader = world.boot()
     world.network.cut(isolate(list(world.nodes), leader.name))
-    request = world.ask(leader)
+    request = world.submit(leader)
 
     with pytest.raises(MeasurementError, match=r"raft, seed 1: an answer took more than 0\.1 s"):
         world.run(lambda: request.done, SECOND // 10, "an answer")
@@ -251,17 +251,17 @@ def test_a_cut_link_counts_what_was_sent_into_it() -> None:
     leader = world.boot()
     world.network.cut(isolate(list(world.nodes), leader.name))
     before = world.counts.copy()
-    world.ask(leader)
+    world.submit(leader)
 
     assert {"Append": 2} == world.counts.since(before).messages
 
 
 def test_frames_wait_for_those_before_them_on_their_link() -> None:
-    slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 1_000, 1, physics=Latencies(fsync_ns=0, bytes_per_s=1_000_000))
+    slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 1_000, 1, latencies=Latencies(fsync_ns=0, bytes_per_s=1_000_000))
     leader = slow.boot()
-    slow.rest(SECOND)
-    first = slow.ask(leader)
-    second = slow.ask(leader)
+    slow.advance(SECOND)
+    first = slow.submit(leader)
+    second = slow.submit(leader)
     slow.run(lambda: first.done and second.done, SECOND, "two writes")
 
     # 1 ms on the line and 1 ms on the way, there and back; the second frame stands behind the first.

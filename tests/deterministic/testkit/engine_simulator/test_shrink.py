@@ -30,12 +30,12 @@ class World:
         settings.nodes, settings.clients = case.nodes or 5, case.clients or 8
         result = Result(case.seed, settings)
         last = min(case.steps, self.at) // 100
-        result.strikes = [
+        result.injected_faults = [
             InjectedFault(number, number * 100, "kill", f"n{number}")
             for number in range(min(STRIKES, last))
             if case.only is None or number in case.only
         ]
-        happened = {strike.number for strike in result.strikes}
+        happened = {strike.number for strike in result.injected_faults}
         large = settings.nodes >= self.nodes and settings.clients >= self.clients
         result.events = case.steps + 500
         if self.needs <= happened and large and case.steps >= self.at:
@@ -167,7 +167,7 @@ def test_a_failing_world_becomes_small_and_fails_in_the_same_way(name: str) -> N
     case, before = next(
         (case, result)
         for case in (Case(seed, STEPS) for seed in range(SEEDS))
-        if (result := subject.run(case)).violation is not None and len(result.strikes) >= STRIKES_MIN
+        if (result := subject.run(case)).violation is not None and len(result.injected_faults) >= STRIKES_MIN
     )
     small = shrink(case, subject.run)
     again = subject.run(small.case)
@@ -177,8 +177,8 @@ def test_a_failing_world_becomes_small_and_fails_in_the_same_way(name: str) -> N
     assert before.violation.invariant == again.violation.invariant
     assert (small.result.events, small.result.fingerprint) == (again.events, again.fingerprint), "the case replays what was found"
     assert small.case.steps <= min(before.events, case.steps)
-    assert len(again.strikes) <= len(before.strikes) // 2
-    for left_out in again.strikes:
-        fewer = replace(small.case, only=frozenset(strike.number for strike in again.strikes if strike is not left_out))
+    assert len(again.injected_faults) <= len(before.injected_faults) // 2
+    for left_out in again.injected_faults:
+        fewer = replace(small.case, only=frozenset(strike.number for strike in again.injected_faults if strike is not left_out))
         violation = subject.run(fewer).violation
         assert violation is None or violation.invariant != before.violation.invariant, f"{left_out} is not needed"

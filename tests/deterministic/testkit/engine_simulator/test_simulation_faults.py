@@ -122,7 +122,7 @@ def test_a_loop_of_deaths_ends() -> None:
     result = campaign.run(3_000)
 
     assert result.violation is None
-    assert result.strikes
+    assert result.injected_faults
     assert campaign.world.nodes["n1"].incarnation > 2
 
 

@@ -236,7 +236,7 @@ class Heard:
         self.broken: list[tuple[NodeId, NodeId]] = []
         self.schedule = Schedule(Random(1))
         broke = lambda source, destination: self.broken.append((source, destination))  # noqa: E731
-        self.network = Network(1, self.schedule, self._deliver, rule, broke=broke)
+        self.network = Network(1, self.schedule, self._deliver, rule, on_broken=broke)
 
     def _deliver(self, source: NodeId, destination: NodeId, message: Message) -> None:
         assert isinstance(message, Numbered)

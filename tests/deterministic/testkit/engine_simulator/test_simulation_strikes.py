@@ -19,10 +19,10 @@ def run(seed: int, omitted: frozenset[int] = frozenset(), steps: int = 4_000) ->
 
 
 def test_to_leave_one_strike_out_moves_no_other() -> None:
-    whole = {strike.number: (strike.at_ns, strike.fault) for strike in run(13).strikes}
+    whole = {strike.number: (strike.at_ns, strike.fault) for strike in run(13).injected_faults}
     assert len(whole) >= 5
     for left_out in list(whole)[:5]:
-        less = {strike.number: (strike.at_ns, strike.fault) for strike in run(13, frozenset({left_out})).strikes}
+        less = {strike.number: (strike.at_ns, strike.fault) for strike in run(13, frozenset({left_out})).injected_faults}
         common = whole.keys() & less.keys()
 
         assert left_out not in less
@@ -31,7 +31,7 @@ def test_to_leave_one_strike_out_moves_no_other() -> None:
 
 
 def test_with_all_strikes_left_out_nothing_happens() -> None:
-    assert [] == run(13, frozenset(range(1_000))).strikes
+    assert [] == run(13, frozenset(range(1_000))).injected_faults
 
 
 def test_a_run_says_which_strikes_it_left_out() -> None:
@@ -62,7 +62,7 @@ def test_strikes_choose_different_victims() -> None:
 
 
 def test_a_strike_says_what_it_hit() -> None:
-    strikes = {strike.fault: strike for seed in range(30) for strike in run(seed, steps=1_500).strikes}
+    strikes = {strike.fault: strike for seed in range(30) for strike in run(seed, steps=1_500).injected_faults}
 
     assert "(" in strikes["kill"].hit
     assert ">" in strikes["partition"].hit
@@ -81,10 +81,10 @@ def test_coverage_names_fault_role_and_phase() -> None:
 
 def test_a_violation_of_the_safety_phase_shows_again_when_the_run_is_cut_there() -> None:
     class Trips(Node):
-        def carry_out(self, effects: Effects) -> None:
+        def execute(self, effects: Effects) -> None:
             if self.host.checker.committed_log.end > 10:
                 raise Violation("planted", "more than ten entries are committed")
-            super().carry_out(effects)
+            super().execute(effects)
 
     def trip(steps: int) -> Result:
         return Campaign(RAFT, 5, node_class=Trips).run(steps, liveness=False)

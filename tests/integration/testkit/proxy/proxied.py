@@ -107,7 +107,7 @@ class Api:
 
     async def begin(self) -> "Api":
         await self.control.listen("127.0.0.1:0")
-        self._keeping = asyncio.create_task(self.control.transactions.keep_ports())
+        self._keeping = asyncio.create_task(self.control.transactions.maintain_ports())
         self.session = aiohttp.ClientSession(f"http://{self.control.address}")
         return self
 

@@ -34,7 +34,7 @@ class RememberingEnd:
     def writable(self) -> bool:
         return self.takes and not self.end
 
-    def want(self) -> None:
+    def request_write(self) -> None:
         self.wanted += 1
 
     def write(self, data: bytes) -> None:
