@@ -1,75 +1,87 @@
-"""Fast Paxos: acceptors take values straight from whoever proposes them, and two message delays later everybody knows what is chosen.
+"""Fast Paxos: acceptors receive values directly from any proposer, and all nodes learn the chosen value after two message delays.
 
-Source: Lamport, "Fast Paxos" (2006), by section. It is Multi-Paxos (protocols/multipaxos) with a second kind of round, and shares its
-parts: elections, phase 1, classic rounds, window, leases, members, hand-over, reads, the turn. Only what differs is here.
+Source: Lamport, "Fast Paxos" (2006), to which the section numbers refer. This engine is Multi-Paxos (protocols/multipaxos) with a second
+kind of round. It reuses the elections, phase 1, classic rounds, window, leases, membership, leadership transfer, reads and turn handling of
+Multi-Paxos. This package contains only the differences.
 
-Rounds. A ballot has one owner, the coordinator, as in Multi-Paxos; a round is (ballot, stage). Stages are the fast rounds of a ballot,
-one after the other, and after all of them its classic round. What stage a vote was given in stands in front of its data (core's FAST).
+Rounds: as in Multi-Paxos, a ballot has one owner, the coordinator. A round is (ballot, stage). The stages of a ballot are its fast rounds
+in order, and its classic round ranks above all of them. The stage of a vote is stored at the start of its data (see FAST in core).
 
 Phases of a ballot
-    phase 1        as Multi-Paxos's; reports are kept whole, and rule O4 (picking.py) says what may have been chosen
-    taking over    every reported slot gets its value, or a no-op, in the classic round
-    classic        the leader gives slots; other nodes refuse proposals, and send it only those that lost in a fast round
-    fast           Any(first slot): from there on the acceptors give slots. Needs a fast quorum alive, three quarters (votes.py)
-    collision      coordinated: the votes of a classic quorum are the phase 1b messages of the classic round, which the coordinator
-                   begins at once (2.2). Uncoordinated: acceptors see all votes, pick by the same rule and vote in the recovering
-                   stage, an odd one (2.3)
-    closing        votes were lost, acceptors out of step, a value won no slot, a change waits, a fast quorum is dead, or the stage is
-                   used up: Close asks for all votes; a classic quorum's decide every slot up to the last that was voted in. Then
-                   classic, then fast again: after a pause if votes were lost, or most slots had collided
 
-How slots are given. Each acceptor gives an arriving value its next free slot. While values arrive everywhere in one order, all give
-the same slots: proposing node -> acceptors -> everybody, two delays, whoever proposes (Multi-Paxos: three to four but at the leader).
-What finds no room in the window waits at the acceptor, as if it were still under way, and gets its slot as more is chosen.
-Two nodes that propose at once may be heard in either order, so both values collide, in both slots. That shows when the votes are told, and
-costs, coordinated, two delays more (Accept, Accepted) until the leader knows what is chosen, and a third (Chosen) until others do;
-uncoordinated one more round of votes for the first of the slots, and mostly another for the second. With three nodes the two that propose
-are a classic quorum, so the first collision shows a delay sooner. A loser that finds no slot is proposed again. An acceptor that missed a
-value is a slot behind, and every later slot collides, until a classic vote, or what it learns to be chosen, lifts it over the others'
-slots, or the stage is closed and the next announces one first slot to all.
+    phase 1        As in Multi-Paxos, but whole reports are kept, and rule O4 (picking.py) determines what may have been chosen.
+    takeover       Every reported slot gets its value, or a no-op, in the classic round.
+    classic        The leader assigns slots. Other nodes refuse proposals, and forward only values that lost in a fast round.
+    fast           After Any(first slot), the acceptors assign slots. This requires a live fast quorum of three quarters (votes.py).
+    collision      In coordinated recovery, the votes of a classic quorum serve as the phase 1b messages of the classic round, which the
+                   coordinator starts immediately (2.2). In uncoordinated recovery, the acceptors see all votes, pick a value by the
+                   same rule and vote for it in the recovery stage, which has an odd number (2.3).
+    closing        A fast round ends when votes were lost, acceptors are out of step, a value won no slot, a membership change is
+                   waiting, no fast quorum is alive, or the stage has run out of slots. Close requests all votes, and those of a classic
+                   quorum decide every slot up to the last one with a vote. Classic rounds follow, and then another fast round, after a
+                   backoff if votes were lost or most slots collided.
 
-What collisions cost under load: where nodes propose all the time most slots collide, and the coordinator falls back to classic rounds, in
-which other nodes name the leader. So writers at all nodes get no more than a leader gives them, and less than writers that all ask it:
-`quorate compare` measures that beside the other engines. Fast rounds pay where few write at once.
+Slot assignment: each acceptor gives an arriving value its next free slot. As long as values arrive everywhere in the same order, all
+acceptors assign the same slots. A value then travels from the proposer to the acceptors and on to all nodes, which takes two delays from
+any node. Multi-Paxos takes three to four, except at the leader. A value that does not fit in the window waits at the acceptor as if it were
+still in transit, and gets a slot when more values have been chosen.
 
-Messages (messages.py), beside Multi-Paxos's. All carry the sender's ballot, and the stage that they are about
-    message             from -> to             when                                 carries
-    Any                 leader -> all          a fast round begins, or is over;     slots first .. through are for any value; none: over
-                                               again with heartbeats
-    Values              proposer -> acceptors  once a turn; in classic rounds to    values; first, through, so that it stands for Any
-                                               the leader alone
-    Voted               acceptor -> all        after fsync of the votes, once a     origins voted for, slot by slot from first on
-                                               turn; again with heartbeats
-    Close               leader -> acceptors    a fast round is to end; again with   first slot asked about
-                                               heartbeats, and for each part
-    Closed              acceptor -> leader     after fsync: it votes there no more  votes, with values, for first .. through; last slot
-                                                                                    voted in
-    FastHeartbeatReply  any -> leader          instead of HeartbeatReply            round, last, known; tail: voted up to there
+Collisions: the values of two concurrent proposers may arrive in either order, so both collide in both slots. This becomes visible when the
+votes are announced. Coordinated recovery costs two more delays (Accept, Accepted) until the leader knows the chosen values, and a third
+(Chosen) until the other nodes do. Uncoordinated recovery costs one more round of votes for the first slot, and usually another for the
+second. With three nodes, the two proposers form a classic quorum, so the first collision is detected one delay earlier. A losing value that
+gets no slot is proposed again. An acceptor that missed a value is one slot behind, so every later slot collides. This lasts until a classic
+vote or a learned value moves it past the other acceptors' slots, or until the stage is closed and the next one announces a common first
+slot.
 
-Persistent: as Multi-Paxos, with the stage in promise (FastPromised) and votes. An acceptor that restarts votes in no stage that it may
-have voted in before.
+Under load, when nodes propose continuously, most slots collide. The coordinator then falls back to classic rounds, in which other nodes
+redirect clients to the leader. Writing at all nodes therefore gives no more throughput than a single leader does, and less than sending all
+writes to the leader. `quorate compare` measures this alongside the other engines. Fast rounds pay off when there are few concurrent
+writers.
 
-One slot. A value may be voted for in several slots, by several acceptors or in several rounds, and must win one. Kept by:
-- an acceptor votes for an origin once per stage, and within fast_window slots above what it knows to be chosen;
-- a value that was sent is sent again only in a later stage, by who knows that it won no slot below that stage's first: nothing voted
-  for earlier can be chosen above it (proposer.py);
-- who picks values goes by one quorum for all slots, lets an origin's highest round alone count, and takes freely only what so many
-  have voted for that no fast quorum is left for it elsewhere (picking.py);
-- slots are dropped only when all fast_window slots above them are chosen: until then somebody may have to ask which origins they have.
-So an origin is committed once, and a node that took a value in never needs to say that it was superseded: it proposes it again. Who
-dies, or gets a snapshot over its values, says nothing (uncertain); sessions make the client's retry safe.
+Messages (messages.py), in addition to those of Multi-Paxos. All carry the sender's ballot and the stage that they refer to.
+    message             from -> to             when                               carries
+    Any                 leader -> all          a fast round starts or has ended;  the slots first .. through that accept any value;
+                                               repeated with heartbeats           an empty range means that the round has ended
+    Values              proposer -> acceptors  once per turn; only to the leader  values; first, through, so that it can substitute
+                                               in classic rounds                  for Any
+    Voted               acceptor -> all        once per turn, after fsync of the  the origins voted for, one per slot from first on
+                                               votes; repeated with heartbeats
+    Close               leader -> acceptors    to end a fast round; repeated      first slot to report
+                                               with heartbeats and for each part
+    Closed              acceptor -> leader     after fsync of the end of its      votes, with values, for first .. through; last slot
+                                               voting in that round               with a vote
+    FastHeartbeatReply  any -> leader          instead of HeartbeatReply          round, last, known; tail: its highest fast vote
 
-Reads. In a fast round others know what is chosen before the leader does. So there is no lease then; and a read waits for every slot that
-an acceptor of the confirming quorum had voted in when it answered, which the leader sees decided.
+Persistent state: the same as in Multi-Paxos, plus the stage in the promise (FastPromised) and in each vote. A restarted acceptor does not
+vote in any stage in which it may have voted before.
 
-Members change in classic rounds: a change asked for in a fast one ends it. The next begins when the change has taken effect.
+One slot per value: a value may receive votes in several slots, from different acceptors or in different rounds, but it must win only one.
+These rules ensure that:
 
-Invariants (checked by the simulator): one vote per acceptor, slot and round, and per origin and stage, never below a promise; votes
-are safe with fast and classic quorums; no fast vote without Any; what a fast round chose is on a fast quorum's disks; one slot per origin.
-Every rule that keeps them is one method in rules.py.
+- An acceptor votes for an origin once per stage, and only within fast_window slots above its commit index.
+- A value is sent again only in a later stage, and only by a proposer that knows that it won no slot below that stage's first slot. No
+  earlier vote can choose it in a higher slot (proposer.py).
+- A node that picks values uses one quorum for all slots and counts only the highest round of each origin. When it has a free choice, it
+  picks only a value with so many votes that no fast quorum can choose that value elsewhere (picking.py).
+- Slots are compacted only when the fast_window slots above them are all chosen. Until then, a node may need to know their origins.
 
-Modules: engine over state; voting (acceptor and learner) with stage, votes and picking; proposer; coordinator; proposing and
-leading (what changes in Multi-Paxos's parts).
+An origin is therefore committed at most once, and the node that accepted a request never reports it as superseded. It proposes the value
+again instead. A node that crashes, or that installs a snapshot over its pending values, reports no outcome, so the result is uncertain.
+Sessions make the client's retry safe.
+
+Reads: in a fast round, other nodes may learn a chosen value before the leader does. The lease is therefore not used. A read waits until the
+leader sees a decision for every slot in which an acceptor of the confirming quorum had voted when it replied.
+
+Membership changes happen in classic rounds. A request for one ends the current fast round, and the next fast round starts after the change
+has taken effect.
+
+Invariants (checked by the simulator): an acceptor votes once per slot and round, once per origin and stage, and never below its promise;
+votes are safe with both fast and classic quorums; there is no fast vote without Any; a value chosen in a fast round is on the disks of a
+fast quorum; each origin wins at most one slot. Each rule that maintains them is one method in rules.py.
+
+Modules: engine and state; voting (acceptor and learner), which uses stage, votes and picking; proposer; coordinator; and proposing and
+leading, which override components of Multi-Paxos.
 """
 
 from quorate.protocols.core.interface import core_factory

@@ -1,9 +1,9 @@
-"""Coordinator: begin fast rounds and end them, watch for collisions and losses, recover from both.
+"""The coordinator: starts and ends fast rounds, detects collisions and lost votes, and recovers from both.
 
-Fast Paxos, 2.2 (Any), 2.3 (coordinated recovery); when to leave for classic rounds, and when to come back, is section 2.4's matter.
+See Fast Paxos, sections 2.2 (Any), 2.3 (coordinated recovery) and 2.4 (when to switch between fast and classic rounds).
 
-A loser is a value that was voted for in a fast round and won no slot. Nobody votes for it again in that round (package docstring, "One
-slot"), so the round has to end; otherwise the value would wait for as long as the round lasts.
+A loser is a value that received votes in a fast round but won no slot. No acceptor votes for it again in that round (see "One slot per
+value" in the package docstring). The round therefore has to end, or the value would wait for as long as the round lasts.
 """
 
 from dataclasses import dataclass, field
@@ -24,17 +24,20 @@ from quorate.protocols.shared.progress import REPLICATE, SNAPSHOT
 
 
 class Losers:
-    """What the coordinator knows of them, in one ballot."""
+    """Detects losers during one ballot."""
 
     def __init__(self, state: FastState) -> None:
         self.state = state
         self._before: set[int] = set()
-        """At the last look."""
+        """The losers at the previous check."""
         self._look_at = 0
 
     def remain(self, stage: Stage, *, is_idle: bool) -> bool:
-        """Whether the round should end for them: at once if no slot in it is undecided (`is_idle`), for then nothing will change; else
-        if some had no slot at the last look either."""
+        """Returns whether the round should end because of losers.
+
+        If no slot is undecided (`is_idle`), nothing will change, so any loser ends the round. Otherwise a value must also have been a loser
+        at the previous check.
+        """
         state = self.state
         if not stage.data or not (is_idle or state.timer >= self._look_at):
             return False
@@ -47,19 +50,20 @@ class Losers:
         return not losers.isdisjoint(before)
 
 
-# The pause after a fast round that lost votes doubles up to this many times.
+# The backoff after a fast round that lost votes doubles at most this many times.
 PAUSE_DOUBLINGS_MAX = 6
-# After so many slots that a fast round chose, losses before it are forgotten.
+# Earlier failures are forgotten once a fast round has chosen this many slots.
 STEADY_SLOTS = 64
-# With fewer slots chosen for each collision the way by the leader is shorter: a redirection costs two delays, a collision two or three.
+# With fewer chosen slots per collision, going through the leader is faster. A redirect costs two delays, and a collision costs two or
+# three.
 CHOSEN_PER_COLLISION = 3
-# Changes that wait for a fast round to end; beyond it they are refused as overloaded.
+# The maximum number of membership changes that wait for a fast round to end. Further ones are refused as overloaded.
 CHANGES_MAX = 16
 
 
 @dataclass(slots=True)
 class Closing:
-    """What the acceptors report of a fast round that is being ended."""
+    """The acceptors' reports on a fast round that is being closed."""
 
     stage: int
     first: int
@@ -69,7 +73,7 @@ class Closing:
 
 
 class Coordinator:
-    """A leader's work beside Multi-Paxos's. What is here belongs to one ballot; `begin` starts anew."""
+    """The leader's duties in addition to those of Multi-Paxos. Its state belongs to one ballot, and `begin` resets it."""
 
     def __init__(
         self,
@@ -90,36 +94,39 @@ class Coordinator:
         self.begin()
 
     def begin(self) -> None:
-        """A new ballot: no fast round yet."""
+        """Resets the state for a new ballot, which has no fast round yet."""
         self.told_at = 0
         self.message: Any | None = None
-        """What was announced last."""
+        """The most recent announcement."""
         self.open = False
-        """A fast round is on; slots above Leader.opened are its acceptors' to give."""
+        """True during a fast round, in which the acceptors assign the slots above `Leader.opened`."""
         self.closing: Closing | None = None
         self.tails: dict[NodeId, int] = {}
-        """Up to where each acceptor said that it had voted in the present fast round."""
+        """The highest slot in which each acceptor has reported a vote in the current fast round."""
         self.since: int | None = None
-        """Timer tick from which the next slot has votes and is not chosen."""
+        """The timer tick since which the next slot has had votes without being chosen."""
         self.fast_at = 0
-        """Timer tick before which no fast round begins."""
+        """The timer tick before which no fast round starts."""
         self.losses = self.collisions = self.steady = 0
-        """Fast rounds in a row that lost votes, or collided too often; and what the present one has chosen with and without collisions."""
+        """`losses` counts consecutive fast rounds that lost votes or collided too often.
+
+        `collisions` and `steady` count what the current round has decided with and without a collision.
+        """
         self.losers = Losers(self.state)
         self.recovered = 0
-        """The last slot that got its value in a classic vote after a fast one."""
+        """The last slot that was decided by a classic vote after a fast one."""
         self.adopted: dict[int, set[NodeId]] = {}
-        """By slot that the fast round chose: whose votes did."""
+        """The acceptors whose votes chose each slot in the fast round."""
         self.proposals.blocked = False
 
     def stop(self) -> None:
-        """This node leads no more."""
+        """Refuses the waiting changes and resets the state after this node has stepped down."""
         for _, token in self.waiting_changes:
             self.state.refuse(token, Reason.NOT_LEADER, self.state.leader)
         self.waiting_changes.clear()
         self.begin()
 
-    # Once a turn
+    # Once per turn
 
     def turn(self, me: Leader) -> None:
         state = self.state
@@ -144,12 +151,12 @@ class Coordinator:
         if self.adopted:
             below = state.commit - 2 * state.figures.fast_window
             while self.adopted and (slot := next(iter(self.adopted))) <= below:
-                del self.adopted[slot]  # they stand in order
+                del self.adopted[slot]  # The slots are in ascending order.
 
-    # Fast or classic
+    # Choosing between fast and classic rounds
 
     def _wants(self, me: Leader) -> bool:
-        """Whether a fast round would do: its configuration is settled, and a fast quorum of it is alive."""
+        """Returns whether a fast round is appropriate: the configuration is stable and a fast quorum of it is alive."""
         state, configuration = self.state, self.state.configuration
         if not state.figures.fast or self.waiting_changes or self.handover.running is not None:
             return False
@@ -177,13 +184,13 @@ class Coordinator:
         return me.opened >= self.message.through - self.state.figures.fast_window
 
     def _open(self, me: Leader) -> None:
-        """Phase 2a of a fast round."""
+        """Starts phase 2a of a fast round."""
         state = self.state
         first = me.opened + 1
         self._announce(me, first, first + state.figures.stage_slots + state.figures.fast_window)
         self.open = True
         self.since, self.collisions, self.steady = None, 0, 0
-        # What waits for a slot goes the fast way; others send theirs again by themselves.
+        # This node's own waiting proposals move to the fast path. Other proposers resend theirs.
         waiting = list(me.waiting)
         me.waiting.clear()
         for token, data in waiting:
@@ -204,7 +211,7 @@ class Coordinator:
         self.tell(me)
 
     def tell(self, me: Leader) -> None:
-        """Tell everybody what is on; again with each periodic heartbeat, for it may be lost."""
+        """Announces the current round to all peers. This is repeated with each periodic heartbeat, because the message may be lost."""
         self.told_at = self.state.now
         if self.message is not None:
             for name in me.peers:
@@ -213,7 +220,7 @@ class Coordinator:
             self._ask_all(self.closing)
 
     def _queue_own(self, me: Leader) -> None:
-        """Classic rounds: own values that lost in a fast one wait for a slot, as those that others send us do."""
+        """Queues this node's own losers for a slot in a classic round, like the losers that other nodes forward."""
         stage = self.voting.stage
         if stage is None or stage.is_fast or not self.proposer.pending:
             return
@@ -221,7 +228,7 @@ class Coordinator:
             self._queue(me, value)
 
     def on_values(self, me: Leader, message: Values, values: list[Entry]) -> None:
-        """In classic rounds values that lost in a fast one are sent to the leader."""
+        """Queues the losers that a proposer forwards to the leader during classic rounds."""
         if self.message is not None and message.stage == self.message.stage and not self.open and self.closing is None:
             for value in values:
                 self._queue(me, value)
@@ -234,10 +241,10 @@ class Coordinator:
             me.uncommitted_bytes += size
             me.waiting.append((value.origin, value.data))
 
-    # While a fast round is on
+    # During a fast round
 
     def _watch(self, me: Leader) -> None:
-        """Take over what was chosen, in order; recover where nothing can be, or where it takes too long."""
+        """Adopts the chosen values in order, and starts recovery when a slot cannot be decided or takes too long."""
         state, voting = self.state, self.voting
         before = me.opened
         while self.proposals.is_within_reach(me, slot := me.opened + 1):
@@ -273,12 +280,12 @@ class Coordinator:
             self._close(me)
 
     def _pause(self) -> None:
-        """Classic rounds do better for now (2.4); the longer, the more fast ones in a row have failed."""
+        """Falls back to classic rounds for a while (2.4). The backoff grows with the number of consecutive failed fast rounds."""
         self.losses = min(self.losses + 1, PAUSE_DOUBLINGS_MAX)
         self.fast_at = self.state.timer + (self.state.figures.pause_ticks << (self.losses - 1))
 
     def _chosen(self, slot: int) -> tuple[int, set[NodeId]] | None:
-        """(origin, acceptors) if a fast quorum has chosen it."""
+        """Returns the origin that a fast quorum has chosen for the slot, with the acceptors that voted for it, or None."""
         stage, voters = self.voting.stage, self.state.governing(slot).voters
         assert stage is not None, self.state
         found = stage.chosen_at(slot, voters, self.state.fast_rules)
@@ -288,7 +295,7 @@ class Coordinator:
         return origin, {name for name, voted in votes.items() if voted == origin}
 
     def _adopt(self, me: Leader, slot: int, origin: int, voters: set[NodeId]) -> bool:
-        """A fast round chose it, so it is what our ballot proposes there. False if its data never came here."""
+        """Adopts a value that a fast round chose as this ballot's proposal for the slot. Returns False if its data never arrived."""
         state = self.state
         value = self.voting.value(slot, origin)
         if value is None:
@@ -302,20 +309,20 @@ class Coordinator:
         for name in voters:
             peer = me.peers.get(name)
             if peer is not None and peer.next == slot and peer.state == REPLICATE:
-                peer.next = slot + 1  # it has the value
+                peer.next = slot + 1  # The peer already has the value.
         self.steady += 1
         if self.steady >= STEADY_SLOTS:
             self.losses = 0
         return True
 
     def _note_acknowledged(self, me: Leader) -> None:
-        """A vote for a value that the fast round chose is an acknowledgement of it."""
+        """Treats each vote for a value that the fast round chose as an acknowledgement of that slot."""
         for name, peer in me.peers.items():
             while name in self.adopted.get(peer.match + 1, ()):
                 peer.acked(peer.match + 1)
 
     def _recover(self, me: Leader, slot: int) -> bool:
-        """Coordinated recovery: if votes have collided, go on with the next round, of which they are the phase 1b messages."""
+        """Performs coordinated recovery. If votes have collided, they serve as the phase 1b messages of the next round."""
         state, stage = self.state, self.voting.stage
         assert stage is not None, state
         if state.figures.uncoordinated or not stage.has_collided(slot, state.governing(slot).voters, state.fast_rules):
@@ -330,7 +337,7 @@ class Coordinator:
         for at in slots:
             value = self._value(at, picked.get(at))
             if value is None:
-                return False  # its data never came here: closing brings it
+                return False  # The value's data never arrived. Closing the round will fetch it.
             values.append(value)
         state.note("collision", slot=slot, through=slots[-1])
         self.collisions += 1
@@ -351,7 +358,7 @@ class Coordinator:
     # Ending a fast round
 
     def _close(self, me: Leader) -> None:
-        """Phase 1a of what follows: nobody votes in this round any more, and a classic quorum reports its votes."""
+        """Starts phase 1a of the next round. Acceptors stop voting in this round, and a classic quorum reports its votes."""
         assert self.message is not None and self.open, self.state
         self.open = False
         closing = self.closing = Closing(self.message.stage, me.opened + 1)
@@ -380,7 +387,7 @@ class Coordinator:
             closing.complete.add(sender)
 
     def _finish(self, me: Leader, closing: Closing) -> None:
-        """Decide every slot that a quorum has reported, then go on."""
+        """Decides every reported slot once a quorum has reported, and then resumes proposing."""
         state = self.state
         node, voters = state.node, state.governing(closing.first).voters
         if state.promise_durable and node not in closing.complete:
@@ -404,13 +411,13 @@ class Coordinator:
         self.closing = None
         self.recovered = end
         self.proposals.blocked = False
-        # What was decided gets its slots first; values that lost go to the leader until the next fast round.
+        # The decided values get their slots first. Losers are forwarded to the leader until the next fast round.
         self._announce(me, end + 1, end)
 
     # Reads
 
     def read_floor(self, me: Leader) -> int:
-        """Up to here slots may be chosen without our knowing it."""
+        """Returns the highest slot that may have been chosen without the leader's knowledge."""
         state = self.state
         if not self.open and self.closing is None:
             return max(state.commit, me.phase.end)
@@ -419,5 +426,5 @@ class Coordinator:
     def note_tail(self, sender: NodeId, stage: int, tail: int) -> None:
         if self.message is not None and stage == self.message.stage:
             if tail > max(self.message.through, self.state.log.last):
-                raise InvalidMessage(f"a vote in slot {tail} of a fast round that ends at {self.message.through}")
+                raise InvalidMessage(f"{sender} reported a vote in slot {tail}, but the fast round ends at slot {self.message.through}")
             self.tails[sender] = max(self.tails.get(sender, 0), tail)

@@ -1,7 +1,7 @@
-"""The Fast Paxos core: Multi-Paxos, and what fast rounds add to its transition table and its turn.
+"""The Fast Paxos core: Multi-Paxos, with the additions that fast rounds make to its transition table and its turn.
 
-Rule kept here: a fast vote is an acceptor's own doing, under a ballot that it has promised and a fast round that the ballot's owner
-began; it is told to all when it is durable.
+An acceptor casts a fast vote on its own, but only in a ballot that it has promised and in a fast round that the ballot's owner started. The
+vote is announced to all nodes once it is durable.
 """
 
 from random import Random
@@ -26,10 +26,10 @@ from quorate.protocols.multipaxos.turn import Turn
 
 
 class FastPaxos(MultiPaxos):
-    """One node of one Fast Paxos group; see the package's page."""
+    """One node of a Fast Paxos group. The package docstring describes the protocol."""
 
     rules = FastRules()
-    """A test-only subclass puts broken ones here."""
+    """The safety rules. Ablation tests replace them in a subclass."""
 
     def __init__(
         self,
@@ -63,14 +63,14 @@ class FastPaxos(MultiPaxos):
         self.coordinator = Coordinator(state, self.voting, self.proposer, proposals, self.membership, self.handover)
         leading.coordinator = reads.coordinator = self.coordinator
         self.told = (0, 0)
-        """(ballot, slot): up to where its leader has said that all is chosen."""
+        """The highest commit index that a leader has announced, as (ballot, slot)."""
         self.snapshots: list[Snapshot] = []
-        """Our own, which stand for slots that must not be dropped yet."""
+        """The local snapshots whose slots must not be compacted yet."""
 
     # Events
 
     def receive(self, sender: NodeId, message: Message) -> None:
-        """The transition table, as far as it is not Multi-Paxos's."""
+        """Dispatches the messages of fast rounds, and passes all others to Multi-Paxos."""
         state = self.state
         match state.role, message:
             case _, Any():
@@ -89,9 +89,9 @@ class FastPaxos(MultiPaxos):
                 self.coordinator.note_tail(sender, message.stage, message.tail)
                 self.leading.on_heartbeat_reply(me, sender, HeartbeatReply(message.ballot, message.round, message.last, message.known))
             case Leader() as me, Promise() if not self._is_report_wanted(me, sender):
-                pass  # all that it could report has been decided without it
+                pass  # Everything that this acceptor could report has been decided without it.
             case _, Closed() | FastHeartbeatReply():
-                pass  # a late reply to a role, or a ballot, that we have left
+                pass  # A late reply to a previous role or ballot.
             case _, Accept() | Heartbeat() | Chosen():
                 super().receive(sender, message)
                 commit = message.index if isinstance(message, Chosen) else message.commit
@@ -101,8 +101,10 @@ class FastPaxos(MultiPaxos):
                 super().receive(sender, message)
 
     def _is_report_wanted(self, me: Leader, sender: NodeId) -> bool:
-        """Late reports matter for slots that others decide than those who promised; they begin where phase 1 has not been, and no
-        fast round was."""
+        """Returns whether a late report is still useful.
+
+        It matters only for slots of a configuration that has not promised yet. Neither phase 1 nor any fast round has covered those slots.
+        """
         state = self.state
         if not state.rules.may_open(me.opened + 1, state.commit, state.options.alpha):
             return True
@@ -114,7 +116,7 @@ class FastPaxos(MultiPaxos):
         if message.ballot != state.ballot:
             return
         values = values_of(message)
-        # A node that sends values has received Any: its message stands for the coordinator's.
+        # A node that sends values has received Any, so its message can substitute for the coordinator's.
         stage = self.voting.stage
         if stage is None or message.stage > stage.number:
             stage = self.voting.hear(Any(message.ballot, message.stage, message.first, message.through))
@@ -145,14 +147,14 @@ class FastPaxos(MultiPaxos):
             if isinstance(role, Leader) and role.waiting and role.waiting[-1][0] == token:
                 self.fast_proposals.first_hand.add(token)
         elif len(data) > state.options.entry_bytes_max:
-            state.refuse(token, Reason.TOO_LARGE, state.leader, f"{len(data)} bytes; at most {state.options.entry_bytes_max}")
+            state.refuse(token, Reason.TOO_LARGE, state.leader, f"{len(data)} bytes exceeds the limit of {state.options.entry_bytes_max}")
         else:
             self.proposer.add(data, token)
 
     def reconfigure(self, change: MembershipChange, token: Token) -> None:
         coordinator, role = self.coordinator, self.state.role
         if isinstance(role, Leader) and (coordinator.open or coordinator.closing is not None):
-            # A change gets a slot from the leader: the fast round ends for it.
+            # The leader assigns the slot of a change, so the fast round has to end first.
             if len(coordinator.waiting_changes) < CHANGES_MAX:
                 coordinator.waiting_changes.append((change, token))
             else:
@@ -167,12 +169,12 @@ class FastPaxos(MultiPaxos):
         self._drop_covered()
 
     def _drop_covered(self) -> None:
-        """Drop slots that a snapshot stands for, once nobody can ask which origins won them."""
+        """Compacts the slots that a snapshot covers, once no node can need to know which origins won them."""
         state, stage, (ballot, told) = self.fast_state, self.voting.stage, self.told
         if isinstance(state.role, Leader):
             known = state.commit
         else:
-            # The leader of a fast round may know less than we do, and will ask for our votes.
+            # The leader of a fast round may know less than this node, and will request its votes.
             known = max(0 if stage is None else stage.first - 1, told if ballot == state.ballot else 0)
         window = state.figures.fast_window
         able = [one for one in self.snapshots if one.index <= known and state.fast_rules.may_drop(one.index, state.commit, window)]
@@ -188,7 +190,7 @@ class FastPaxos(MultiPaxos):
             self.voting.pass_over()
             self.proposer.pass_over()
 
-    # Roles change here only
+    # Role changes happen only here
 
     def _become_follower(self, ballot: int, leader: NodeId | None) -> None:
         led = isinstance(self.state.role, Leader)
@@ -220,7 +222,8 @@ class FastPaxos(MultiPaxos):
             return
         role = self.state.role
         if isinstance(role, Leader):
-            # The window moves with what the coordinator has just taken over, not a turn later than everybody else's.
+            # Advance the window over the slots that the coordinator has just adopted, so that it does not lag a turn behind the other
+            # nodes.
             self.proposals.choose(role)
         self.voting.vote_for_waiting()
 

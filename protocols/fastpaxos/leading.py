@@ -1,7 +1,7 @@
-"""A leader's rounds and reads, where fast rounds change them: Any is told with each heartbeat, a leader knows less than it leads.
+"""The changes that fast rounds make to a leader's heartbeats and reads. Any is repeated with each heartbeat.
 
-In a fast round others learn what is chosen as soon as the leader does, or sooner. So its lease says nothing about reads; and a read
-waits not only for what the leader knows to be chosen, but for every slot that any acceptor of the confirming quorum had voted in.
+In a fast round, other nodes learn a chosen value no later than the leader does, so the leader's lease cannot be used for reads. A read
+waits not only for the leader's commit index, but for every slot in which any acceptor of the confirming quorum had voted.
 """
 
 from quorate.protocols.core import FAST, Entry, Message
@@ -18,13 +18,13 @@ from quorate.protocols.shared.reads import Reads
 
 
 class FastAcceptor(Acceptor):
-    """What a node does for others' classic rounds."""
+    """Handles the classic rounds of other nodes."""
 
     voting: FastVoting
 
     def on_accept(self, me: Follower, message: Accept) -> None:
         super().on_accept(me, message)
-        # A round is confirmed with the tail beside it, by FastHeartbeatReply alone.
+        # Only FastHeartbeatReply confirms a round, because the confirmation must come with the tail.
         me.round = 0
         last = max([me.upto, *(last for _, last in me.beyond)])
         self.voting.accepted(last)
@@ -36,7 +36,7 @@ class FastAcceptor(Acceptor):
 
 
 class FastLeading(Leading):
-    """What a leader knows of its peers, and tells them."""
+    """Tracks a leader's peers, and sends them its announcements and values."""
 
     coordinator: Coordinator
 
@@ -60,7 +60,7 @@ class FastLeading(Leading):
     def replicate(self, me: Leader, batch: list[Entry], packed: bytes) -> None:
         coordinator = self.coordinator
         if any(peer.commit_sent < coordinator.recovered for peer in me.peers.values()):
-            # The node that proposed it cannot tell that it is chosen, and waits.
+            # The proposer cannot determine that its value was chosen, and is waiting for the commit index.
             me.commit_told_at = min(me.commit_told_at, self.state.now - self.state.options.commit_ticks)
         whole = not batch or (batch[-1].index - batch[0].index + 1 == len(batch) and not any(entry.kind & FAST for entry in batch))
         if whole:
@@ -70,12 +70,12 @@ class FastLeading(Leading):
 
 
 class FastReads(Reads[Leader]):
-    """Reads of one node."""
+    """The pending reads of one node, which also wait for the slots that a fast round may have chosen."""
 
     coordinator: Coordinator
 
     def serve(self, me: Leader) -> None:
-        # A confirmed read may wait for slots to be chosen.
+        # A confirmed read may still be waiting for slots to be chosen.
         me.round_counting_due |= bool(self.rounds)
         super().serve(me)
 

@@ -1,7 +1,6 @@
-"""The messages that Fast Paxos has beside Multi-Paxos's, and what an acceptor persists besides its votes. Tags 200 to 249 are Fast
-Paxos's; a tag is never reused.
+"""The hard state of Fast Paxos, and its messages in addition to those of Multi-Paxos. It owns tags 200 to 249. A tag is never reused.
 
-Lamport, "Fast Paxos" (2006), section 2; a fast round is named by its ballot and its number within it (package page).
+See Lamport, "Fast Paxos" (2006), section 2. A fast round is identified by its ballot and its stage (see the package docstring).
 """
 
 from quorate.protocols.core import Message, message
@@ -9,8 +8,10 @@ from quorate.protocols.core import Message, message
 
 @message(200)
 class FastPromised(Message):
-    """The promise. `ballot`, `chosen` and `number` as Multi-Paxos has them; and in this ballot no vote in a fast round below `stage`,
-    nor after a restart in that one."""
+    """The hard state. `ballot`, `chosen` and `number` are as in Multi-Paxos.
+
+    In this ballot, the acceptor casts no vote in a fast round below `stage`. After a restart, it casts none in `stage` either.
+    """
 
     ballot: int
     chosen: int
@@ -20,8 +21,10 @@ class FastPromised(Message):
 
 @message(201)
 class Any(Message):
-    """Phase 2a of a fast round: vote for any value, in the slots first .. through in order of arrival. With `through` below `first`
-    there is no fast round: values go to the leader."""
+    """Phase 2a of a fast round: acceptors may vote for any values in the slots `first` to `through`, in order of arrival.
+
+    If `through` is less than `first`, there is no fast round, and values are sent to the leader.
+    """
 
     ballot: int
     stage: int
@@ -31,7 +34,7 @@ class Any(Message):
 
 @message(202)
 class Values(Message):
-    """Values from a proposer (protocols/log.pack, slots zero), for the fast round that Any(ballot, stage, first, through) began."""
+    """A proposer's packed values, with slot numbers of zero, for the fast round that Any(ballot, stage, first, through) started."""
 
     ballot: int
     stage: int
@@ -42,8 +45,10 @@ class Values(Message):
 
 @message(203)
 class Voted(Message):
-    """Phase 2b of a fast round: durably, I voted in the slots from `first` on for values of these origins. Zero: not there, and I
-    never shall in this round."""
+    """Phase 2b of a fast round: the origins that the sender has durably voted for in the slots from `first` on.
+
+    Zero means that the sender has not voted in that slot, and will not do so in this round.
+    """
 
     ballot: int
     stage: int
@@ -53,7 +58,7 @@ class Voted(Message):
 
 @message(204)
 class Close(Message):
-    """Phase 1a of what follows this fast round: vote in it no more, and report what you voted for from slot `first` on."""
+    """Phase 1a of the round after a fast round. The receiver stops voting in the fast round and reports its votes from slot `first` on."""
 
     ballot: int
     stage: int
@@ -62,8 +67,10 @@ class Close(Message):
 
 @message(205)
 class Closed(Message):
-    """Phase 1b: I vote in that round no more. My votes for the slots first .. through (protocols/log.pack), of votes that go up to
-    `last`; what is above `through` is to be asked for."""
+    """Phase 1b: the sender has stopped voting in the round, and reports its packed votes for the slots `first` to `through`.
+
+    Its votes extend to slot `last`. The coordinator must request those above `through` separately.
+    """
 
     ballot: int
     stage: int
@@ -75,8 +82,10 @@ class Closed(Message):
 
 @message(206)
 class FastHeartbeatReply(Message):
-    """As Multi-Paxos's HeartbeatReply; and in the fast round `stage` I have voted in slots up to `tail`: any of them may be chosen
-    without the leader's knowing it yet."""
+    """The `HeartbeatReply` of Multi-Paxos, plus the highest slot (`tail`) in which the sender has voted in the fast round `stage`.
+
+    Any slot up to `tail` may have been chosen without the leader's knowledge.
+    """
 
     ballot: int
     round: int

@@ -1,4 +1,4 @@
-"""The figures of a Fast Paxos node: those of Multi-Paxos, and those of its fast rounds."""
+"""The options of a Fast Paxos node: those of Multi-Paxos and those of fast rounds."""
 
 from dataclasses import dataclass
 
@@ -8,31 +8,33 @@ from quorate.protocols.shared.options import require, require_positive
 
 @dataclass(frozen=True, slots=True)
 class FastPaxosOptions(MultiPaxosOptions):
-    """Same on all nodes. ValueError if the figures contradict each other."""
+    """The options of Fast Paxos, which must be the same on all nodes. Raises ValueError if the values are inconsistent."""
 
     fast: bool = True
-    """Whether there are fast rounds at all."""
+    """True if fast rounds are enabled."""
     uncoordinated: bool = False
-    """After a collision each acceptor finds the value by itself; else the coordinator does."""
+    """If True, each acceptor resolves a collision by itself. Otherwise the coordinator resolves it."""
     fast_window: int = 256
-    """An acceptor votes in no fast round for a slot further above what it knows to be chosen. Snapshots lag behind by as much."""
+    """The maximum distance between an acceptor's commit index and a slot in which it casts a fast vote. Compaction lags by as
+    many slots.
+    """
     stage_slots: int = 8_192
-    """A fast round ends after so many slots: its acceptors remember for that long what they voted for."""
+    """The number of slots after which a fast round ends. Acceptors remember their votes for the duration of a round."""
     recovery_ticks: int = 3
-    """A slot that was voted for in a fast round and is not chosen for so long is recovered."""
+    """The time after which a slot that has fast votes but no chosen value is recovered."""
     repropose_ticks: int = 10
-    """A proposer sends a value again that is not chosen for so long."""
+    """The time after which a proposer resends a value that has not been chosen."""
     live_ticks: int = 30
-    """An acceptor that has not been heard for so long counts for no fast quorum: classic rounds, until it is back."""
+    """The time after which a silent acceptor no longer counts towards a fast quorum, which can force classic rounds until it returns."""
     pause_ticks: int = 20
-    """Classic rounds for so long, after a fast one in which votes were lost; it doubles with each in a row."""
+    """How long classic rounds are used after a fast round has lost votes. The time doubles with each consecutive failure."""
     collisions_max: int = 16
-    """After so many collisions in one fast round it is ended and another begun, in which the acceptors are in step again."""
+    """The number of collisions after which a fast round is replaced by a new one, in which the acceptors are back in step."""
 
     def __post_init__(self) -> None:
         MultiPaxosOptions.__post_init__(self)
         require_positive(self, "fast_window stage_slots recovery_ticks repropose_ticks live_ticks pause_ticks collisions_max")
         require(
             self.fast_window <= self.alpha,
-            f"fast_window ({self.fast_window}) must not exceed alpha ({self.alpha}): no more slots may be open",
+            f"fast_window ({self.fast_window}) must not exceed alpha ({self.alpha}), which is the maximum number of open slots",
         )

@@ -1,14 +1,16 @@
-"""Which values a coordinator may propose, or an acceptor that recovers by itself may vote for, by what a quorum has reported.
+"""Determines from a quorum's reports which values a coordinator may propose, or an acceptor may vote for in uncoordinated recovery.
 
-Fast Paxos, 2.2, rule O4 ("Observation 4"): let k be the highest round in which any of the quorum Q has voted in the slot. A value v may
-have been chosen in k only if there is a quorum R of k such that everybody in both Q and R voted for v in k; at most one can, for quorums
-intersect. If there is such a v, it is proposed; else any value is safe.
+Fast Paxos, section 2.2, rule O4 ("Observation 4"): let k be the highest round in which any member of the quorum Q has voted in the slot. A
+value v may have been chosen in k only if there is a k-quorum R such that every acceptor in both Q and R voted for v in k. At most one value
+satisfies this, because quorums intersect. If there is such a v, it is proposed. Otherwise any value is safe.
 
-In a log this is asked for many slots at once, with one Q, and one rule comes on top: a value wins one slot at most. An acceptor votes for
-an origin once per fast round, so:
-- of an origin that was voted for in several slots, only the votes of the highest round may have chosen it (package page, "One slot");
-- where any value is safe, one is taken only if more acceptors than a fast quorum can do without have voted for it in slots that are
-  being decided here: then no fast quorum can choose it anywhere else. Else the slot gets a no-op, and its losers are proposed again.
+In a log, the rule is applied to many slots at once with the same Q, and a value must also win at most one slot. An acceptor votes for an
+origin once per fast round, which leads to two further rules:
+
+- If an origin has votes in several slots, only the votes of the highest round may have chosen it (see "One slot per value" in the package
+  docstring).
+- When any value is safe, a value is picked only if so many acceptors have voted for it in the slots being decided that the rest cannot form
+  a fast quorum. It then cannot be chosen anywhere else. Otherwise the slot gets a no-op, and its losers are proposed again.
 """
 
 from collections import Counter
@@ -19,13 +21,15 @@ from quorate.protocols.fastpaxos.rules import FastRules
 from quorate.protocols.fastpaxos.votes import CLASSIC, Round, Value, Vote
 
 Reports = Mapping[NodeId, Mapping[int, Vote]]
-"""By acceptor of the quorum: its votes by slot."""
+"""The votes of each acceptor in the quorum, by slot."""
 
 
 def pick(slots: range, reports: Reports, count: int, taken: Container[int], rules: FastRules) -> dict[int, Value]:
-    """For each of the slots the value to be proposed; none: a no-op. `count` acceptors decide them, `taken` are origins that have a
-    slot elsewhere."""
-    reports = dict(sorted(reports.items()))  # the same whoever reported first, also where the rules are broken
+    """Returns the value to propose for each slot. A slot that is missing from the result gets a no-op.
+
+    `count` is the number of acceptors that decide the slots, and `taken` contains the origins that already have another slot.
+    """
+    reports = dict(sorted(reports.items()))  # The result must not depend on the order of the reports, even with broken rules.
     latest, voters = _origins(slots, reports)
 
     def is_void(value: Value, round_: Round) -> bool:
@@ -62,7 +66,7 @@ def pick(slots: range, reports: Reports, count: int, taken: Container[int], rule
 
 
 def _origins(slots: range, reports: Reports) -> tuple[dict[int, Round], dict[int, set[NodeId]]]:
-    """Of each origin: the highest round in which it was voted for, anywhere; and by whom it was in that round, in these slots."""
+    """Returns, for each origin, the highest round in which it has a vote in any slot, and its voters in that round within `slots`."""
     latest: dict[int, Round] = {}
     voters: dict[int, set[NodeId]] = {}
     for acceptor, report in reports.items():

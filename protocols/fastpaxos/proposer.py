@@ -1,7 +1,7 @@
-"""Proposer: send own values straight to the acceptors, and again where they lost, until they are chosen.
+"""The proposer: sends this node's values directly to the acceptors, and resends those that lose until they are chosen.
 
-A value is sent for one fast round at a time. It lost when all slots below a later round's first are known to be chosen and it is in none
-of them: nothing that was voted for earlier can choose it any more, so it may be sent again (rules.py, may_propose_again).
+A value is sent for one fast round at a time. It has lost when all slots below the first slot of a later round are known to be chosen and
+none of them contains it. No earlier vote can choose it any more, so it may be sent again (`may_propose_again` in rules.py).
 """
 
 from collections.abc import Iterable
@@ -14,23 +14,23 @@ from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.voting import FastVoting
 from quorate.protocols.shared.log import HEADER_SIZE, pack, packed_size
 
-# A value that found no place for so many election timeouts is given up; what becomes of it is uncertain.
+# A value that has won no slot after this many election timeouts is abandoned, and its outcome is uncertain.
 GIVE_UP_TIMEOUTS = 10
 
 
 @dataclass(slots=True)
 class Pending:
-    """A value of this node that is not chosen yet, as far as it knows."""
+    """A value of this node that is not known to be chosen yet."""
 
     data: bytes
     since: int
     sent_for: tuple[int, int] | None = None
-    """The round, as (ballot, stage), for which it was sent last."""
+    """The round for which the value was last sent, as (ballot, stage)."""
     sent_at: int = 0
 
 
 class Proposer:
-    """Values that this node took in for fast rounds. Leaders' own in classic rounds are Multi-Paxos's."""
+    """Tracks the values that this node accepted for fast rounds. A leader's own proposals in classic rounds are handled by Multi-Paxos."""
 
     def __init__(self, state: FastState, voting: FastVoting) -> None:
         self.state = state
@@ -51,14 +51,16 @@ class Proposer:
         self._fresh.append(token)
 
     def settle(self) -> None:
-        """Forget what was chosen."""
+        """Forgets the values that have been chosen."""
         if self.voting.chosen:
             for origin in self.voting.chosen:
                 self._drop(origin)
             self.voting.chosen.clear()
 
     def pass_over(self) -> None:
-        """A snapshot stands for slots in which any of them may be: uncertain."""
+        """Abandons all pending values after a snapshot was installed. The snapshot may contain any of them, so their outcome is
+        uncertain.
+        """
         self.pending.clear()
         self._fresh.clear()
         self.bytes = 0
@@ -69,7 +71,9 @@ class Proposer:
             self.bytes -= len(pending.data) + HEADER_SIZE
 
     def due(self, stage: Stage) -> list[Token]:
-        """What is to be sent in this turn: what is new; and now and then all that is late, or was sent for an earlier round."""
+        """Returns the values to send in this turn: the new ones and, periodically, those that are overdue or were sent for an earlier
+        round.
+        """
         state, current = self.state, (stage.ballot, stage.number)
         fresh, self._fresh = self._fresh, []
         if current == self._looked_for and state.timer < self._look_at:
@@ -88,12 +92,12 @@ class Proposer:
                     state.note("value_proposed_again", origin=token)
                 due.append(token)
         self._look_at = state.timer + max(1, state.figures.repropose_ticks // 2)
-        # Until what lost may be sent, every turn looks again.
+        # Until losers may be resent, the check is repeated in every turn.
         self._looked_for = current if lost else None
         return due
 
     def flush(self) -> None:
-        """Once a turn."""
+        """Sends the values that are due. This is called once per turn."""
         state, stage = self.state, self.voting.stage
         if not self.pending or stage is None or (state.serving is not None and not stage.is_fast):
             return
@@ -110,7 +114,7 @@ class Proposer:
         self.voting.vote(values)
 
     def _flush_classic(self, stage: Stage, tokens: list[Token]) -> None:
-        """No fast round: the leader gives a slot to what was sent before. What never left is refused."""
+        """Forwards previously sent values to the leader while there is no fast round. Values that were never sent are refused."""
         state = self.state
         for token in [token for token in tokens if self.pending[token].sent_for is None]:
             self._drop(token)
@@ -121,7 +125,7 @@ class Proposer:
                 state.send(state.leader, message)
 
     def take(self, stage: Stage, tokens: Iterable[Token]) -> list[Entry]:
-        """These values, as sent for this round now."""
+        """Marks the values as sent for this round, and returns them as entries."""
         values: list[Entry] = []
         for token in tokens:
             one = self.pending[token]

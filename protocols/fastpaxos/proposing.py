@@ -1,5 +1,7 @@
-"""Phase 1 and the classic rounds of Multi-Paxos, where they differ: all votes of a report count, since a fast round may have chosen one
-of several values; and slots above the last proposal are not the leader's to give while a fast round is on.
+"""The changes that Fast Paxos makes to phase 1 and to the classic rounds of Multi-Paxos.
+
+All votes in a report count, because a fast round may have chosen any of several values. During a fast round, the leader does not assign the
+slots above its last proposal.
 """
 
 from quorate.protocols.core import Entry, Kind, NodeId, Reason, Token
@@ -14,7 +16,7 @@ from quorate.protocols.shared.log import HEADER_SIZE
 
 
 class FastPrepares(Prepares):
-    """Keeps whole reports, by acceptor."""
+    """Runs phase 1 and keeps each acceptor's complete report."""
 
     def __init__(self, state: FastState, acceptor: Acceptor) -> None:
         super().__init__(state, acceptor)
@@ -32,7 +34,7 @@ class FastPrepares(Prepares):
 
 
 class FastProposals(Proposals):
-    """What the leader itself proposes, in classic rounds."""
+    """Proposes the leader's values in classic rounds."""
 
     def __init__(self, state: FastState, acceptor: Acceptor, prepares: FastPrepares, voting: FastVoting) -> None:
         super().__init__(state, acceptor, prepares)
@@ -40,30 +42,34 @@ class FastProposals(Proposals):
         self.reports = prepares
         self.voting = voting
         self.blocked = False
-        """A fast round is on, or its votes are being gathered: no slot is ours to give."""
+        """True while a fast round is running or its votes are being collected. The leader assigns no slots during that time."""
         self.picked_to = 0
-        """Up to here it is decided what reported slots get."""
+        """The slot up to which the values of reported slots have been picked."""
         self.sent_before: set[Token] = set()
-        """Values that wait for a slot, or got one, since the last fast round; they were sent for one, and may be again."""
+        """The values that have waited for or received a slot since the last fast round. They were sent for a fast round and may arrive
+        again.
+        """
         self.first_hand: set[Token] = set()
-        """Own proposals that were never sent for a fast round: each gets one slot at most."""
+        """This node's own proposals that were never sent for a fast round. Each gets at most one slot."""
 
         self.fast_chosen: set[int] = set()
-        """Slots above the commit index that a fast round chose."""
+        """The slots above the commit index that a fast round has chosen."""
 
     @staticmethod
     def size(data: bytes) -> int:
         return len(data) + HEADER_SIZE
 
     def is_within_reach(self, me: Leader, slot: int) -> bool:
-        """Whether anybody may give that slot: it is in the window, and a quorum of those who decide it has promised our ballot."""
+        """Returns whether the slot may be assigned at all: it is within the window, and a quorum of its acceptors has promised
+        this ballot.
+        """
         return super().may_open(me, slot)
 
     def may_open(self, me: Leader, slot: int) -> bool:
         if self.blocked or self.picked_to < slot <= me.phase.end:
             return False
         if me.waiting and me.waiting[0][0] in self.sent_before and slot > me.phase.end:
-            # As in a fast round: a value that was voted for elsewhere may get a slot in the fast window only.
+            # As in a fast round, a value that has votes elsewhere may get a slot only within the fast window.
             return slot <= self.state.commit + self.fast_state.figures.fast_window and self.is_within_reach(me, slot)
         return self.is_within_reach(me, slot)
 
@@ -75,7 +81,7 @@ class FastProposals(Proposals):
             super().open_all(me)
 
     def _pick_reported(self, me: Leader) -> None:
-        """What phase 1 reported, as far as one configuration decides it: rule O4, slot by slot."""
+        """Applies rule O4 to each slot that phase 1 reported, as far as one configuration governs the slots."""
         state, phase = self.fast_state, me.phase
         low = max(me.opened, self.picked_to) + 1
         if low > phase.end or not self.is_within_reach(me, low):
@@ -96,7 +102,7 @@ class FastProposals(Proposals):
         if not self.sent_before:
             super()._open_run(me, first)
             return
-        # One by one: each may be one that the fast window bounds.
+        # Values are opened one at a time, because the fast window may apply to any of them.
         token, data = me.waiting.popleft()
         me.batch_bytes += self.size(data)
         self._open(me, Entry(first, self.state.ballot, token, Kind.COMMAND, data))
@@ -109,16 +115,19 @@ class FastProposals(Proposals):
             self.fast_chosen.discard(commit)
         if commit > state.commit:
             state.choose(commit)
-            super().choose(me)  # what is chosen above it counts now
+            super().choose(me)  # The chosen slots above it can now be committed too.
 
     def open_picked(self, me: Leader, entry: Entry) -> None:
-        """Propose this in the next slot."""
+        """Proposes the entry in the next slot."""
         assert entry.index == me.opened + 1 and self.is_within_reach(me, entry.index), (self.state, entry)
         self._open(me, entry)
 
     def stop(self, me: Leader, ballot: int) -> None:
-        """This node leads no more. What no fast round ever saw never happens if it has no slot, and has one chance if it has; all
-        else its proposers send again."""
+        """Settles the proposals after this node has stepped down.
+
+        A proposal that was never sent for a fast round is refused if it has no slot, and can otherwise be chosen only in its slot. All
+        other values are resent by their proposers.
+        """
         state, log = self.state, self.state.log
         for token, _ in me.waiting:
             if token in self.first_hand:

@@ -1,4 +1,4 @@
-"""One fast round, as a node sees it: what its own acceptor did, and what all acceptors said that they did."""
+"""One node's view of a fast round: its own acceptor's votes, and the votes that all acceptors have announced."""
 
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
@@ -8,13 +8,13 @@ from quorate.protocols.core import Entry, NodeId
 from quorate.protocols.fastpaxos.rules import FastRules
 
 Table = dict[int, dict[NodeId, int]]
-"""By slot and acceptor: the origin voted for; zero: not there, and never in this round."""
+"""The origin voted for, by slot and acceptor. Zero means that the acceptor has not voted in that slot and will not do so in this round."""
 NOBODY: Mapping[NodeId, int] = {}
 
 
 @dataclass(slots=True)
 class Stage:
-    """The fast round that Any(ballot, number, first, through) began, and `number` + 1, in which its acceptors recover by themselves."""
+    """The fast round that Any(ballot, number, first, through) started, together with its recovery round, `number` + 1."""
 
     ballot: int
     number: int
@@ -23,28 +23,28 @@ class Stage:
     following: int
     """The slot for the next value that arrives."""
     votes_here: bool = False
-    """Whether our acceptor votes in it."""
+    """True if the local acceptor votes in this round."""
     slots: dict[int, int] = field(default_factory=dict)
-    """By origin: where our acceptor voted for it."""
+    """The slot in which the local acceptor voted for each origin."""
     recovered: set[int] = field(default_factory=set)
-    """Origins that our acceptor has voted for in the recovering round."""
+    """The origins that the local acceptor has voted for in the recovery round."""
     recovered_slots: set[int] = field(default_factory=set)
     tail: int = 0
-    """The highest slot in which our acceptor voted, in either round."""
+    """The highest slot in which the local acceptor has voted, in either round."""
     waiting: deque[Entry] = field(default_factory=deque)
-    """Values for which there is no slot yet, in order of arrival."""
+    """The values that have no slot yet, in order of arrival."""
     waiting_bytes: int = 0
     data: dict[int, bytes] = field(default_factory=dict)
-    """By origin: values that came here and are not chosen yet."""
+    """The data of the values that have arrived and are not chosen yet, by origin."""
     chosen: set[int] = field(default_factory=set)
-    """Origins chosen in a slot from `first` on."""
+    """The origins that were chosen in a slot from `first` on."""
     proposed: set[int] = field(default_factory=set)
-    """Origins that the coordinator has proposed for a slot after a collision, as far as they came here."""
+    """The origins that this node has seen the coordinator propose after a collision."""
     votes: Table = field(default_factory=dict)
     again: Table = field(default_factory=dict)
-    """The same of the recovering round."""
+    """The votes of the recovery round."""
     voted: dict[NodeId, set[int]] = field(default_factory=dict)
-    """By acceptor: all origins that it has voted for in the fast round, each in one slot."""
+    """The origins that each acceptor has voted for in the fast round, each in one slot."""
     highest: int = 0
     """The last slot in `votes`."""
 
@@ -53,13 +53,13 @@ class Stage:
         return self.through >= self.first
 
     def record(self, acceptor: NodeId, stage: int, first: int, origins: Sequence[int], above: int) -> None:
-        """What an acceptor says of its durable votes, as far as it concerns slots above that one."""
+        """Records the durable votes that an acceptor has announced, for the slots above `above`."""
         first_round = stage == self.number
         table = self.votes if first_round else self.again
         if first_round:
             self.voted.setdefault(acceptor, set()).update(origins)
         for slot, origin in enumerate(origins, first):
-            # The recovering round goes by single slots: what is left out there says nothing.
+            # Votes in the recovery round apply to individual slots, so an omitted slot has no meaning there.
             if above < slot <= self.through and (origin or first_round):
                 row = table.get(slot)
                 if row is None:
@@ -70,7 +70,7 @@ class Stage:
                     self.highest = slot
 
     def chosen_at(self, slot: int, voters: Collection[NodeId], rules: FastRules) -> tuple[int, Mapping[NodeId, int]] | None:
-        """The origin that a fast quorum of these has voted for in the slot, and who voted for what in the round that chose it."""
+        """Returns the origin that a fast quorum of `voters` has chosen for the slot, with all votes of the round that chose it, or None."""
         needed = rules.fast_quorum(len(voters))
         for table in (self.votes, self.again):
             row = table.get(slot, NOBODY)
@@ -81,8 +81,10 @@ class Stage:
         return None
 
     def has_collided(self, slot: int, voters: Collection[NodeId], rules: FastRules) -> bool:
-        """Whether votes are so divided that no fast quorum can have one value in this slot any more. Who has voted for a value in
-        another slot does not vote for it in this one."""
+        """Returns whether the votes are so divided that no value can reach a fast quorum in this slot.
+
+        An acceptor that has voted for a value in another slot will not vote for it in this one.
+        """
         row = self.votes.get(slot, NOBODY)
         silent = [name for name in voters if name not in row]
         if len(silent) == len(voters):
@@ -91,7 +93,7 @@ class Stage:
         return max([len(silent), *able]) < rules.fast_quorum(len(voters))
 
     def heard_all(self, low: int, voters: Collection[NodeId], needed: int) -> tuple[int, list[NodeId]]:
-        """(slot, acceptors): the highest slot up to which, from `low` on, that many have told all their votes, and who."""
+        """Returns the highest slot up to which `needed` acceptors have announced all their votes from `low` on, and those acceptors."""
         ends: dict[NodeId, int] = {}
         for name in voters:
             slot = low
@@ -102,14 +104,14 @@ class Stage:
         return end, sorted(name for name in voters if ends[name] >= end)
 
     def prune(self, slot: int) -> None:
-        """Nobody asks for votes up to there any more."""
+        """Drops the votes up to `slot`, which are no longer needed."""
         for table in (self.votes, self.again):
             for old in [one for one in table if one <= slot]:
                 del table[old]
 
 
 def _counts(row: Mapping[NodeId, int], voters: Collection[NodeId]) -> dict[int, int]:
-    """Votes by origin, of these voters."""
+    """Returns the number of votes from `voters` for each origin."""
     counts: dict[int, int] = {}
     for name, origin in row.items():
         if origin and name in voters:

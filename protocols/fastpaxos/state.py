@@ -1,6 +1,7 @@
-"""What Multi-Paxos's parts share, and one number more: in which fast rounds of its ballot this acceptor votes no more.
+"""The node state of Multi-Paxos, plus the stage below which this acceptor no longer votes in the fast rounds of its ballot.
 
-Persistent (durable before it is answered): the promised ballot and stage, and the vote of the highest round in each slot.
+The promised ballot and stage, and the highest-round vote in each slot, are persistent. They are durable before any response depends on
+them.
 """
 
 from random import Random
@@ -14,7 +15,7 @@ from quorate.protocols.multipaxos.state import State
 
 
 class FastState(State):
-    """`options` and `rules` as Multi-Paxos's parts see them; `figures` and `fast_rules` are the same, whole."""
+    """The state of one node. `fast_options` and `fast_rules` are the same objects as `options` and `rules`, with their Fast Paxos types."""
 
     def __init__(
         self,
@@ -33,7 +34,9 @@ class FastState(State):
         self.figures = options
         self.fast_rules = rules
         self.stage = promise.stage if promise else 0
-        """In our ballot: no votes in fast rounds below this one, and in this one only in the life that entered it."""
+        """The lowest fast round of the current ballot in which this acceptor may vote. Only the incarnation that entered it may
+        vote in it.
+        """
 
     def set_ballot(self, ballot: int) -> None:
         super().set_ballot(ballot)

@@ -1,12 +1,12 @@
-"""The votes of Fast Paxos: how their rounds and values compare, and how many of them form a quorum.
+"""The votes of Fast Paxos: the ordering of rounds and values, and the quorum sizes.
 
-A round is (ballot, stage). The stages of one ballot are its fast rounds, in order, and after all of them its classic one: a slot that
-got a classic vote in a ballot is in no fast round of that ballot any more. Even stages are fast rounds that the coordinator began with
-Any; the odd one after each is the round in which acceptors recover from its collisions by themselves.
+A round is (ballot, stage). The stages of a ballot are its fast rounds in order, and its classic round ranks above all of them. A slot that
+has a classic vote in a ballot therefore takes no further part in that ballot's fast rounds. Even stages are fast rounds that the
+coordinator starts with Any. The odd stage after each is the round for uncoordinated recovery from its collisions.
 
-The Fast Quorum Requirement (Fast Paxos, section 2.2):
-Any two fast quorums and any classic quorum have an acceptor in common: else two values could both look as if a fast round had chosen
-them, to a coordinator that heard from a classic quorum only. With majorities as classic quorums the smallest fast ones are three quarters.
+The Fast Quorum Requirement (Fast Paxos, section 2.2) says that any two fast quorums and any classic quorum have an acceptor in common.
+Otherwise a coordinator that hears from only a classic quorum could find two values that a fast round may have chosen. If classic quorums
+are majorities, the smallest fast quorums are three quarters of the acceptors.
 """
 
 from functools import cache
@@ -18,10 +18,10 @@ from quorate.protocols.shared.quorum import majority
 CLASSIC = 1 << 32
 
 Round = tuple[int, int]
-"""(ballot, stage)"""
+"""A round, as (ballot, stage)."""
 
 Value = tuple[int, int]
-"""(ballot of its birth, origin): in its slot that names a value."""
+"""The identity of a value within its slot, as (original ballot, origin)."""
 
 
 class Vote(NamedTuple):
@@ -44,20 +44,20 @@ def vote_of(entry: Entry) -> Vote:
 
 
 def classic_quorum_size(count: int) -> int:
-    """How many of `count` acceptors decide a classic round, and answer a recovery."""
+    """Returns how many of `count` acceptors are needed to decide a classic round or to take part in a recovery."""
     return majority(count)
 
 
 @cache
 def fast_quorum_size(count: int) -> int:
-    """How many of `count` acceptors decide a fast round: 3 of 3, 4 of 5, 6 of 7."""
+    """Returns how many of `count` acceptors are needed to decide a fast round: 3 of 3, 4 of 5, or 6 of 7."""
     needed = -(-3 * count // 4)
     assert intersect(count, classic_quorum_size(count), needed), count
     return needed
 
 
 def intersect(count: int, classic: int, fast: int) -> bool:
-    """Whether quorums of these sizes meet as they must, among `count` acceptors, however they are chosen."""
+    """Returns whether all quorums of these sizes among `count` acceptors intersect as required."""
     two_classic = 2 * classic > count
     classic_and_fast = classic + fast > count
     classic_and_two_fast = classic + 2 * fast > 2 * count

@@ -1,6 +1,6 @@
-"""Acceptor and learner of fast rounds: give arriving values the next free slot, tell all members, learn what a fast quorum voted for.
+"""Acceptor and learner in fast rounds: vote for each arriving value in the next free slot, announce the votes, and learn chosen values.
 
-Fast Paxos, 2.2 (phase 2b of a fast round) and 2.3 (uncoordinated recovery).
+See Fast Paxos, sections 2.2 (phase 2b of a fast round) and 2.3 (uncoordinated recovery).
 """
 
 from collections.abc import Iterable, Mapping
@@ -16,42 +16,42 @@ from quorate.protocols.multipaxos.roles import Follower, Leader
 from quorate.protocols.multipaxos.slots import proposed_in
 from quorate.protocols.shared.log import pack, packed_size, unpack_received
 
-# Votes are told as runs of slots; a longer gap between two begins another message.
+# Votes are announced as ranges of slots. A gap that is longer than this starts a new message.
 GAP_MAX = 64
-# Votes of so many windows below the commit index are kept: followers whose acknowledgements lag are known by them to hold what is chosen.
+# Votes are kept for this many windows below the commit index. They show that followers whose acknowledgements lag have the chosen values.
 WINDOWS_KEPT = 2
-# Beside a vote the number of its round, and that of the recovering one after it, have 32 bits.
+# A vote stores its stage in 32 bits, which must also fit the number of the following recovery round.
 STAGE_MAX = (1 << 32) - 1
 
 
 class FastVoting:
-    """What one node knows of the fast round of its ballot."""
+    """One node's state in the fast rounds of its ballot."""
 
     def __init__(self, state: FastState, acceptor: Acceptor) -> None:
         self.state = state
         self.acceptor = acceptor
         self._stage: Stage | None = None
         self.fresh: list[tuple[int, int, int]] = []
-        """Votes of this turn: (stage, slot, origin)."""
+        """The votes cast in this turn, as (stage, slot, origin)."""
         self.noted = state.commit
-        """Up to here what is chosen was noted."""
+        """The slot up to which chosen values have been recorded."""
         self.chosen: list[int] = []
-        """Origins noted since the proposer last looked."""
+        """The origins that were chosen since the proposer last checked."""
         self._pruned = state.commit
         cast = [(entry.term, stage_of(entry) & ~1, entry.index) for entry in state.log.entries if entry.kind & FAST]
         self._kept = max((one for one in cast if one[0] == state.ballot), default=(0, 0, 0))
-        """What our acceptor voted for last in an earlier life: (ballot, stage, highest slot)."""
+        """The local acceptor's last fast vote before the restart, as (ballot, stage, highest slot)."""
         self._told_at = 0
 
     @property
     def stage(self) -> Stage | None:
-        """The latest fast round of our ballot, ended or not."""
+        """The latest fast round of the current ballot, whether or not it has ended."""
         stage = self._stage
         return stage if stage is not None and stage.ballot == self.state.ballot else None
 
     @property
     def tail(self) -> tuple[int, int]:
-        """(stage, slot): the fast round in which our acceptor voted last, and the highest slot."""
+        """The last fast round in which the local acceptor voted and its highest slot, as (stage, slot)."""
         stage = self.stage
         kept = self._kept[1:] if self._kept[0] == self.state.ballot else (0, 0)
         if stage is None or stage.number == kept[0]:
@@ -60,23 +60,24 @@ class FastVoting:
 
     @property
     def is_full(self) -> bool:
-        """Whether values wait for the window to move."""
+        """True if values are waiting for the window to advance."""
         stage = self.stage
         return stage is not None and bool(stage.waiting)
 
     # Acceptor
 
     def hear(self, message: Any | Values) -> Stage | None:
-        """The coordinator, or a proposer that heard it, names a fast round of our ballot. Which one is current now."""
+        """Handles the announcement of a fast round, from the coordinator or relayed by a proposer. Returns the current round."""
         state, stage = self.state, self.stage
         if message.ballot != state.ballot or (stage is not None and message.stage <= stage.number):
             return stage
         if not 0 < message.stage < STAGE_MAX:
-            raise InvalidMessage(f"a fast round of number {message.stage}")
+            raise InvalidMessage(f"the stage of a fast round must be between 1 and {STAGE_MAX - 1}, got {message.stage}")
         stage = self._stage = Stage(message.ballot, message.stage, message.first, message.through, following=message.first)
         self.note_chosen()
         if stage.is_fast and state.fast_rules.may_enter(stage.number, state.stage) and state.decides(state.present):
-            # What was chosen in its slots before we heard of it must be known: a late value may be among it.
+            # The acceptor must know the values that were chosen in this round's slots before it joined, because a late value may be among
+            # them.
             known = [state.log.get(slot) for slot in range(max(stage.first, state.log.base), state.commit + 1)]
             stage.votes_here = all(entry is not None for entry in known)
             stage.chosen.update(entry.origin for entry in known if entry is not None)
@@ -84,7 +85,7 @@ class FastVoting:
         return stage
 
     def vote(self, values: Iterable[Entry]) -> None:
-        """Vote for values in order of arrival. What finds no room in the window waits for it, as if it were still under way."""
+        """Votes for values in order of arrival. A value that does not fit in the window waits, as if it were still in transit."""
         stage = self.stage
         if stage is None or not stage.votes_here:
             return
@@ -92,7 +93,7 @@ class FastVoting:
         for value in values:
             room -= packed_size(value)
             if room < 0:
-                break  # its proposer sends it again
+                break  # The proposer will resend the value.
             stage.waiting.append(value)
             stage.waiting_bytes += packed_size(value)
             if value.origin not in stage.chosen:
@@ -100,7 +101,7 @@ class FastVoting:
         self.vote_for_waiting()
 
     def vote_for_waiting(self) -> None:
-        """Again whenever more is chosen: give slots to values as far as the window reaches now."""
+        """Assigns slots to waiting values as far as the window allows. This is called again whenever more slots are chosen."""
         state, stage = self.state, self.stage
         if stage is None or not stage.waiting or not stage.votes_here:
             return
@@ -113,7 +114,7 @@ class FastVoting:
             if not rules.is_voted_for(voted=origin in stage.slots or origin in stage.chosen or origin in stage.proposed):
                 slot = max(rules.next_slot(stage.following, state.commit), state.commit + 1)
                 while self.cast(stage.number + 1, slot) is not None:
-                    slot += 1  # voted for in a higher round: the classic one, or the recovering one
+                    slot += 1  # This slot has a vote in a higher round, either the classic round or the recovery round.
                 if slot > last:
                     break
                 state.log.vote(fast_vote(slot, stage.ballot, stage.number, origin, value.data))
@@ -125,24 +126,24 @@ class FastVoting:
             stage.waiting_bytes -= packed_size(value)
 
     def accepted(self, slot: int) -> None:
-        """We voted for what the coordinator proposed up to this slot: the next value goes above it."""
+        """Records a vote for the coordinator's proposals up to this slot, so that the next value gets a higher slot."""
         stage = self.stage
         if stage is not None:
             stage.following = max(stage.following, slot + 1)
 
     def note_proposed(self, last: int) -> None:
-        """What the coordinator proposed in slots up to that one needs no fast vote: given late, it would put us out of step."""
+        """Marks the coordinator's proposals up to slot `last` as needing no fast vote. A late one would put this acceptor out of step."""
         stage, log = self.stage, self.state.log
         if stage is not None and stage.votes_here:
             entries = (log.get(slot) for slot in range(self.state.commit + 1, last + 1))
             stage.proposed.update(entry.origin for entry in entries if entry is not None and proposed_in(entry, stage.ballot))
 
     def close(self, message: Close) -> bool:
-        """Vote in that fast round no more. Whether it is one of our ballot."""
+        """Stops voting in a fast round. Returns whether the round belongs to the current ballot."""
         state, stage = self.state, self.stage
         if message.ballot != state.ballot:
             return False
-        # The recovering round is closed with it.
+        # This also closes the recovery round.
         state.set_stage(message.stage + 1)
         if stage is not None and stage.number <= message.stage:
             stage.votes_here = False
@@ -150,12 +151,14 @@ class FastVoting:
         return True
 
     def cast(self, stage: int, slot: int) -> Entry | None:
-        """Our vote in that slot, if it was given in that round or the recovering one after it, or is for what was chosen."""
+        """Returns the local vote in the slot if it was cast in `stage` or a higher round of this ballot, which includes votes for chosen
+        values.
+        """
         entry = self.state.log.get(slot)
         return entry if entry is not None and entry.term == self.state.ballot and stage_of(entry) >= stage else None
 
     def on_close(self, sender: NodeId, message: Close) -> None:
-        """Report our votes in that round, in parts if they are many, when it is durable that we give no more."""
+        """Reports the local votes in the round, in several parts if there are many. The reply is sent once the closing is durable."""
         state, log = self.state, self.state.log
         if not self.close(message) or not state.rules.can_report(message.first, log.base):
             return
@@ -171,17 +174,17 @@ class FastVoting:
             through = slot
         state.send_after_sync(sender, Closed(message.ballot, message.stage, message.first, through, last, pack(votes)))
 
-    # Telling votes
+    # Announcing votes
 
     def flush(self) -> None:
-        """Once a turn: tell all members what was voted for, when it is durable."""
+        """Announces this turn's votes to all members once they are durable."""
         if not self.fresh:
             return
         runs: list[tuple[int, int, list[int]]] = []
         for stage, slot, origin in sorted(self.fresh):
             if runs and runs[-1][0] == stage and slot - (runs[-1][1] + len(runs[-1][2])) <= GAP_MAX:
                 _, first, origins = runs[-1]
-                # Left out in the first round for good; the recovering one says nothing of slots that it leaves out.
+                # A slot that is skipped in the fast round stays empty permanently. In the recovery round, a skipped slot has no meaning.
                 origins.extend([NO_ORIGIN] * (slot - first - len(origins)))
                 origins.append(origin)
             else:
@@ -202,7 +205,7 @@ class FastVoting:
                 state.send(name, message)
 
     def tell_again(self) -> None:
-        """Votes in slots that are not chosen as far as we know: whoever would know may have lost our message."""
+        """Repeats the votes for slots that are not known to be chosen, because the earlier announcement may have been lost."""
         state, stage = self.state, self.stage
         if stage is None or state.timer < self._told_at + state.options.heartbeat_ticks:
             return
@@ -215,7 +218,7 @@ class FastVoting:
                 self._tell(Voted(stage.ballot, number, slots[0], origins), after_sync=False)
 
     def own_votes(self, durable: list[Entry]) -> None:
-        """These fast votes of ours are on the disk now."""
+        """Records that these local fast votes are durable."""
         stage, state = self.stage, self.state
         if stage is None:
             return
@@ -232,13 +235,15 @@ class FastVoting:
     # Learner
 
     def chosen_at(self, slot: int) -> int:
-        """The origin that a fast quorum has voted for in that slot; NO_ORIGIN if there is none, or none is known."""
+        """Returns the origin that a fast quorum has voted for in the slot, or NO_ORIGIN if none is known."""
         stage = self.stage
         found = None if stage is None else stage.chosen_at(slot, self.state.governing(slot).voters, self.state.fast_rules)
         return NO_ORIGIN if found is None else found[0]
 
     def value(self, slot: int, origin: int) -> Entry | None:
-        """That value as a proposal of our ballot for the slot, or as our own fast vote there; None if its data is not here."""
+        """Returns the value as this ballot's proposal for the slot, or as the local fast vote in it. Returns None if its data has not
+        arrived.
+        """
         stage, entry = self.stage, self.state.log.get(slot)
         assert stage is not None, self.state
         if entry is not None and (first_term(entry), entry.origin) == (stage.ballot, origin):
@@ -247,7 +252,7 @@ class FastVoting:
         return None if data is None else Entry(slot, stage.ballot, origin, Kind.COMMAND, data)
 
     def learn(self) -> None:
-        """A node that does not lead learns from the votes what is chosen next; a leader counts them elsewhere."""
+        """Learns the next chosen values from the announced votes. On a leader, the coordinator does this instead."""
         state, log = self.state, self.state.log
         if isinstance(state.role, Leader) or self.stage is None:
             return
@@ -259,14 +264,14 @@ class FastVoting:
                 break
             if log.get(slot) is not value:
                 self.acceptor.blobs.clear()
-                # It is chosen, so it is what our ballot's owner would propose there.
+                # The value is chosen, so the owner of this ballot would propose the same value in this slot.
                 log.vote(value)
             state.choose(slot)
         if state.commit > before and isinstance(state.role, Follower):
             self.acceptor.advance(state.role)
 
     def note_chosen(self) -> None:
-        """Remember the origins of what was chosen since, and forget what nobody asks for any more."""
+        """Records the origins of newly chosen values, and drops the votes that are no longer needed."""
         state, stage = self.state, self.stage
         if state.commit == self.noted:
             return
@@ -286,7 +291,7 @@ class FastVoting:
             self._pruned = state.commit
 
     def pass_over(self) -> None:
-        """A snapshot stands for slots whose origins nobody can tell: in this fast round we vote no more."""
+        """Stops voting in this fast round, because an installed snapshot has replaced slots whose origins are now unknown."""
         if self._stage is not None:
             self._stage.votes_here = False
             self._stage.waiting.clear()
@@ -295,8 +300,10 @@ class FastVoting:
     # Recovery
 
     def heard(self, low: int) -> tuple[range, dict[NodeId, Mapping[int, Vote]]]:
-        """The slots from `low` on of which a classic quorum has told all its votes, and these votes. A vote in a fast round promises
-        to give no other in it: so it is a phase 1b message for what follows it (2.2)."""
+        """Returns the slots from `low` on for which a classic quorum has announced all its votes, together with those votes.
+
+        A vote in a fast round is also a promise to cast no other vote in it, so it serves as a phase 1b message for the next round (2.2).
+        """
         stage, state = self.stage, self.state
         assert stage is not None, state
         voters = state.governing(low).voters
@@ -309,18 +316,20 @@ class FastVoting:
         return slots, told if slots else {}
 
     def pick(self, slots: range, told: Mapping[NodeId, Mapping[int, Vote]]) -> dict[int, Value]:
-        """What may be proposed for these slots, by what a quorum has told."""
+        """Returns the values that may be proposed for these slots, given a quorum's reports."""
         state = self.state
         return pick(slots, told, len(state.governing(slots[0]).voters), self.origins_below(slots[0]), state.fast_rules)
 
     def origins_below(self, slot: int) -> set[int]:
-        """Origins that have a slot below that one: chosen, or proposed in our ballot."""
+        """Returns the origins that were chosen, or proposed in this ballot, for a slot below `slot`."""
         log = self.state.log
         low = max(log.base, slot - 1 - 2 * self.state.options.alpha)
         return {entry.origin for at in range(low + 1, slot) if (entry := log.get(at)) is not None and entry.origin}
 
     def recover(self) -> None:
-        """Uncoordinated recovery: where votes have collided, vote in the recovering round for what a quorum's votes allow."""
+        """Performs uncoordinated recovery. Where votes have collided, it votes in the recovery round for the values that a quorum's votes
+        allow.
+        """
         state, stage = self.state, self.stage
         if stage is None or not stage.votes_here or not state.figures.uncoordinated:
             return
@@ -346,8 +355,8 @@ class FastVoting:
 
 
 def values_of(message: Values) -> list[Entry]:
-    """The values themselves."""
+    """Returns the validated values in the message."""
     values = unpack_received(message.values)
     if any(value.kind != Kind.COMMAND or value.origin == NO_ORIGIN for value in values):
-        raise InvalidMessage("a value without an origin")
+        raise InvalidMessage("a proposed value must be a command with an origin")
     return values

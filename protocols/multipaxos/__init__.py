@@ -1,66 +1,75 @@
-"""Multi-Paxos: one ballot is promised for all slots at once; then one round of votes decides each slot, many of them at the same time.
+"""Multi-Paxos: acceptors promise one ballot for all slots at once. One round of votes then decides each slot, with many slots in parallel.
 
 Sources: Lamport, "Paxos Made Simple" (2001), sections 2 and 3; "The Part-Time Parliament" (1998), 3.1; Lamport, Malkhi & Zhou,
-"Reconfiguring a State Machine" (2010) for the window; van Renesse & Altinbuken, "Paxos Made Moderately Complex" (2015). What serves
-leaders of any kind (asking first, leases, reads, hand-over) is as in Ongaro's thesis, whose sections are cited as "thesis".
+"Reconfiguring a State Machine" (2010), for the window; van Renesse & Altinbuken, "Paxos Made Moderately Complex" (2015). Pre-vote, leases,
+reads and leadership transfer apply to any leader-based protocol, and follow Ongaro's thesis, which is cited as "thesis".
 
 Phases of a ballot
-    ask           would a quorum promise me more? (thesis 9.6)          Asking, no new ballot
-    phase 1       one prepare for all slots from the first unchosen     Preparing; leads once its own promise is durable too
-    taking over   the reported value of the highest ballot in each slot, no-ops in the gaps, then a no-op of its own   Leader
-    phase 2       one accept round per slot, alpha slots open, chosen in any order, applied in order                   Leader
-    end           another is promised more (preempted), no quorum answers, hands over, or governs no slot any more
 
-Messages (messages.py, protocols/shared/reads). All but Ask and those of reads carry the sender's ballot
+    pre-vote      check whether a quorum would promise a higher ballot (thesis 9.6)       PreCandidate, without a new ballot
+    phase 1       one prepare for all slots from the first unchosen one                   Preparing, until its own promise is durable too
+    takeover      propose the highest-ballot reported value in each slot, no-ops in the   Leader
+                  gaps, and then a no-op that starts the ballot
+    phase 2       one accept round per slot; up to alpha slots are open, and they are     Leader
+                  chosen in any order but applied in order
+    end           the leader is preempted, loses its quorum, transfers leadership, or is no longer an acceptor of any open slot
+
+Messages (messages.py, protocols/shared/reads). All except Ask and the read messages carry the sender's ballot.
     message         from -> to             when                                            carries
-    Ask             asking -> acceptors    no leader is heard any more                     asked: the ballot promised; commit
-    AskReply        any -> asking          at once; binds nobody                           asked, granted
-    Prepare         proposer -> acceptors  after fsync of its ballot; again for each part  first slot asked about; hand_over
-    Promise         acceptor -> proposer   after fsync of the promise                      votes, each (slot, ballot, value), for first ..
-                                                                                           through; last slot voted in; commit
-    Preempted       acceptor -> proposer   it promised more, or cannot report so far back  asked: the ballot refused
-    Accept          leader -> all          new values, once a turn; what a learner         values, each with its slot; commit, round
-                                           misses; empty to ask again
-    Accepted        any -> leader          after fsync of the votes, once a turn           upto: all up to there; beyond: above a gap; round
-    Heartbeat       leader -> all          every heartbeat_ticks, and when reads wait      round, a new one; commit; number of the receiver
-    HeartbeatReply  any -> leader          at once, never behind the disk                  round answered; last: reveals lost accepts;
-                                                                                           known: all up to there is chosen, as it would
-                                                                                           know after a crash
-    Chosen          leader -> any          no accept carries the new commit index          index; never answered
-    TakeOver        leader -> acceptor     hand-over: prepare at once                      -
-    ReadIndex       any -> leader          once a turn with reads, and until answered      id of the question
-    ReadIndexReply  leader -> any          a round begun after the question is confirmed   id; index to wait for
+    Ask             any -> acceptors       pre-vote: the leader has gone silent            asked: the sender's promised ballot; commit
+    AskReply        any -> precandidate    immediately; it is not binding                  asked, granted
+    Prepare         proposer -> acceptors  after fsync of its ballot; again for each part  first slot to report; hand_over
+    Promise         acceptor -> proposer   after fsync of the promise                      votes as (slot, ballot, value) for first ..
+                                                                                           through; last slot with a vote; commit
+    Preempted       acceptor -> proposer   it has promised a higher ballot, or has         asked: the rejected ballot
+                                           compacted the requested slots
+    Accept          leader -> all          once per turn with new or missed values;        values, each with its slot; commit, round
+                                           empty to request another ack
+    Accepted        any -> leader          once per turn, after fsync of the votes         upto: the end of its contiguous votes;
+                                                                                           beyond: votes above a gap; round
+    Heartbeat       leader -> all          every heartbeat_ticks, and when reads wait      a new round; commit; the receiver's number
+    HeartbeatReply  any -> leader          immediately, without waiting for the disk       round; last: reveals lost accepts;
+                                                                                           known: its durable commit index
+    Chosen          leader -> any          no accept carries the new commit index          index; it has no reply
+    TakeOver        leader -> acceptor     leadership transfer: prepare a ballot now       -
+    ReadIndex       any -> leader          once per turn with reads, with retries          id of the request
+    ReadIndexReply  leader -> any          a round sent after the request is confirmed     id; the index to wait for
 
-Persistent: the promised ballot (Promised), and in each slot the vote of the highest ballot, as an entry (index = slot, term = ballot)
-of which the later replaces the earlier; beside the promise the node's own number, and how far all was known to be chosen when another
-configuration began to govern, since those whom it left out may be gone by the next start. Nothing is ever truncated, and slots may be
-missing below others: an acceptor votes for what arrives, in whatever order. Keeping each acceptor's votes contiguous would make the log
-simpler, but then nothing could be chosen out of order and one lost accept would hold up all after it; so the gap is real (slots.py), on
-disk too. What is applied is only what is chosen without a gap. What a value is does not depend on the ballot in which a node last voted
-for it: proposed again, it carries the ballot of its birth (core/values.py, PROPOSED_AGAIN), and that is the term of what is committed,
-on every node the same.
+Persistent state: the promised ballot (Promised), and the highest-ballot vote in each slot. A vote is stored as an entry whose index is the
+slot and whose term is the ballot, and a later vote replaces an earlier one. The promise also stores the node's own number, and the commit
+index at the time when a new configuration began to govern, because the removed members may be gone by the next start.
 
-Each origin is proposed for one slot, ever: by the leader that took it in, and proposed again only where it was voted for. So it can be
-chosen once at most, and it is superseded for good when another value is chosen in its slot.
+The log is never truncated, and it may have gaps, because an acceptor votes for values in the order in which they arrive. Contiguous votes
+would simplify the log, but then nothing could be chosen out of order, and one lost accept would block all later ones. Gaps therefore exist
+both in memory (slots.py) and on disk. Only the chosen prefix without gaps is applied.
 
-The window. At most alpha slots are open. A configuration chosen in slot i governs from slot i + alpha on, so whoever opens a slot
-knows whose votes decide it. A quorum of *each* configuration that governs a slot must have promised before the slot is opened: the
-present one to lead at all; when the window reaches slots of the next one, its members are prepared, in the same ballot, from there on.
-A change took effect once it governs every open slot and a quorum of it has that on disk; the leader fills the way there with no-ops;
-only then may the next begin. A node that asks to lead, and lacks slots that others have dropped, is sent a snapshot by those that it asks.
+The identity of a value does not depend on the ballot in which a node last voted for it. A value that is proposed again carries its original
+ballot (PROPOSED_AGAIN in core/values.py), and that ballot is the term of the committed entry on every node. Each origin is only ever
+proposed for one slot: first by the leader that accepted the request, and later only in the slot where it has votes. It can therefore be
+chosen at most once, and it is definitely superseded when another value is chosen in its slot.
 
-Reads need no slot: the leader answers when all that phase 1 reported is chosen and a quorum of the configuration that governs the
-first unchosen slot has answered a round sent after the question; had another ballot applied anything beyond, one of them would have
-promised it. Lease: an acceptor that answers a heartbeat promises nobody else for lease_ticks, a tenth and two ticks more, by its own
-clock; the leader relies on lease_ticks from when that heartbeat left. Clocks may run apart by a tenth of lease_ticks.
+The window: at most alpha slots are open. A configuration that is chosen in slot i governs from slot i + alpha on, so a leader that opens a
+slot knows whose votes decide it. A quorum of *each* configuration that governs a slot must have promised before the slot is opened. A node
+needs a quorum of the current configuration to become the leader. When the window reaches the slots of the next configuration, the leader
+runs phase 1 with its members for those slots, in the same ballot. A change takes effect once it governs every open slot and a quorum of the
+new configuration has recorded that on disk. The leader fills the slots up to that point with no-ops, and only then may the next change
+start. A pre-candidate that is missing slots which others have compacted receives a snapshot from the nodes that it asks.
 
-Invariants (Lamport's Voting, checked by the simulator): an acceptor votes once per ballot and slot, and never below what
-it promised; one value per ballot and slot; votes are safe; at most one value is chosen per slot; promised ballots never fall.
-Every rule that keeps them is one method in rules.py.
+Reads need no slot. The leader confirms a read when everything that phase 1 reported is chosen, and a quorum of the configuration that
+governs the first unchosen slot has acknowledged a round sent after the read arrived. If another ballot had applied a later slot, a member
+of that quorum would have promised that ballot.
 
-Modules: engine (transition table, roles' beginnings) over state and slots; election (asking, timers, leases), acceptor, preparing
-(phase 1), proposing (phase 2), leading (peers), changes (the window's members), handover; turn ends the batch. What it
-shares with other engines is beside this package.
+Lease: an acceptor that replies to a heartbeat makes no promise to another proposer for lease_ticks plus a tenth plus two ticks, by its own
+clock. The leader relies on the lease for lease_ticks from the time at which it sent that heartbeat. Clocks may drift apart by a tenth of
+lease_ticks.
+
+Invariants (Lamport's Voting specification, checked by the simulator): an acceptor votes once per ballot and slot, and never below its
+promise; each ballot has one value per slot; all votes are safe; at most one value is chosen per slot; promised ballots never decrease. Each
+rule that maintains them is one method in rules.py.
+
+Modules: engine (transition table and role changes), state, slots, election (pre-vote, timers and leases), acceptor, preparing (phase 1),
+proposing (phase 2), leading (replication to peers), changes (membership), handover, and turn (the end of a batch). Code that is shared with
+other engines is in protocols/shared.
 """
 
 from quorate.protocols.core.interface import core_factory

@@ -1,6 +1,6 @@
-"""Acceptor and learner: promise, report, vote, and learn what is chosen.
+"""Acceptor and learner: make promises, report votes, vote, and learn the chosen values.
 
-"Paxos Made Simple", 2.2 and 2.3; phase 1 for all slots at once, section 3. Snapshots stand for slots that nobody keeps any more.
+See "Paxos Made Simple", sections 2.2 and 2.3, and section 3 for phase 1 over all slots at once. Snapshots replace compacted slots.
 """
 
 from quorate.protocols.core import FAST, NUMBER_MAX, Entry, InvalidMessage, Message, NodeId, Reason, Snapshot, first_term, proposed_again
@@ -13,20 +13,22 @@ from quorate.protocols.shared.snapshots import Orphans
 
 
 class Acceptor:
-    """What a node does for other nodes' ballots."""
+    """Handles the ballots of other nodes."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self.blobs = Blobs()
-        """Accepts of this turn as they came: the log need not pack them again."""
+        """The blobs of this turn's accepts, which can be written to the log without being packed again."""
         self.orphans = Orphans()
         self.helped: dict[NodeId, SnapshotTransfer] = {}
-        """Transfers of our snapshot to nodes that we do not lead."""
+        """The snapshot transfers to nodes that are not followers of this node."""
 
     # Phase 1
 
     def promise(self, to: NodeId, message: Prepare) -> None:
-        """Report every vote from the slot asked about on; in parts, if they are many. It leaves when the promise is durable."""
+        """Reports every vote from the requested slot on, in several parts if there are many. The reply is sent once the promise
+        is durable.
+        """
         state, log = self.state, self.state.log
         votes: list[Entry] = []
         through, size = message.first - 1, 0
@@ -42,12 +44,15 @@ class Acceptor:
         state.send_after_sync(to, Promise(message.ballot, message.first, through, last, state.commit, pack(votes)))
 
     def refuse(self, to: NodeId, ballot: int) -> None:
-        """Tell the owner of `ballot` which one stands in its way."""
+        """Tells the owner of `ballot` which ballot has preempted it."""
         self.state.send_after_sync(to, Preempted(self.state.ballot, ballot))
 
     def help(self, to: NodeId) -> None:
-        """`to` would lead and lacks slots that nobody here keeps: stream it the snapshot in their place. There may be no leader to do so,
-        nor another who may lead: the configuration that governs may be one that only the snapshot names."""
+        """Streams the snapshot to a pre-candidate that is missing slots which this node has compacted.
+
+        There may be no leader to send it, and no other node that can become the leader, because the governing configuration may appear only
+        in the snapshot.
+        """
         snapshot, transfer = self.state.snapshot, self.helped.get(to, SnapshotTransfer())
         if snapshot is not None and self.state.timer >= transfer.retry_at:
             transfer.begin(self.state, to, snapshot)
@@ -64,18 +69,19 @@ class Acceptor:
         values = unpack_received(message.values, marked=True)
         first = values[0].index if values else 1
         if first < 1:
-            raise InvalidMessage(f"a value for slot {first}; slots begin at 1")
+            raise InvalidMessage(f"slots start at 1, got a value for slot {first}")
         if first > log.last + 1 + state.options.gap_max:
-            # A leader's first accept to a peer begins above its own commit index, however far behind the peer is. A vote there would leave
-            # a gap that no promise can report, so the accept counts as lost, and the next heartbeat reply shows the leader where to begin.
+            # A leader's first accept to a peer starts above the leader's commit index, however far behind the peer is. A vote there would
+            # leave a gap that no promise can report. The accept is therefore treated as lost, and the next heartbeat reply shows the leader
+            # where to start.
             return
         for slot, entry in enumerate(values, first):
             if entry.index != slot or entry.term != ballot or entry.kind & FAST:
-                raise InvalidMessage(f"slot {entry.index} of ballot {entry.term}, where {slot} of ballot {ballot} should stand")
+                raise InvalidMessage(f"expected slot {slot} of ballot {ballot}, got slot {entry.index} of ballot {entry.term}")
         votes, commit, slots = 0, state.commit, log.entries
         for entry in values:
             slot = entry.index
-            # What is chosen has this value already; a copy adds nothing.
+            # A chosen slot already has this value, and a duplicate adds nothing.
             if slot > commit and ((known := slots.get(slot)) is None or known.term != ballot or known.kind & FAST):
                 log.vote(entry)
                 votes += 1
@@ -93,7 +99,7 @@ class Acceptor:
             self.advance(me)
 
     def advance(self, me: Follower) -> None:
-        """Up to where nothing is missing in the leader's ballot."""
+        """Advances `upto` over the contiguous slots that have a vote in the leader's ballot."""
         slots, ballot = self.state.log.entries, self.state.ballot
         upto = max(me.upto, self.state.commit)
         while (entry := slots.get(upto + 1)) is not None and entry.term == ballot and not entry.kind & FAST:
@@ -101,16 +107,16 @@ class Acceptor:
         me.upto = upto
 
     def follow(self, me: Follower) -> None:
-        """Another leader's ballot begins here: what is missing counts anew."""
+        """Recomputes `upto` for the ballot of a new leader."""
         me.upto = self.state.commit
         self.advance(me)
 
     def on_heartbeat(self, me: Follower, sender: NodeId, message: Heartbeat) -> None:
-        """Answered at once: it acknowledges no votes, so it need not wait behind the disk."""
+        """Replies immediately. The reply acknowledges no votes, so it does not have to wait for the disk."""
         state = self.state
         if message.number not in (0, state.number):
             if not 0 < message.number <= NUMBER_MAX:
-                raise InvalidMessage(f"{message.number} is no member's number")
+                raise InvalidMessage(f"a member number must be between 1 and {NUMBER_MAX}, got {message.number}")
             state.number = message.number
             state.unsaved = True
         self.believe(me, message.commit)
@@ -127,15 +133,17 @@ class Acceptor:
         self.believe(me, message.index)
 
     def believe(self, me: Follower, commit: int) -> None:
-        """The leader bounded `commit` by what we acknowledged to it durably. A log that ends before lost some of that: what it still
-        holds need not be what was chosen."""
+        """Adopts a commit index that the leader has limited to what this node acknowledged.
+
+        If the local log ends before that index, it has lost acknowledged votes. Its remaining votes may then differ from the chosen values.
+        """
         state = self.state
         if state.commit < commit <= state.log.filled:
             state.choose(commit)
             self.advance(me)
 
     def flush(self, me: Follower) -> None:
-        """Put the turn's acknowledgement among the effects: one for all accepts, after their sync."""
+        """Adds one acknowledgement for all of this turn's accepts to the effects. It is sent after they have been synced."""
         if not me.answer_due or me.leader is None:
             return
         state = self.state
@@ -151,7 +159,7 @@ class Acceptor:
     # Learning
 
     def learn(self, entry: Entry) -> None:
-        """The next slot's value is known to be chosen, so it is what our own ballot would propose there."""
+        """Records the chosen value of the next slot. Since it is chosen, this node's own ballot would propose the same value there."""
         state, log = self.state, self.state.log
         assert entry.index == state.commit + 1, (state, entry)
         known = log.get(entry.index)
@@ -161,7 +169,7 @@ class Acceptor:
         state.choose(entry.index)
 
     def install(self, snapshot: Snapshot) -> bool:
-        """A peer's snapshot is durable here. Whether it replaced the state: it may have come late."""
+        """Installs a peer's durable snapshot unless it is outdated. Returns whether it replaced the state."""
         state = self.state
         assert not isinstance(state.role, Leader), state
         replaced = state.rules.may_install(snapshot.index, state.commit)
@@ -179,7 +187,7 @@ class Acceptor:
         return replaced
 
     def settle_orphans(self) -> None:
-        """Own proposals in whose slot another value was chosen are superseded: nobody ever proposed them for another slot."""
+        """Refuses this node's proposals in whose slot another value was chosen. They were never proposed for any other slot."""
         state = self.state
         for origin in self.orphans.settle(state.commit, state.log.term_at):
             state.refuse(origin, Reason.SUPERSEDED, state.leader)

@@ -1,8 +1,8 @@
-"""Changes of members as slots: the shared rules of membership, seen through the window.
+"""Membership changes in Multi-Paxos: the shared rules, applied to a window of alpha slots.
 
-A change took effect when its configuration governs every slot not chosen yet, alpha slots after its own, and a quorum of it has on disk
-that all before is chosen, so that it can go on, after a crash too, without those whom it left out. Only then may the next change begin. So
-of the slots that are open at most two neighbouring configurations decide.
+A change takes effect when two conditions hold. Its configuration governs every unchosen slot, which happens alpha slots after its own slot.
+A quorum of that configuration has also recorded on disk that all earlier slots are chosen, so it can continue without the removed members
+even after a crash. Only then may the next change start, so at most two consecutive configurations govern the open slots.
 """
 
 from dataclasses import replace
@@ -16,7 +16,7 @@ from quorate.protocols.shared.quorum import majority
 
 
 class Changes(Membership[Leader]):
-    """Changes asked of this node, and their outcome."""
+    """Handles the membership changes that this node is asked to make, and reports their outcomes."""
 
     def __init__(self, state: State, followers: Followers[Leader], proposals: Proposals) -> None:
         super().__init__(state, followers)
@@ -25,12 +25,12 @@ class Changes(Membership[Leader]):
 
     @property
     def in_effect(self) -> int:
-        """The index of the latest configuration that took effect."""
+        """The index of the latest configuration that has taken effect."""
         state, me = self.state, self.state.serving
         if me is None:
             return state.governed
         if len(state.configurations) == 1 and state.configurations[0].index <= me.took_effect:
-            return me.took_effect  # as nearly always
+            return me.took_effect  # The common case.
         for configuration in reversed(state.configurations):
             if configuration.index <= state.governed and self._is_known(me, configuration):
                 me.took_effect = configuration.index
@@ -39,8 +39,10 @@ class Changes(Membership[Leader]):
 
     @property
     def in_force(self) -> Configuration:
-        """The latest configuration, but whoever became a voter by a change that has yet to take effect is a learner still: until then
-        nobody may go because that one votes."""
+        """The latest configuration, except that a voter whose promotion has not taken effect yet is shown as a learner.
+
+        Until the promotion takes effect, no other node may be shut down on the assumption that the new voter counts.
+        """
         known = self.state.configurations
         latest = known[-1]
         if len(known) == 1 or latest.index <= self.in_effect:
@@ -49,7 +51,10 @@ class Changes(Membership[Leader]):
         return replace(latest, members=tuple(replace(one, voter=False) if one.name in early else one for one in latest.members))
 
     def _is_known(self, me: Leader, configuration: Configuration) -> bool:
-        """Whether a quorum of it could go on without those before: it has on disk that all they had to decide is chosen."""
+        """Returns whether a quorum of the configuration has recorded on disk that all slots of its predecessors are chosen.
+
+        The configuration can then continue without them.
+        """
         state = self.state
         if not configuration.index:
             return True
@@ -59,7 +64,9 @@ class Changes(Membership[Leader]):
         return state.rules.took_effect(count, majority(len(configuration.voters)))
 
     def may_begin(self, me: Leader) -> bool:
-        """Whether a change could get a slot now: all that was reported has its own again, and the window is not full."""
+        """Returns whether a change could get a slot now. All reported values must have been proposed again, and the window must not be
+        full.
+        """
         return me.opened >= me.phase.end and self.proposals.may_open(me, me.opened + 1)
 
     def add_entry(self, me: Leader, data: bytes) -> Entry:

@@ -1,8 +1,8 @@
-"""When a node may prepare a ballot, and to whom it promises one.
+"""Decides when a node may prepare a ballot, and when it may promise one to another node.
 
-Paxos lets anybody prepare at any time; that alone is a livelock of duelling proposers. So: a node asks before it prepares (thesis 9.6),
-who hears a leader refuses (4.2.3), and who was preempted waits for a random time that doubles. The timers are those of
-protocols/shared/election_timer.
+Paxos lets any node prepare at any time, which on its own leads to a livelock of duelling proposers. To prevent that, a node holds a
+pre-vote before it prepares (thesis 9.6), a node that hears from a leader refuses (4.2.3), and a preempted node retries with randomized
+exponential backoff. The timers are in protocols/shared/election_timer.
 """
 
 from quorate.protocols.core import NodeId
@@ -13,25 +13,25 @@ from quorate.protocols.multipaxos.state import State
 from quorate.protocols.shared.election_timer import ElectionTimer
 from quorate.protocols.shared.quorum import granted_count, majority
 
-# The random delay doubles up to this many times.
+# The random delay doubles at most this many times.
 BACKOFF_DOUBLINGS_MAX = 5
 
 
 class Elections(ElectionTimer):
-    """Questions of one node, and when it asks them."""
+    """Requests and grants the pre-votes of one node."""
 
     def __init__(self, state: State, acceptor: Acceptor) -> None:
         self.preemptions = 0
-        """In a row, since a leader was heard."""
+        """The number of consecutive preemptions since this node last heard from a leader."""
         options = state.options
         super().__init__(state, state.rules, options.quick_tries, options.backoff_ticks_max, starts_quickly=options.starts_quickly)
         self.state: State = state
         self.acceptor = acceptor
         self.reported_at: int | None = None
-        """Timer tick at which a further part of a long report came or went."""
+        """The timer tick at which another part of a long report was sent or received."""
 
     def back_off(self) -> None:
-        """Another has prepared a higher ballot: leave it time to win. Duelling proposers must not go on at one pace."""
+        """Gives the owner of a higher ballot time to win. Duelling proposers must not retry in lockstep."""
         self.preemptions = min(self.preemptions + 1, BACKOFF_DOUBLINGS_MAX)
         self.restart_timer_quickly()
 
@@ -43,27 +43,27 @@ class Elections(ElectionTimer):
         self.preemptions = 0
 
     def report_moved(self) -> None:
-        """A ballot is being prepared whose reports come in parts."""
+        """Records progress in a phase 1 whose reports are sent in several parts."""
         self.reported_at = self.state.timer
 
     def is_reporting(self) -> bool:
-        """Whether a long report is under way: whoever else prepared now would have to begin it anew, and be overtaken in turn."""
+        """Returns whether a long report is in progress. Another proposer would have to restart it, and would then be preempted in turn."""
         return self.reported_at is not None and self.state.timer - self.reported_at < self.state.options.election_ticks // 2
 
     def ignores(self, *, hand_over: bool) -> bool:
-        """Whether a higher ballot is not even looked at; unless the leader itself caused it."""
+        """Returns whether a higher ballot is ignored. A ballot that results from a leadership transfer never is."""
         return not hand_over and (self.is_sticky() or self.promises.bind)
 
-    # Asking
+    # Pre-vote
 
     def may_prepare(self, *, hand_over: bool = False) -> bool:
-        """Whether this node could lead: an acceptor of the next slot, bound to no lease."""
+        """Returns whether this node is an acceptor of the next slot and is not bound by a lease promise."""
         state = self.state
         ours = state.decides(state.present) and state.present.has_voter(state.node, state.options.storage)
         return ours and (hand_over or not self.promises.bind)
 
     def ask(self, me: Asking) -> bool:
-        """Ask all other acceptors. Whether nobody else need be asked."""
+        """Sends a pre-vote request to all other acceptors. Returns whether this node's own vote is already a majority."""
         state = self.state
         message = Ask(state.ballot, state.commit)
         for name in sorted(state.present.voters - {state.node}):
@@ -76,12 +76,12 @@ class Elections(ElectionTimer):
         return granted_count(me.votes, voters) >= majority(len(voters))
 
     def has_lost(self, refusals: set[NodeId]) -> bool:
-        """A majority refused: waiting longer is of no use."""
+        """Returns whether a majority has refused, so that there is no point in waiting."""
         voters = self.state.present.voters
         return len(refusals & voters) >= majority(len(voters))
 
     def on_ask(self, sender: NodeId, message: Ask) -> bool:
-        """Answer as one would a Prepare, without changing anything. Whether to yield to the sender."""
+        """Responds as it would to a `Prepare`, without changing any state. Returns whether to yield to the sender."""
         state = self.state
         free = not self.ignores(hand_over=False) and not self.is_reporting()
         able = state.rules.can_report(message.commit + 1, state.log.base)
@@ -96,8 +96,10 @@ class Elections(ElectionTimer):
         return granted and self._yields_to(sender, message)
 
     def _yields_to(self, sender: NodeId, message: Ask) -> bool:
-        """Two who ask at once would duel: the lesser stands back, but never twice in a row, since the other may be one that
-        can speak but not hear."""
+        """Returns whether this pre-candidate should yield to another one, which avoids a duel.
+
+        The lower-ranked node yields, but never twice in a row, because the other node may be able to send but not to receive.
+        """
         state = self.state
         if not isinstance(state.role, Asking) or self.yielded:
             return False

@@ -1,7 +1,7 @@
-"""The Multi-Paxos core: the transition table, the roles' beginnings, and one batch of effects per turn.
+"""The Multi-Paxos core: the transition table, the role changes, and one batch of effects per turn.
 
-Rule kept here: nothing is sent under a ballot that this node created before that ballot is durable; so a leader exists only with a
-durable ballot, and may send accepts while its own votes are being synced.
+A node sends nothing in a ballot that it created until that ballot is durable. A leader therefore always has a durable ballot, and may send
+accepts while its own votes are still being synced.
 """
 
 from random import Random
@@ -42,10 +42,10 @@ from quorate.protocols.shared.state import check_term
 
 
 class MultiPaxos(LeaderBasedCore[Leader]):
-    """One node of one Multi-Paxos group; see the package's page."""
+    """One node of a Multi-Paxos group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """A test-only subclass puts broken ones here."""
+    """The safety rules. Ablation tests replace them in a subclass."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             self._on_timeout()
 
     def receive(self, sender: NodeId, message: Message) -> None:
-        """The transition table."""
+        """Dispatches a message according to the node's role."""
         state = self.state
         match state.role, message:
             case _, Accept() | Heartbeat() | Chosen():
@@ -130,12 +130,12 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             case _, ReadIndexReply():
                 self.reads.on_read_index_reply(message)
             case _, Accepted() | HeartbeatReply() | Promise() | TakeOver():
-                pass  # a late reply to a role, or a ballot, that we have left
+                pass  # A late reply to a previous role or ballot.
             case _:
                 state.note("message_unknown", sender=sender, type=type(message).__name__)
 
     def _on_leader(self, sender: NodeId, message: Accept | Heartbeat | Chosen) -> None:
-        """Something under a ballot that a quorum has promised."""
+        """Handles a message from the leader of a ballot that a quorum has promised."""
         if not self._follow(sender, message.ballot):
             return
         match self.state.role, message:
@@ -147,7 +147,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                 self.acceptor.on_chosen(me, message)
 
     def _follow(self, leader: NodeId, ballot: int) -> bool:
-        """Follow who leads that ballot, unless more was promised: then tell it so."""
+        """Follows the leader of a ballot and returns True. If a higher ballot was promised, notifies that leader and returns False."""
         state = self.state
         if not state.rules.may_accept(ballot, state.ballot):
             self.acceptor.refuse(leader, ballot)
@@ -155,14 +155,14 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         role = state.role
         if ballot != state.ballot or not isinstance(role, Follower) or role.leader != leader:
             if ballot == state.ballot and isinstance(role, Leader):
-                raise InvalidMessage(f"{leader} leads ballot {ballot}, as this node does")
+                raise InvalidMessage(f"{leader} claims to be the leader of ballot {ballot}, but this node is its leader")
             check_term(ballot, state.ballot)
             self._become_follower(ballot, leader)
         self.elections.leader_heard()
         return True
 
     def _on_prepare(self, sender: NodeId, message: Prepare) -> None:
-        """Promise, unless a higher ballot was promised, a leader is heard, or we could not report what the sender lacks."""
+        """Promises the ballot, unless a higher one was promised, a leader is active, or the requested slots have been compacted."""
         state, ballot = self.state, message.ballot
         if not state.rules.may_promise(ballot, state.ballot):
             self.acceptor.refuse(sender, ballot)
@@ -182,7 +182,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             self.acceptor.promise(sender, message)
 
     def _on_preempted(self, sender: NodeId, message: Preempted) -> None:
-        """An acceptor has promised more, or could not report what we lack."""
+        """Handles a rejection by an acceptor that has promised a higher ballot or has compacted the requested slots."""
         state = self.state
         state.note_ballot(message.ballot)
         if message.asked != state.ballot or not isinstance(state.role, Leader | Preparing):
@@ -225,7 +225,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         size = len(data) + HEADER_SIZE
         options = state.options
         if len(data) > options.entry_bytes_max:
-            state.refuse(token, Reason.TOO_LARGE, state.node, f"{len(data)} bytes; at most {options.entry_bytes_max}")
+            state.refuse(token, Reason.TOO_LARGE, state.node, f"{len(data)} bytes exceeds the limit of {options.entry_bytes_max}")
         elif me.uncommitted_bytes + size > options.uncommitted_bytes_max:
             state.refuse(token, Reason.OVERLOADED, state.node)
         else:
@@ -246,9 +246,9 @@ class MultiPaxos(LeaderBasedCore[Leader]):
 
     def received(self, sender: NodeId, snapshot: Snapshot) -> None:
         if isinstance(self.state.role, Leader):
-            return  # a leader lacks nothing
+            return  # A leader never needs a snapshot.
         if self.acceptor.install(snapshot):
-            # The snapshot covers all that was chosen here and not yet given out.
+            # The snapshot covers all values that were chosen here but not yet delivered.
             self.state.handed = self.state.commit
 
     def transferred(self, to: NodeId, snapshot: Snapshot, ok: bool) -> None:
@@ -256,10 +256,10 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             self.leading.on_transferred(self.state.role, to, snapshot.index, ok=ok)
         self.acceptor.on_transferred(to, ok=ok)
 
-    # Becoming leader
+    # Becoming the leader
 
     def _on_timeout(self) -> None:
-        """No leader was heard for an election timeout, or shortly after its connection broke."""
+        """Handles an election timeout, or the shorter timeout that follows a lost connection to the leader."""
         elections = self.elections
         elections.heard = None
         if not elections.may_prepare():
@@ -271,7 +271,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             self._become_preparing(hand_over=False)
 
     def _yield(self) -> None:
-        """Another asks for the same, with the better claim: stand back for one attempt."""
+        """Skips one attempt in favour of a higher-ranked pre-candidate."""
         self._become_follower(self.state.ballot, None)
         self.elections.yielded = True
         self.elections.restart_timer_quickly()
@@ -292,19 +292,21 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                 self.elections.restart_timer_quickly()
 
     def _on_promises(self, me: Preparing) -> None:
-        """Look again, whenever a report arrived or our own promise became durable: a leader's own promise is among the quorum,
-        so that whatever it sends is under a ballot that is durable here."""
+        """Counts the promises whenever a report arrives or this node's own promise becomes durable.
+
+        A leader's own promise is always part of its quorum, so everything it sends has a ballot that is durable on this node.
+        """
         state = self.state
-        # A long report comes in parts; each that arrives is progress.
+        # A long report arrives in parts, and each part counts as progress.
         self.elections.await_outcome()
         self.prepares.own_promise(me.phase)
         self.prepares.ask_acceptors(me)
         if not state.decides(state.present):
-            self._become_follower(state.ballot, None)  # what the reports showed to be chosen leaves us out
+            self._become_follower(state.ballot, None)  # The reports revealed a chosen configuration that excludes this node.
         elif state.node in me.phase.complete and self.prepares.has_quorum(me.phase, state.present):
             self._become_leader(me)
 
-    # Roles change here only
+    # Role changes happen only here
 
     def _become_follower(self, ballot: int, leader: NodeId | None) -> None:
         state, before, ours = self.state, self.state.role, self.state.ballot

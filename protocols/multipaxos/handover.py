@@ -8,7 +8,7 @@ from quorate.protocols.shared.handover import LeadershipTransfer
 
 
 class Handover(LeadershipTransfer):
-    """How the target comes to lead."""
+    """Carries out a leadership transfer in Multi-Paxos."""
 
     def __init__(self, state: State) -> None:
         super().__init__(state)
@@ -18,7 +18,9 @@ class Handover(LeadershipTransfer):
         return self.state.present
 
     def advance(self, me: Leader) -> None:
-        """Once a turn: send TakeOver when all is chosen and the target voted for it; again with each heartbeat interval."""
+        """Sends `TakeOver` once the target has voted in all open slots and no proposal is waiting, and repeats it in each heartbeat
+        interval.
+        """
         running, state = self.running, self.state
         if running is None or me.waiting:
             return
@@ -30,7 +32,7 @@ class Handover(LeadershipTransfer):
             self.dismiss(me, running.to)
 
     def dismiss(self, me: Leader, to: NodeId) -> None:
-        """Let `to` prepare now, which no promise to our lease will delay: so there is no lease any more."""
+        """Tells `to` to prepare immediately. Lease promises do not delay its ballot, so the lease is dropped."""
         if self.state.rules.drops_lease_before_hand_over():
             me.lease_forfeited = True
         self.state.send(to, TakeOver(self.state.ballot))

@@ -1,7 +1,8 @@
-"""A leader's work toward the others: send them what they lack, count rounds of heartbeats, lease and quorum.
+"""Multi-Paxos leader: replicate values to the peers, count heartbeat rounds, and check the lease and the quorum.
 
-Accepts are pipelined per follower and leave before our own votes are durable. A batch is packed once: the same bytes go to the log and
-to every follower. Lost accepts show in the answers to heartbeats; what a learner misses below is sent from the log, or as a snapshot.
+Accepts are pipelined per follower and are sent before the leader's own votes are durable. A batch is packed once, and the same bytes go to
+the log and to every follower. Heartbeat replies reveal lost accepts. Earlier slots that a learner is missing are sent from the log or as a
+snapshot.
 """
 
 from quorate.protocols.core import Entry, NodeId, proposed_again
@@ -17,7 +18,7 @@ from quorate.protocols.shared.reads import Rounds
 
 
 class Leading(Pushing, Rounds[Leader], Followers[Leader]):
-    """What a leader knows of its peers."""
+    """Tracks a leader's peers and replicates values to them."""
 
     def __init__(self, state: State, proposals: Proposals) -> None:
         super().__init__(state, state.options.election_ticks)
@@ -25,13 +26,13 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
         self.proposals = proposals
 
     def meet_peers(self, me: Leader) -> None:
-        """Know every member of any configuration that governs or will. A removed one is kept until it governs nothing."""
+        """Starts tracking the members of every current and future configuration. A removed member is tracked until it decides no slot."""
         state = self.state
         me.met_at = state.configuration.index
         bits = {member.name: 1 << member.number for configuration in state.configurations for member in configuration.members}
         for name, bit in bits.items():
             if me.bits.get(name, bit) != bit:
-                self.forget(me, name)  # it was removed, and came back as another acceptor before it was forgotten
+                self.forget(me, name)  # The member was removed and added again as a different acceptor while it was still tracked.
         me.bits |= bits
         for configuration in state.configurations:
             for member in configuration.members:
@@ -40,26 +41,26 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
                     me.peers[member.name] = Peer(next=state.commit + 1, heard=state.timer, catch_up=CatchUp(last, state.timer))
 
     def on_changed(self, me: Leader) -> None:
-        """Another configuration was proposed: it has members to send to, though it does not govern yet."""
+        """Starts tracking the members of a newly proposed configuration, which receive values before it governs."""
         self.meet_peers(me)
 
     def forget(self, me: Leader, name: NodeId) -> None:
-        """Another disk stands under this name."""
         me.peers.pop(name, None)
         me.known.pop(name, None)
         me.phase.complete.pop(name, None)
         me.phase.expected.pop(name, None)
 
     def lacks(self, me: Leader, name: NodeId) -> str:
-        """Why the learner has not caught up; empty if it has."""
         state, peer = self.state, me.peers[name]
         if peer.catch_up.done(peer.match, me.opened, state.timer, state.options.election_ticks):
             return ""
-        return f"{name} holds {peer.match} of {me.opened} slots"
+        return f"{name} has replicated {peer.match} of {me.opened} slots"
 
     def follow_governing(self, me: Leader) -> None:
-        """Once a turn: when another configuration begins to govern, its own quorum must answer for the lease anew. And reads wait
-        while the next slot is one that we have not prepared."""
+        """Reacts to a change of the governing configuration, whose own quorum must grant the lease again. This is called once per turn.
+
+        Reads wait as long as phase 1 has not been completed for the next slot.
+        """
         state = self.state
         if state.configuration.index > me.met_at:
             self.meet_peers(me)
@@ -70,7 +71,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
             me.round_counting_due = True
         me.first_index = me.phase.end if self.proposals.is_prepared(me, present) else state.commit + 1
 
-    # Answers
+    # Replies
 
     def on_accepted(self, me: Leader, sender: NodeId, message: Accepted) -> None:
         peer = me.peers.get(sender)
@@ -83,7 +84,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
             peer.catch_up.advance(upto, me.opened, state.timer, state.options.election_ticks)
         counted = 0
         for first, last in sorted(message.beyond):
-            # In order, so that no slot is counted twice, however many runs the message names.
+            # The ranges are processed in order, so that no slot is counted twice however many ranges the message has.
             self.proposals.count_beyond(me, sender, max(first, counted + 1), last)
             counted = max(counted, last)
         if peer.state == PROBE or (peer.state == SNAPSHOT and peer.match >= peer.transfer.index):
@@ -102,7 +103,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
             self.state.note("accept_lost", peer=sender, last=message.last, next=peer.next)
             peer.become_probe(max(peer.match + 1, min(message.last + 1, peer.next)))
         if peer.lost_ack(message.round) is not None:
-            # An empty accept asks again for the acknowledgement.
+            # An empty accept requests the acknowledgement again.
             self.state.send(sender, Accept(self.state.ballot, self.state.commit, me.round, b""))
 
     # Rounds
@@ -111,12 +112,14 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
         me.count_rounds(self.state.present.voters, me.peers, self.state)
 
     def has_lease(self, me: Leader) -> bool:
-        """Whether no other ballot can have been promised yet by a quorum that decides the next slot, while clocks keep their bound."""
+        """Returns whether no quorum of the next slot can have promised another ballot yet, provided that clock drift is within
+        its bound.
+        """
         present = self.state.present
         return present.index == me.governs_from and me.has_lease(present.voters, self.state)
 
     def has_lost_quorum(self, me: Leader) -> bool:
-        """No quorum answered within an election timeout."""
+        """Returns whether no quorum has responded within an election timeout."""
         state = self.state
         timer, peers, node = state.timer, me.peers, state.node
         heard = reached([timer if name == node else peers[name].heard for name in state.present.voters])
@@ -125,7 +128,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
     # Sending
 
     def start_round(self, me: Leader, round_: int) -> None:
-        """Send a heartbeat to everyone: it renews leadership, lease and commit, confirms reads, and reveals gaps."""
+        """Sends a heartbeat to all peers. It renews leadership and the lease, carries the commit index, confirms reads and reveals gaps."""
         state = self.state
         me.open_round(round_, state.now, state.options.heartbeat_ticks)
         self.proposals.extend(me, again=True)
@@ -138,14 +141,14 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
             peer.commit_sent = max(peer.commit_sent, known)
 
     def replicate(self, me: Leader, batch: list[Entry], packed: bytes) -> None:
-        """Send every follower what it lacks, as far as its window allows; tell those who lack nothing what is chosen.
+        """Sends each follower its missing values, as far as its window allows, and sends the commit index to followers that are up to date.
 
-        `batch` is what the log is about to be given, `packed` its bytes.
+        `batch` holds the entries that are about to be written to the log, and `packed` is their encoding.
         """
         state = self.state
         commit = state.commit
         shared: dict[int, tuple[Accept, int]] = {}
-        """By first slot: the accept that starts there, and where it ends. Most followers are at the same place."""
+        """The accepts built so far and their last slots, by first slot. Most followers need the same accept."""
         if batch and batch[-1].index == me.opened and len(packed) <= state.options.accept_bytes_max:
             shared[batch[0].index] = Accept(state.ballot, commit, me.round, packed), me.opened
         tells = state.now >= me.commit_told_at + state.options.commit_ticks
@@ -161,7 +164,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
                 state.send(name, Chosen(state.ballot, known))
 
     def _feed(self, me: Leader, name: NodeId, peer: Peer, shared: dict[int, tuple[Accept, int]]) -> None:
-        """Send accepts from peer.next on, or start a snapshot where the log no longer reaches down to it."""
+        """Sends accepts starting at `peer.next`, or starts a snapshot transfer if that slot has been compacted."""
         state, options = self.state, self.state.options
         while peer.has_room(options.window_messages, options.window_bytes):
             found = shared.get(peer.next)
@@ -179,8 +182,10 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
                 return
 
     def _accept_from(self, me: Leader, first: int) -> tuple[Accept, int]:
-        """The accept that starts at that slot (empty at the end), and where it ends. What was chosen in earlier ballots is proposed in
-        ours as well: it is the only value that it could be."""
+        """Returns the accept that starts at slot `first`, and its last slot. The accept is empty if `first` is past the open slots.
+
+        A value that was chosen in an earlier ballot is proposed again in this one, because no other value is possible in its slot.
+        """
         state = self.state
         values: list[Entry] = []
         size, slot = 0, first

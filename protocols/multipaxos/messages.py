@@ -1,8 +1,9 @@
-"""The messages of Multi-Paxos, and what an acceptor persists besides its votes. Tags 150 to 199 are Multi-Paxos's; a tag is never reused.
+"""The messages and the hard state of Multi-Paxos, which owns tags 150 to 199. A tag is never reused.
 
-Lamport, "Paxos Made Simple" (2001), section 3: phase 1 for infinitely many instances at once.
+See Lamport, "Paxos Made Simple" (2001), section 3, which runs phase 1 for infinitely many instances at once.
 
-A ballot is (round, number of the node that owns it), packed in one int so that ballots compare as pairs do. No two nodes own the same.
+A ballot is the pair (round, number of the owning node), packed into one integer that compares like the pair. No two nodes own the same
+ballot.
 """
 
 from quorate.protocols.core import NUMBER_MAX, Message, message
@@ -11,15 +12,18 @@ NUMBER_BITS = NUMBER_MAX.bit_length()
 
 
 def next_ballot(seen: int, number: int) -> int:
-    """The lowest ballot of node `number` that is in a later round than `seen`."""
+    """Returns the lowest ballot of node `number` whose round is later than that of `seen`."""
     return (((seen >> NUMBER_BITS) + 1) << NUMBER_BITS) | number
 
 
 @message(150)
 class Promised(Message):
-    """The promise: durable before anything is answered in this ballot. No vote and no promise below it, ever. All up to `chosen` was
-    known to be chosen: a restarted node must not depend on acceptors whose configuration governs nothing any more. `number` is the
-    node's own, 0 while it does not know it: its name may have stood for another disk, in configurations that it has yet to learn."""
+    """The hard state, which must be durable before any response in this ballot is sent. The node never votes or promises below `ballot`.
+
+    All slots up to `chosen` were known to be chosen, so a restarted node does not depend on the acceptors of an obsolete configuration.
+    `number` is the node's own member number, or 0 while it is unknown. The node's name is not enough, because it may refer to another disk
+    in configurations that the node has not learned yet.
+    """
 
     ballot: int
     chosen: int
@@ -28,8 +32,10 @@ class Promised(Message):
 
 @message(151)
 class Ask(Message):
-    """Would you promise me a higher ballot? Binds nobody, changes nothing. All up to `commit` is chosen here; `asked` names
-    the question."""
+    """A pre-vote, which asks whether the receiver would promise a higher ballot. It changes no state and commits the receiver to nothing.
+
+    `asked` identifies the request, and `commit` is the sender's commit index.
+    """
 
     asked: int
     commit: int
@@ -37,7 +43,7 @@ class Ask(Message):
 
 @message(152)
 class AskReply(Message):
-    """`ballot` is what the answering node has promised: a higher one must be chosen."""
+    """The response to `Ask`. `ballot` is the ballot that the responder has promised, so the requester must use a higher one."""
 
     ballot: int
     asked: int
@@ -46,7 +52,7 @@ class AskReply(Message):
 
 @message(153)
 class Prepare(Message):
-    """Phase 1a, for all slots from `first` on. `hand_over`: the leader itself sent me, its lease is dropped."""
+    """Phase 1a for all slots from `first` on. `hand_over` is True if the leader has dropped its lease and asked the sender to take over."""
 
     ballot: int
     first: int
@@ -55,8 +61,10 @@ class Prepare(Message):
 
 @message(154)
 class Promise(Message):
-    """Phase 1b: my votes for the slots first .. through (protocols/log.pack), of votes that go up to `last`; what is above `through`
-    is to be asked for. All up to `commit` is chosen."""
+    """Phase 1b: the acceptor's packed votes for the slots `first` to `through`, and its commit index.
+
+    Its votes extend to slot `last`. The proposer must request those above `through` separately.
+    """
 
     ballot: int
     first: int
@@ -68,7 +76,7 @@ class Promise(Message):
 
 @message(155)
 class Preempted(Message):
-    """No promise and no vote in ballot `asked`: I promised `ballot`, or no longer have what you lack."""
+    """Rejects ballot `asked`, because the sender has promised `ballot` or has compacted the slots that the proposer is missing."""
 
     ballot: int
     asked: int
@@ -76,7 +84,7 @@ class Preempted(Message):
 
 @message(156)
 class Accept(Message):
-    """Phase 2a: vote for these values (protocols/log.pack) in this ballot, each in its slot. How far all is chosen rides along."""
+    """Phase 2a: packed values to vote for in this ballot, each in its own slot. The commit index is piggybacked."""
 
     ballot: int
     commit: int
@@ -86,8 +94,10 @@ class Accept(Message):
 
 @message(157)
 class Accepted(Message):
-    """Phase 2b: durably, I voted in this ballot for every slot up to `upto` or know it to be chosen; and voted for the slots
-    `beyond`, as pairs of first and last. `round` is the highest that I heard."""
+    """Phase 2b: each slot up to `upto` has the sender's durable vote in this ballot, or is known to be chosen.
+
+    `beyond` lists further slots with such a vote, as pairs of first and last slot. `round` is the highest round that the sender has seen.
+    """
 
     ballot: int
     upto: int
@@ -97,8 +107,10 @@ class Accepted(Message):
 
 @message(158, is_heartbeat=True)
 class Heartbeat(Message):
-    """I lead. `commit` is bounded by what the receiver acknowledged, so it may be believed without looking. `number` is the receiver's
-    in the configuration that has its disk."""
+    """The leader's heartbeat. `commit` never exceeds what the receiver has acknowledged, so it can be adopted without a log check.
+
+    `number` is the receiver's member number in the configuration that lists its disk.
+    """
 
     ballot: int
     commit: int
@@ -108,8 +120,10 @@ class Heartbeat(Message):
 
 @message(159, is_heartbeat=True)
 class HeartbeatReply(Message):
-    """`last` is as Accepted's `upto`, durable or not: a hint that shows lost accepts, never a vote. All up to `known` is chosen, as this
-    node would still know after a crash."""
+    """The reply to a heartbeat. `last` is like `Accepted.upto` but need not be durable, so it reveals lost accepts and is not a vote.
+
+    `known` is the commit index that the sender would still know after a crash.
+    """
 
     ballot: int
     round: int
@@ -119,7 +133,7 @@ class HeartbeatReply(Message):
 
 @message(160)
 class Chosen(Message):
-    """Everything up to `index`, which you acknowledged, is chosen. Never answered: the next heartbeat repeats it."""
+    """Announces that the acknowledged slots up to `index` are chosen. It has no reply, because the next heartbeat repeats the index."""
 
     ballot: int
     index: int
@@ -127,6 +141,6 @@ class Chosen(Message):
 
 @message(161)
 class TakeOver(Message):
-    """Prepare a ballot of your own at once: I hand over to you."""
+    """Tells the target of a leadership transfer to prepare its own ballot immediately."""
 
     ballot: int

@@ -1,4 +1,4 @@
-"""The figures of a Multi-Paxos node: those of leases (protocols/shared/options), and those of its slots and of its way to a ballot."""
+"""The options of a Multi-Paxos node: the lease options (protocols/shared/options) and those of its slots and elections."""
 
 from dataclasses import dataclass
 
@@ -8,29 +8,34 @@ from quorate.protocols.shared.options import LeaseOptions, require, require_posi
 
 @dataclass(frozen=True, slots=True)
 class MultiPaxosOptions(LeaseOptions):
-    """Same on all nodes. ValueError if the figures contradict each other.
+    """The options of Multi-Paxos, which must be the same on all nodes. Raises ValueError if the values are inconsistent.
 
-    A node that heard no leader for `election_ticks`, plus a random part of the same size, asks whether it may lead."""
+    A node starts a pre-vote after it has heard from no leader for `election_ticks` plus a random time of up to the same length.
+    """
 
     alpha: int = 1024
-    """At most so many slots are open, and a configuration chosen in slot i governs from slot i + alpha on."""
+    """The maximum number of open slots. A configuration that is chosen in slot i governs from slot i + alpha on."""
     backoff_ticks_min: int = 1
     backoff_ticks_max: int = 5
-    """The random delay before a node asks when the connection to the leader broke, or after it was preempted; it doubles with each
-    preemption in a row."""
+    """The upper bound of the random delay before a pre-vote after a lost connection to the leader or a preemption.
+
+    It doubles with each consecutive preemption.
+    """
     starts_quickly: bool = False
-    """A node that just started asks around as soon as its promise allows: where everybody starts, nobody has to time out."""
+    """If True, a starting node campaigns as soon as its lease promise allows, so a cluster that starts together does not wait for a
+    timeout.
+    """
     quick_tries: int = 6
-    """Quick attempts before a node falls back to whole election timeouts: it may be the only one that lost the leader."""
+    """The number of quick attempts before a node falls back to full election timeouts. It may be the only node that has lost the leader."""
     accept_bytes_max: int = 1 << 20
-    """One accept, or one part of a promise; a single larger value still travels."""
+    """The maximum size of one accept or one part of a promise. A single value that is larger is still sent."""
     window_messages: int = 256
-    """Accepts without an answer, per follower."""
+    """The maximum number of unacknowledged accepts per follower."""
     window_bytes: int = 16 << 20
 
     @property
     def gap_max(self) -> int:
-        """How many slots can be missing in a row: what a leader has under way to one follower, and all that is open."""
+        """The maximum number of consecutive empty slots: those in flight to one follower, plus all open slots."""
         return self.alpha + (self.window_bytes + self.accept_bytes_max) // HEADER_SIZE
 
     def __post_init__(self) -> None:
@@ -38,5 +43,6 @@ class MultiPaxosOptions(LeaseOptions):
         require_positive(self, "alpha backoff_ticks_min quick_tries accept_bytes_max window_messages window_bytes")
         require(
             self.backoff_ticks_min <= self.backoff_ticks_max < self.election_ticks,
-            f"backoff_ticks must rise from min ({self.backoff_ticks_min}) to max ({self.backoff_ticks_max}), below election_ticks",
+            f"backoff_ticks_max ({self.backoff_ticks_max}) must be at least backoff_ticks_min ({self.backoff_ticks_min}) and "
+            "less than election_ticks",
         )

@@ -1,7 +1,8 @@
-"""Phase 1 at the proposer: prepare one ballot for all slots from the first that is not known to be chosen, and gather the reports.
+"""Phase 1 at the proposer: prepare one ballot for all slots that are not known to be chosen, and collect the reports.
 
-"Paxos Made Simple", 2.2 and 3. A quorum is needed of each configuration that governs a slot before anything is proposed for it
-("Reconfiguring a State Machine", 2010): of the first one to lead at all, of later ones when the window reaches them.
+See "Paxos Made Simple", sections 2.2 and 3. Nothing is proposed for a slot until a quorum of its governing configuration has promised
+("Reconfiguring a State Machine", 2010). A quorum of the first configuration is needed to become the leader, and a quorum of each later one
+is needed when the window reaches it.
 """
 
 from quorate.protocols.core import Configuration, Entry, NodeId
@@ -14,14 +15,14 @@ from quorate.protocols.shared.quorum import majority
 
 
 class Prepares:
-    """Prepares and reports of this node's own ballots."""
+    """Runs phase 1 for this node's own ballots."""
 
     def __init__(self, state: State, acceptor: Acceptor) -> None:
         self.state = state
         self.acceptor = acceptor
 
     def begin(self, me: Preparing) -> None:
-        """Our own votes are the first report; it counts when the promise is durable."""
+        """Starts phase 1. This node's own votes are the first report, which counts once its promise is durable."""
         state = self.state
         for slot in range(state.commit + 1, state.log.last + 1):
             entry = state.log.get(slot)
@@ -30,15 +31,20 @@ class Prepares:
         self.ask_acceptors(me)
 
     def ask_acceptors(self, me: Preparing) -> None:
-        """Ask the acceptors of the window's slots that were not asked yet: what is learned meanwhile may add some."""
+        """Sends a prepare to each acceptor of the window's slots that has not received one. Newly learned configurations may
+        add acceptors.
+        """
         state = self.state
         voters = state.present.voters | state.governing(state.commit + state.options.alpha).voters
         for name in sorted(voters - {state.node} - me.phase.expected.keys()):
             self.ask(me.phase, name, state.commit + 1, hand_over=me.hand_over)
 
     def ask(self, phase: PhaseOne, name: NodeId, first: int, *, hand_over: bool) -> None:
-        """Ask for the next part of an acceptor's report. The first time it must not overtake the fsync of the ballot: a promise to one
-        that was forgotten must not count for its next life."""
+        """Requests the next part of an acceptor's report.
+
+        The first request must wait for the fsync of the ballot. Otherwise a promise for a ballot that was lost in a crash could count after
+        the restart.
+        """
         state = self.state
         phase.expected[name] = first
         message = Prepare(state.ballot, first, hand_over)
@@ -48,7 +54,7 @@ class Prepares:
             state.send_after_sync(name, message)
 
     def on_promise(self, phase: PhaseOne, sender: NodeId, message: Promise, *, hand_over: bool) -> bool:
-        """Take in one part of a report. Whether it was one that we waited for."""
+        """Processes one part of a report, and returns whether that part was expected."""
         state = self.state
         if phase.expected.get(sender) != message.first and sender not in phase.complete:
             return False
@@ -64,7 +70,7 @@ class Prepares:
         return True
 
     def _learn(self, message: Promise, votes: list[Entry]) -> None:
-        """What the reporting node knows to be chosen is no longer to be proposed, only to be known."""
+        """Learns the values that the reporting node knows to be chosen, so that they do not have to be proposed again."""
         state = self.state
         if isinstance(state.role, Preparing):
             for entry in votes:
@@ -72,7 +78,7 @@ class Prepares:
                     self.acceptor.learn(entry)
 
     def _report(self, phase: PhaseOne, acceptor: NodeId, entry: Entry) -> None:
-        """Keep it if its slot is still to be proposed for, and no higher ballot was reported there."""
+        """Keeps a reported vote if its slot still needs a proposal and no higher ballot was reported for that slot."""
         role = self.state.role
         if entry.index <= (role.opened if isinstance(role, Leader) else self.state.commit):
             return
@@ -82,11 +88,11 @@ class Prepares:
         phase.end = max(phase.end, entry.index)
 
     def has_quorum(self, phase: PhaseOne, configuration: Configuration) -> bool:
-        """Whether a quorum of that configuration has promised our ballot, and reported all it voted for."""
+        """Returns whether a quorum of the configuration has promised this ballot and reported all of its votes."""
         rules = self.state.rules
         return rules.prepared(rules.count_promises(phase.complete, configuration), majority(len(configuration.voters)))
 
     def own_promise(self, phase: PhaseOne) -> None:
-        """Count ourselves, once the ballot is durable here."""
+        """Counts this node's own promise once the ballot is durable."""
         if self.state.rules.own_promise_counts(durable=self.state.promise_durable):
             phase.complete[self.state.node] = 1

@@ -1,8 +1,8 @@
-"""Phase 2 at the proposer: give slots to values, count votes, choose.
+"""Phase 2 at the proposer: assign values to slots, count votes, and determine the chosen values.
 
-Slots are opened one after the other, each with what phase 1 reported there, a no-op where nothing was reported below the highest
-reported slot, or else the next proposal; at most alpha are open. Votes come in any order, so slots are chosen in any order; what is
-chosen counts, and is applied, as far as it has no gap ("Paxos Made Simple", 3).
+Slots are opened in order, and at most alpha are open at a time. A slot gets the value that phase 1 reported for it. If none was reported, a
+slot below the highest reported one gets a no-op, and any other slot gets the next proposal. Votes arrive in any order, so slots are chosen
+in any order. Only the chosen prefix without gaps is committed and applied ("Paxos Made Simple", section 3).
 """
 
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, NodeId, Reason, proposed_again
@@ -15,7 +15,7 @@ from quorate.protocols.shared.quorum import majority
 
 
 class Proposals:
-    """What this node proposes in its own ballot."""
+    """Proposes values in this node's own ballot."""
 
     def __init__(self, state: State, acceptor: Acceptor, prepares: Prepares) -> None:
         self.state = state
@@ -25,7 +25,7 @@ class Proposals:
     # Opening slots
 
     def may_open(self, me: Leader, slot: int) -> bool:
-        """Whether the window reaches that slot, and a quorum of the acceptors that decide it has promised our ballot."""
+        """Returns whether the slot is within the window and a quorum of its acceptors has promised this ballot."""
         state = self.state
         if not state.rules.may_open(slot, state.commit, state.options.alpha):
             return False
@@ -33,7 +33,7 @@ class Proposals:
         return self.is_prepared(me, configuration) and state.decides(configuration)
 
     def is_prepared(self, me: Leader, configuration: Configuration) -> bool:
-        """Whether a quorum of it has promised our ballot; once it has, that stays so."""
+        """Returns whether a quorum of the configuration has promised this ballot. Once true, this stays true."""
         if configuration.index in me.prepared or (me.prepared and not self.state.rules.prepares_each()):
             return True
         if not self.prepares.has_quorum(me.phase, configuration):
@@ -42,7 +42,7 @@ class Proposals:
         return True
 
     def open_all(self, me: Leader) -> None:
-        """Once a turn: give a slot to all that waits for one, as far as the window and phase 1 allow."""
+        """Assigns slots to all waiting values, as far as the window and phase 1 allow. This is called once per turn."""
         state, phase = self.state, me.phase
         ballot, rules = state.ballot, state.rules
         while self.may_open(me, slot := me.opened + 1):
@@ -60,7 +60,7 @@ class Proposals:
             elif me.waiting:
                 self._open_run(me, slot)
             elif slot < state.configurations[-1].index + state.options.alpha and state.configurations[-1].index:
-                # The new configuration governs only alpha slots on: fill them, or an idle group would never get there.
+                # The new configuration governs only after alpha more slots. Fill them, or an idle group would never reach that point.
                 self._open(me, Entry(slot, ballot, NO_ORIGIN, Kind.NOOP, b""))
             else:
                 break
@@ -72,7 +72,7 @@ class Proposals:
         self.extend(me, again=False)
 
     def _open_run(self, me: Leader, first: int) -> None:
-        """Slots for all that waits, as far as one configuration governs them and the window reaches."""
+        """Assigns slots to the waiting proposals, as long as the slots are within the window and are governed by one configuration."""
         state = self.state
         ballot, waiting = state.ballot, me.waiting
         last = first + len(waiting) - 1
@@ -89,7 +89,7 @@ class Proposals:
         state.log.vote_all(run)
 
     def own_votes(self, me: Leader, durable: list[Entry]) -> None:
-        """These votes of ours are on the disk now. Slots are opened, written and synced in order."""
+        """Records that these votes of this node are durable. Slots are opened, written and synced in order."""
         if durable and durable[-1].term == self.state.ballot:
             me.voted = max(me.voted, durable[-1].index)
 
@@ -98,15 +98,18 @@ class Proposals:
         self.state.log.vote(entry)
 
     def open_change(self, me: Leader, data: bytes) -> Entry:
-        """A configuration gets the next slot, before any proposal that waits."""
+        """Assigns the next slot to a configuration, ahead of any waiting proposal."""
         entry = Entry(me.opened + 1, self.state.ballot, NO_ORIGIN, Kind.CONFIGURATION, data)
         assert self.may_open(me, entry.index), (self.state, entry)
         self._open(me, entry)
         return entry
 
     def extend(self, me: Leader, *, again: bool) -> None:
-        """The next slot is governed by others than those who promised: prepare it with them, from that slot on. Asked at once, and
-        again with each heartbeat round until a quorum has answered."""
+        """Runs phase 1 with the acceptors of the next slot if a quorum of them has not promised yet.
+
+        The prepare covers all slots from that one on. It is sent immediately, and again with each heartbeat round until a quorum has
+        responded.
+        """
         state, phase, slot = self.state, me.phase, me.opened + 1
         if not state.rules.may_open(slot, state.commit, state.options.alpha):
             return
@@ -119,13 +122,13 @@ class Proposals:
     # Counting votes
 
     def count_beyond(self, me: Leader, name: NodeId, first: int, last: int) -> None:
-        """This node voted in our ballot for all of these slots, which lie beyond a gap in what it has."""
+        """Records a node's votes in this ballot for a range of slots that lies beyond a gap in its votes."""
         bit = me.bits.get(name, 0)
         for slot in range(max(first, self.state.commit + 1), min(last, me.opened) + 1):
             me.beyond[slot] = me.beyond.get(slot, 0) | bit
 
     def choose(self, me: Leader) -> None:
-        """Move the commit index over what is chosen without a gap."""
+        """Advances the commit index over the contiguous chosen slots."""
         state = self.state
         upto = {me.bits.get(name, 0): peer.match for name, peer in me.peers.items()}
         upto[me.bits.get(state.node, 0)] = me.voted
@@ -139,8 +142,10 @@ class Proposals:
         me.committed(commit)
 
     def _chosen_upto(self, me: Leader, upto: dict[int, int]) -> int:
-        """The slot up to which a quorum of the one configuration that governs has voted. `upto`: by acceptor's bit, where its votes
-        in our ballot end."""
+        """Returns the slot up to which a quorum of the only governing configuration has voted.
+
+        `upto` maps each acceptor's bit to the end of its contiguous votes in this ballot.
+        """
         state = self.state
         (configuration,) = state.configurations
         voters, needed = self._mask(configuration), majority(len(configuration.voters))
@@ -152,7 +157,7 @@ class Proposals:
         return state.commit
 
     def _chosen_one_by_one(self, me: Leader, upto: dict[int, int]) -> int:
-        """The same where votes lie beyond gaps, or slots are governed by different configurations."""
+        """Returns the end of the chosen prefix when some votes lie beyond gaps or several configurations govern the open slots."""
         state, rules = self.state, self.state.rules
         chosen = state.commit
         for slot in range(state.commit + 1, max(min(me.opened, max(upto.values())), *me.beyond, 0) + 1):
@@ -173,7 +178,10 @@ class Proposals:
         return sum(1 << member.number for member in configuration.members if member.voter)
 
     def stop(self, me: Leader, ballot: int) -> None:
-        """This node leads no more. What has no slot never happens; what has one may be chosen, there and nowhere else."""
+        """Settles the proposals after this node has stepped down.
+
+        A proposal without a slot is refused. A proposal with a slot may still be chosen, but only in that slot.
+        """
         state, log = self.state, self.state.log
         for token, _ in me.waiting:
             state.refuse(token, Reason.NOT_LEADER, state.leader)
@@ -184,5 +192,5 @@ class Proposals:
 
 
 def _voted(upto: dict[int, int], slot: int) -> int:
-    """The bits of those whose votes reach that far."""
+    """Returns the bit mask of the acceptors whose contiguous votes reach the slot."""
     return sum(bit for bit, end in upto.items() if end >= slot)

@@ -1,4 +1,4 @@
-"""The roles of a Multi-Paxos node. Each holds only its own state, so that a follower cannot have promises."""
+"""The roles of a Multi-Paxos node. Each role holds only its own state, so a follower cannot have collected promises, for example."""
 
 from collections import deque
 from dataclasses import dataclass, field
@@ -10,39 +10,39 @@ from quorate.protocols.shared.progress import Peer
 
 @dataclass(slots=True)
 class Follower:
-    """Acceptor and learner, as every node is; follows a leader if it knows one."""
+    """A node that acts only as an acceptor and learner. It follows a leader if it knows one."""
 
     leader: NodeId | None = None
     upto: int = 0
-    """Up to here each slot is chosen, or has our vote in the leader's ballot."""
+    """The slot up to which every slot is chosen or has this node's vote in the leader's ballot."""
     answer_due: bool = False
-    """An Accepted is due, one for all accepts of a turn."""
+    """True if an `Accepted` has to be sent. One covers all accepts of a turn."""
     beyond: list[tuple[int, int]] = field(default_factory=list)
-    """What this turn's accepts brought beyond a gap, as pairs of first and last."""
+    """The ranges beyond a gap that this turn's accepts covered, as pairs of first and last slot."""
     round: int = 0
 
 
 @dataclass(slots=True)
 class Asking:
-    """Asks whether a ballot could be prepared, and prepares none yet."""
+    """A node that checks whether it could prepare a ballot, without creating one yet."""
 
     votes: dict[NodeId, int] = field(default_factory=dict)
-    """How often each node's grant arrived."""
+    """The number of grants received from each node."""
     refusals: set[NodeId] = field(default_factory=set)
 
 
 @dataclass(slots=True)
 class PhaseOne:
-    """What the acceptors reported to this ballot."""
+    """The acceptors' reports for this ballot."""
 
     expected: dict[NodeId, int] = field(default_factory=dict)
-    """By acceptor that was asked: the slot at which the next part of its report begins."""
+    """For each acceptor that received a prepare, the first slot of the next part of its report."""
     complete: dict[NodeId, int] = field(default_factory=dict)
-    """Whose whole report has arrived, and how often."""
+    """The acceptors whose report is complete, each with the number of times that it arrived."""
     reported: dict[int, Entry] = field(default_factory=dict)
-    """By slot: the vote of the highest ballot among all reports, where it was not proposed again yet."""
+    """The highest-ballot reported vote for each slot that has not been proposed again yet."""
     end: int = 0
-    """The highest slot that any report has named."""
+    """The highest slot in any report."""
 
 
 @dataclass(slots=True)
@@ -58,31 +58,31 @@ class Leader(Leadership):
 
     phase: PhaseOne = field(kw_only=True)
     opened: int = field(kw_only=True)
-    """The last slot that this ballot has a proposal for; all below have one, or are chosen."""
+    """The last slot that has a proposal in this ballot. All lower slots have one too, or are chosen."""
     waiting: deque[tuple[Token, bytes]] = field(default_factory=deque)
-    """Proposals without a slot."""
+    """The proposals that have no slot yet."""
     opening_due: bool = True
-    """The no-op that opens this ballot has no slot yet."""
+    """True until the no-op that starts this ballot has a slot."""
     prepared: set[int] = field(default_factory=set)
-    """Configurations, by index, of which a quorum has promised this ballot."""
+    """The indexes of the configurations in which a quorum has promised this ballot."""
     extended_to: int = -1
-    """The configuration, by index, whose acceptors were asked last to promise as well."""
+    """The index of the latest configuration to whose acceptors phase 1 was extended."""
     voted: int = 0
-    """Up to here our own votes in this ballot count."""
+    """The slot up to which this node's own votes in this ballot count."""
     beyond: dict[int, int] = field(default_factory=dict)
-    """By slot beyond a gap in what somebody has: who voted for it in this ballot, a bit for each node's number."""
+    """For each slot beyond a gap in some acceptor's votes, the acceptors that voted in this ballot, with one bit per member number."""
     chosen: set[int] = field(default_factory=set)
-    """Those of them that are known to be chosen."""
+    """The slots in `beyond` that are known to be chosen."""
     peers: dict[NodeId, Peer] = field(default_factory=dict)
     known: dict[NodeId, int] = field(default_factory=dict)
-    """Up to where each peer has on its disk that all is chosen."""
+    """The commit index that each peer has recorded on disk."""
     bits: dict[NodeId, int] = field(default_factory=dict)
     took_effect: int = 0
     """The index of the latest configuration that is known to have taken effect."""
     met_at: int = -1
-    """The index of the latest configuration whose members are among the peers."""
+    """The index of the latest configuration whose members are tracked in `peers`."""
     governs_from: int = 0
-    """The index of the configuration that governs the next slot to be chosen, when last looked."""
+    """The index of the configuration that governed the first unchosen slot at the last check."""
 
 
 Role = Follower | Asking | Preparing | Leader

@@ -1,10 +1,12 @@
-"""An acceptor's votes, by slot, and how much of them is durable.
+"""An acceptor's votes by slot, and their durability.
 
-Rules kept here:
-- votes come in any order and leave gaps; a later vote in a slot replaces the earlier one, in memory as on disk, and truncates nothing;
-- a vote is durable when the batch that wrote *this* vote was synced. Each batch in flight knows its votes, ballots included, so the
-  late sync of a vote that was replaced meanwhile says nothing about the one in its place;
-- what is chosen is never written again: it only moves below the base, with a snapshot.
+This module maintains the following invariants:
+
+- Votes arrive in any order and may leave gaps. A later vote in a slot replaces the earlier one, both in memory and on disk, and truncates
+  nothing.
+- A vote is durable only once the batch that wrote *that* vote has been synced. Each in-flight batch records its votes with their ballots,
+  so the late sync of a replaced vote does not make its replacement durable.
+- A chosen value is never written again. It only moves below the base when a snapshot covers it.
 """
 
 from collections import deque
@@ -16,29 +18,32 @@ from quorate.protocols.shared.log import packed_size
 
 
 def proposed_in(entry: Entry | None, ballot: int) -> bool:
-    """Whether that is a vote for what this ballot's owner proposed."""
+    """Returns whether the entry is a vote for a value that the owner of this ballot proposed."""
     return entry is not None and entry.term == ballot and not entry.kind & FAST
 
 
 BLOCK_BITS = 10
-"""1,024 slots a block: freed in about 0.1 ms."""
+"""A block has 1,024 slots, and freeing one takes about 0.1 ms."""
 
 
 class Votes:
-    """Entries by slot, in a dictionary for each block of slots: one for all would copy itself whole when it grows, and be freed at once,
-    which takes 0.1 s and more for a million entries, and every request would wait for that."""
+    """Entries by slot, with one dictionary per block of slots.
+
+    A single dictionary would be copied whenever it grows and would be freed all at once. For a million entries, that takes 0.1 s or more
+    and delays every request.
+    """
 
     __slots__ = ("_blocks", "_dropped")
 
     def __init__(self, entries: Sequence[Entry]) -> None:
         self._blocks: dict[int, dict[int, Entry]] = {}
         self._dropped: list[dict[int, Entry]] = []
-        """Blocks that nobody reads any more, until `free` has freed them."""
+        """Unused blocks that wait for `free` to release them."""
         for entry in entries:
             self.put(entry)
 
     def __iter__(self) -> Iterator[Entry]:
-        """In no order."""
+        """Iterates over the entries in no particular order."""
         return chain.from_iterable(block.values() for block in self._blocks.values())
 
     def get(self, slot: int) -> Entry | None:
@@ -53,7 +58,7 @@ class Votes:
         block[slot] = entry
 
     def slice(self, low: int, high: int) -> list[Entry]:
-        """Slots low .. high, both included, none of which is empty."""
+        """Returns the entries in the slots from `low` to `high` inclusive. None of the slots may be empty."""
         found: list[Entry] = []
         while low <= high:
             block, end = self._blocks[low >> BLOCK_BITS], min(high, low | ((1 << BLOCK_BITS) - 1)) + 1
@@ -62,7 +67,7 @@ class Votes:
         return found
 
     def drop(self, index: int) -> None:
-        """Forget all up to `index`; `free` gives the memory back."""
+        """Drops all slots up to `index`. Their memory is released later by `free`."""
         first = (index + 1) >> BLOCK_BITS
         self._dropped += [self._blocks.pop(number) for number in list(self._blocks) if number < first]
         block = self._blocks.get(first)
@@ -71,31 +76,31 @@ class Votes:
                 del block[slot]
 
     def free(self) -> None:
-        """Give back the memory of one dropped block, if there is one."""
+        """Releases the memory of one dropped block, if there is one."""
         if self._dropped:
             self._dropped.pop()
 
 
 class Slots:
-    """Slots above `base`. Everything up to `base` lives in a snapshot."""
+    """The slots above `base`. A snapshot covers everything up to `base`."""
 
     __slots__ = ("base", "base_term", "changes", "entries", "filled", "fresh", "last", "pending")
 
     def __init__(self, base: int = 0, base_term: int = 0, entries: Sequence[Entry] = ()) -> None:
-        """`entries` come from a recovered log: they are durable."""
+        """Creates the slots from recovered `entries`, which count as durable."""
         self.base = base
         self.base_term = base_term
         self.entries = Votes(entries)
         self.last = max((entry.index for entry in entries), default=base)
         """The highest slot with a vote."""
         self.filled = base
-        """The end of what has no gap."""
+        """The last slot before the first gap."""
         self.changes = {entry.index for entry in entries if entry.kind & ~PROPOSED_AGAIN == Kind.CONFIGURATION}
-        """Slots whose value, as it stands, is a configuration."""
+        """The slots whose current value is a configuration."""
         self.fresh: dict[int, Entry] = {}
-        """Votes that no batch holds yet."""
+        """The votes that are not in any batch yet."""
         self.pending: deque[tuple[int, int, list[Entry]]] = deque()
-        """Batches in flight: (serial, lowest slot, votes)."""
+        """The in-flight batches, as (serial, lowest slot, votes)."""
         self._fill()
 
     def __repr__(self) -> str:
@@ -108,7 +113,7 @@ class Slots:
 
     @property
     def durable(self) -> int:
-        """Up to here every vote, as it stands, is on the disk."""
+        """The slot up to which every current vote is on disk."""
         waiting = [self.filled + 1, *(lowest for _, lowest, _ in self.pending)]
         if self.fresh:
             waiting.append(min(self.fresh))
@@ -118,19 +123,19 @@ class Slots:
         return self.entries.get(slot)
 
     def term_at(self, slot: int) -> int | None:
-        """The ballot in which the value that stands there was first proposed; None where there is none, or no longer."""
+        """Returns the ballot in which the slot's value was first proposed, or None if the slot is empty or has been compacted."""
         if slot == self.base:
             return self.base_term
         entry = self.entries.get(slot)
         return None if entry is None else first_term(entry)
 
     def slice(self, low: int, high: int) -> list[Entry]:
-        """Slots low .. high, both included, none of which is empty."""
+        """Returns the entries in the slots from `low` to `high` inclusive. None of the slots may be empty."""
         assert self.base < low and high <= self.filled, (self, low, high)
         return self.entries.slice(low, high)
 
     def vote(self, entry: Entry) -> None:
-        """Vote for this value in its slot and ballot, in place of any earlier vote there."""
+        """Records a vote for the entry in its slot and ballot, replacing any earlier vote in that slot."""
         slot = entry.index
         assert slot > self.base, (self, entry)
         self.entries.put(entry)
@@ -145,7 +150,7 @@ class Slots:
             self.changes.discard(slot)
 
     def vote_all(self, run: list[Entry]) -> None:
-        """Vote for these commands, in slots that follow one another."""
+        """Records votes for commands in consecutive slots."""
         voted = {entry.index: entry for entry in run}
         assert run and run[0].index > self.base, (self, run)
         for entry in run:
@@ -160,18 +165,18 @@ class Slots:
             self.filled += 1
 
     def unwritten(self) -> list[Entry]:
-        """What no batch holds yet, by slot."""
+        """Returns the votes that are not in any batch yet, in slot order."""
         fresh = self.fresh
         return [fresh[slot] for slot in sorted(fresh)]
 
     def mark_written(self, serial: int, entries: list[Entry]) -> None:
-        """The batch `serial` holds these votes, which were all."""
+        """Records that the batch `serial` contains these votes, which are all of the unwritten ones."""
         if entries:
             self.pending.append((serial, entries[0].index, entries))
             self.fresh.clear()
 
     def synced(self, serial: int) -> list[Entry]:
-        """All batches up to `serial` are durable; gives the votes that became so."""
+        """Records that all batches up to `serial` are durable, and returns the votes that have become durable."""
         pending = self.pending
         durable: list[Entry] = []
         while pending and pending[0][0] <= serial:
@@ -179,13 +184,15 @@ class Slots:
         return durable
 
     def compact(self, index: int) -> None:
-        """Drop everything up to `index` from memory."""
+        """Drops all slots up to `index` from memory."""
         term = self.term_at(index)
         assert term is not None and index <= self.durable, (self, index)
         self._drop(index, term)
 
     def reset(self, index: int, term: int) -> None:
-        """A snapshot that is durable here stands for all up to `index`; votes above it must still be reported to whoever prepares."""
+        """Replaces the slots up to `index` with a durable snapshot. Later votes are kept, because they must still be reported
+        in phase 1.
+        """
         self._drop(index, term)
         self.fresh = {slot: entry for slot, entry in self.fresh.items() if slot > index}
         self.last = max(self.last, index)
@@ -198,7 +205,10 @@ class Slots:
         self.base, self.base_term = index, term
 
     def keep_from(self, index: int, entries_max: int, bytes_max: int) -> int:
-        """The lowest slot that may be dropped if, up to `index`, a margin of entries and bytes is kept: whichever is less."""
+        """Returns the slot up to which the log may be compacted while keeping a margin of entries below `index`.
+
+        The margin is at most `entries_max` entries and at most `bytes_max` bytes.
+        """
         low = max(self.base, index - entries_max)
         size = 0
         for entry in reversed(self.slice(low + 1, index)):

@@ -1,7 +1,7 @@
-"""What the parts of a Multi-Paxos node share: identity, persistent state, clocks, and the effects being gathered.
+"""The state that the components of a Multi-Paxos node share: identity, persistent state, clocks and pending effects.
 
-Persistent (durable before it is answered): the promised ballot, and the vote of the highest ballot in each slot. All else is rebuilt
-after a restart; the commit index (all slots up to it are chosen) starts at the snapshot.
+The promised ballot and the highest-ballot vote in each slot are persistent, and are durable before any response depends on them. Everything
+else is rebuilt after a restart. The commit index, up to which all slots are chosen, starts at the snapshot.
 """
 
 from collections import deque
@@ -19,7 +19,7 @@ from quorate.protocols.shared.state import check_term, lived_before
 
 
 class State(ElectedState[Leader]):
-    """One node's state. Parts read it freely; roles change in the engine only."""
+    """The state of one node. All components may read it, but only the engine changes the role."""
 
     def __init__(
         self,
@@ -40,23 +40,24 @@ class State(ElectedState[Leader]):
         self.incarnation = incarnation
         self.restarted = lived_before(members, promise, snapshot, entries)
         base, base_term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
-        # The margin below a snapshot is not kept across a restart: what it had replaced need not be what was chosen.
+        # The margin below a snapshot is not kept across a restart, because votes that the snapshot replaced may not be for the chosen
+        # values.
         self.log: Slots = Slots(base, base_term, [entry for entry in entries if entry.index > base])
         self.ballot = promise.ballot if promise else 0
-        """The highest ballot promised; a leader's own."""
+        """The highest promised ballot. On a leader, this is its own ballot."""
         member = members.get(node)
         self.number = promise.number if promise is not None and promise.number else 0 if member is None else member.number
-        """Ours as a member, with this disk; 0 while unknown."""
+        """This node's member number with its current disk, or 0 while it is unknown."""
         self.seen = self.ballot
-        """The highest ballot heard of."""
+        """The highest ballot that this node has seen."""
         self.known_due = False
-        """Another configuration governs: that all before it is chosen must be on the disk as well."""
+        """True if a new configuration has begun to govern, so the commit index must be written to disk."""
         self.known_durable = base
-        """All up to here is chosen, as this node would still know after a crash."""
+        """The commit index that this node would still know after a crash."""
         self.known_pending: deque[tuple[int, int]] = deque()
-        """Batches in flight that say so: (serial, up to where)."""
+        """The in-flight batches that record a commit index, as (serial, commit index)."""
         self.configurations = [snapshot.configuration if snapshot else members]
-        """The one that governs the next slot, then every later one that is chosen, and on a leader the one that it has proposed."""
+        """The configuration that governs the next slot, then all later chosen ones, and on a leader also the one that it has proposed."""
         if promise is not None and promise.chosen > base:
             self.choose(min(promise.chosen, self.log.filled))
             self.known_durable, self.known_due = self.commit, False
@@ -79,27 +80,29 @@ class State(ElectedState[Leader]):
 
     @property
     def configuration(self) -> Configuration:
-        """The latest one known here, though it may not govern yet."""
+        """The latest known configuration, which may not govern yet."""
         return self.configurations[-1]
 
     def governing(self, slot: int) -> Configuration:
-        """Whose acceptors decide that slot; only to be asked up to alpha slots above the commit index."""
+        """Returns the configuration whose acceptors decide a slot. The slot must be at most alpha above the commit index."""
         known = self.configurations
         return known[0] if len(known) == 1 else self.rules.governing(known, slot, self.options.alpha)
 
     @property
     def present(self) -> Configuration:
-        """The configuration that governs the next slot to be chosen."""
+        """The configuration that governs the first unchosen slot."""
         return self.governing(self.commit + 1)
 
     def decides(self, configuration: Configuration) -> bool:
-        """Whether this node, with the disk that it has, is an acceptor of that configuration; its name alone says little of old ones."""
+        """Returns whether this node, with its current disk, is an acceptor of the configuration. In an old one, its name may mean another
+        disk.
+        """
         member = configuration.get(self.node)
         return member is not None and member.voter and self.rules.is_oneself(member.number, self.number)
 
     @property
     def governed(self) -> int:
-        """A configuration chosen up to here governs every slot that is not chosen yet."""
+        """The highest slot in which a chosen configuration already governs every unchosen slot."""
         return max(0, self.commit + 1 - self.options.alpha)
 
     def set_ballot(self, ballot: int) -> None:
@@ -109,7 +112,7 @@ class State(ElectedState[Leader]):
         self.unsaved = True
 
     def note_ballot(self, heard: int) -> None:
-        """Somebody has promised that much: our next one must be higher."""
+        """Records a ballot that some node has promised, so that this node's next ballot is higher."""
         check_term(heard, self.seen)
         self.seen = max(self.seen, heard)
 
@@ -117,19 +120,19 @@ class State(ElectedState[Leader]):
         return Promised(self.rules.ballot_to_persist(self.ballot), self.rules.chosen_to_persist(self.commit), self.number)
 
     def mark_known(self, serial: int) -> None:
-        """The batch `serial` says how far all is chosen."""
+        """Records that the batch `serial` contains the current commit index."""
         self.known_due = False
         self.known_pending.append((serial, self.commit))
 
     def synced(self, serial: int) -> list[Entry]:
-        """All batches up to `serial` are durable; gives the votes that became so."""
+        """Records that all batches up to `serial` are durable, and returns the votes that have become durable."""
         self.synced_serial = max(self.synced_serial, serial)
         while self.known_pending and self.known_pending[0][0] <= serial:
             self.known_durable = self.known_pending.popleft()[1]
         return self.log.synced(serial)
 
     def choose(self, commit: int) -> None:
-        """Every slot up to `commit` is chosen, and stands in our log as it was."""
+        """Marks all slots up to `commit` as chosen. The local log must contain their chosen values."""
         log, before = self.log, self.commit
         assert before <= commit <= log.filled, (self, commit)
         governing = self.present
@@ -140,13 +143,13 @@ class State(ElectedState[Leader]):
             self.known_due = True
 
     def adopt_configurations(self, entries: Iterable[Entry]) -> None:
-        """Configurations that are chosen, or that a leader proposes."""
+        """Adopts configurations that have been chosen, or that this node proposes as the leader."""
         for entry in entries:
             if entry.index > self.configurations[-1].index:
                 self.configurations.append(Configuration.decode(original(entry).data, entry.index))
 
     def drop_proposed_configurations(self) -> None:
-        """This node leads no more: what it proposed may never be chosen."""
+        """Drops the unchosen configurations after this node has stepped down, because they may never be chosen."""
         while self.configurations[-1].index > self.commit and len(self.configurations) > 1:
             self.configurations.pop()
 

@@ -1,6 +1,6 @@
-"""The end of a turn: choose, settle outcomes, open slots, replicate, and close the batch of effects.
+"""The end of a turn: advance the commit index, report outcomes, open slots, replicate, and close the batch of effects.
 
-Everything that arrived in a turn shares one batch in the log and one accept per follower; its values are packed once.
+All events of a turn share one log batch and one accept per follower, and the values are packed once.
 """
 
 from quorate.protocols.core import FAST, Effects, original
@@ -17,7 +17,7 @@ from quorate.protocols.shared.reads import Reads
 
 
 class Turn:
-    """What was chosen, told and given out so far, and how a batch ends."""
+    """Ends each batch, and tracks which outcomes have been reported."""
 
     def __init__(
         self,
@@ -37,12 +37,12 @@ class Turn:
         self.membership = membership
         self.handover = handover
         self.settled = state.commit
-        """The commit index up to which outcomes were told."""
+        """The commit index up to which outcomes have been reported."""
         self.took_effect = state.governed
-        """The same of changes, which take effect later."""
+        """The index up to which the outcomes of membership changes, which take effect later, have been reported."""
 
     def lead(self, me: Leader) -> bool:
-        """A leader's turn. Whether others decide the next slot: it led until now."""
+        """Ends a leader's turn. Returns whether it is no longer an acceptor of the next slot, in which case it must step down."""
         state = self.state
         self.proposals.choose(me)
         self.settle()
@@ -64,7 +64,7 @@ class Turn:
         return removed
 
     def follow(self) -> None:
-        """Everybody else's turn."""
+        """Ends the turn of a node that is not the leader."""
         state = self.state
         if isinstance(state.role, Follower):
             self.acceptor.flush(state.role)
@@ -76,12 +76,12 @@ class Turn:
             state.out.packed = pack(entries) if packed is None else packed
 
     def _hand_on(self, me: Leader) -> None:
-        """We decide nothing any more: let the best of those who do take over without waiting for a timeout (thesis 3.10, 4.2.2)."""
+        """Lets the most up-to-date acceptor take over without waiting for a timeout, after this leader's removal (thesis 3.10, 4.2.2)."""
         best = max(sorted(self.state.present.voters), key=lambda name: me.peers[name].match)
         self.handover.dismiss(me, best)
 
     def settle(self) -> None:
-        """Tell outcomes up to the commit index."""
+        """Reports the outcomes up to the commit index."""
         state = self.state
         if state.commit > self.settled:
             self.settled = state.commit
@@ -95,7 +95,7 @@ class Turn:
                 self._forget_removed(state.role)
 
     def _forget_removed(self, me: Leader) -> None:
-        """A member whose configurations govern no open slot is told so with the commit index, and gets nothing after that."""
+        """Sends the commit index to each member whose configurations govern no open slot, and then stops tracking that member."""
         state = self.state
         members = state.configuration.names
         for name, peer in list(me.peers.items()):
@@ -104,7 +104,7 @@ class Turn:
                 del me.peers[name]
 
     def close(self) -> Effects | None:
-        """End the batch; None if it holds nothing."""
+        """Ends the batch and returns its effects, or None if there are none."""
         state, out = self.state, self.state.out
         state.log.entries.free()
         if state.commit > state.handed:

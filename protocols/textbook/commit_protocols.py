@@ -1,14 +1,16 @@
-"""Two- and three-phase commit as the literature has them, in virtual time: one coordinator without a replicated log behind it.
+"""Textbook two-phase and three-phase commit in virtual time, with a single coordinator and no replicated log.
 
-    2PC   PREPARE -> votes -> COMMIT | ABORT                            Gray, Notes on Data Base Operating Systems, 1978
-    3PC   CAN_COMMIT -> votes -> PRE_COMMIT -> acknowledgements -> COMMIT     Skeen, Nonblocking Commit Protocols, SIGMOD 1981
+    2PC   PREPARE -> votes -> COMMIT | ABORT                                Gray, Notes on Data Base Operating Systems, 1978
+    3PC   CAN_COMMIT -> votes -> PRE_COMMIT -> acknowledgements -> COMMIT   Skeen, Nonblocking Commit Protocols, SIGMOD 1981
 
-A participant of 2PC that has voted yes and hears no more can only wait. One of 3PC runs the termination protocol: the participants that
-reach each other elect the first of them, which decides by their states: if one has pre-committed, all may commit; if none has, nobody can
-have committed, so all abort. That is right as long as participants only crash. When the network parts them, each side decides for itself,
-and the two may differ. With `needs_majority` a side decides only if it has most of the participants: then the other one waits, as in 2PC.
+A 2PC participant that has voted yes and hears nothing more can only wait. A 3PC participant runs the termination protocol instead. The
+participants that can reach each other elect the first among them, which decides based on their states. If any has pre-committed, all may
+commit. If none has, no participant can have committed, so all abort.
 
-Quorate's own transactions ask the replicated log instead, and no timeout ever commits them.
+This is correct as long as the only failures are crashes. In a network partition, each side decides separately, and the decisions may
+differ. With `needs_majority`, only a side with a majority of the participants decides, and the other side blocks as in 2PC.
+
+Quorate's own transactions consult the replicated log instead, and a timeout never commits them.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -18,20 +20,20 @@ from itertools import count
 from random import Random
 
 DELAY_MS = 1, 5
-"""Of a message."""
+"""The range of the random delay of a message."""
 SILENCE_MS = 100
-"""After so long without a word from the coordinator, a participant of 3PC acts."""
+"""The time without a message from the coordinator after which a 3PC participant starts the termination protocol."""
 COLLECT_MS = 40
-"""How long the elected one waits for states: several times a message and its answer."""
+"""How long the elected participant waits for the states of the others. This is several round trips."""
 COORDINATOR = "coordinator"
 
 
 class State(Enum):
-    """Of a participant."""
+    """The state of a participant."""
 
     WORKING = "working"
     READY = "ready"
-    """It has voted yes, and holds its locks."""
+    """The participant has voted yes and holds its locks."""
     PRE_COMMITTED = "pre-committed"
     COMMITTED = "committed"
     ABORTED = "aborted"
@@ -42,7 +44,7 @@ class State(Enum):
 
 
 class Kind(Enum):
-    """Of a message."""
+    """The type of a message."""
 
     ASK = "can you commit?"
     VOTE = "yes"
@@ -55,12 +57,12 @@ class Kind(Enum):
 
 
 class World:
-    """One transaction among these participants. `phases`: 2 or 3."""
+    """A simulation of one transaction among these participants. `phases` is 2 or 3."""
 
     def __init__(self, participants: Sequence[str], *, phases: int, needs_majority: bool = False, seed: int = 0) -> None:
         self.now_ms = 0
         self.log: list[str] = []
-        """What happened, for people."""
+        """A human-readable record of the events."""
         self.phases = phases
         self.needs_majority = needs_majority
         self.coordinator = Coordinator(self)
@@ -72,7 +74,7 @@ class World:
         self._numbers = count()
 
     def states(self) -> dict[str, State]:
-        """Of the participants that live."""
+        """Returns the state of each participant that has not crashed."""
         return {name: each.state for name, each in self.participants.items() if name not in self.crashed}
 
     # Faults
@@ -82,9 +84,9 @@ class World:
         self.crashed.add(name)
 
     def part(self, *sides: Iterable[str]) -> None:
-        """Nothing passes between these sides any more."""
+        """Partitions the network, so that no message passes between these sides."""
         self._sides = {name: number for number, side in enumerate(sides) for name in side}
-        self.say("the network parts " + " from ".join("+".join(side) for side in map(sorted, sides)))
+        self.say("a network partition separates " + " from ".join("+".join(side) for side in map(sorted, sides)))
 
     # Time
 
@@ -114,7 +116,7 @@ class World:
 
 
 class Coordinator:
-    """Asks, counts, tells. `on_point` is called with the name of each point that it passes: there tests crash it."""
+    """The transaction coordinator. It calls `on_point` with the name of each step that it passes, so that tests can crash it there."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -140,7 +142,7 @@ class Coordinator:
                     self._tell("committed", Kind.COMMIT)
 
     def _tell(self, point: str, kind: Kind) -> None:
-        """One participant after the other; between two of them it may crash, or be cut off."""
+        """Sends a message to one participant after another. The coordinator may crash or be partitioned between any two of them."""
         for name in self._world.participants:
             if COORDINATOR in self._world.crashed:
                 return
@@ -149,7 +151,7 @@ class Coordinator:
 
 
 class Participant:
-    """Votes yes, and then depends on what it hears."""
+    """A participant that always votes yes."""
 
     def __init__(self, world: World, name: str) -> None:
         self.state = State.WORKING
@@ -187,7 +189,7 @@ class Participant:
     # Termination
 
     def _look(self) -> None:
-        """3PC: the coordinator is silent. Ask the others where they stand."""
+        """Asks the other participants for their states if the coordinator has gone silent (3PC only)."""
         world = self._world
         if self.state.is_final or self.name in world.crashed:
             return
@@ -201,7 +203,7 @@ class Participant:
         world.after(COLLECT_MS, self._decide)
 
     def _decide(self) -> None:
-        """Of those that answered, the first that does not know the outcome decides for all."""
+        """Decides for all participants that responded, if this is the first of them that does not know the outcome."""
         world, collected, self._collected = self._world, self._collected or {}, None
         if self.state.is_final or self.name in world.crashed:
             return
@@ -209,7 +211,7 @@ class Participant:
         if min(name for name, state in collected.items() if not state.is_final) != self.name:
             return
         if world.needs_majority and 2 * len(collected) <= len(world.participants):
-            world.say(f"{self.name} waits: it reaches {len(collected)} of {len(world.participants)}")
+            world.say(f"{self.name} waits: it can reach only {len(collected)} of {len(world.participants)} participants")
             return
         found = set(collected.values())
         commits = State.COMMITTED in found or (State.PRE_COMMITTED in found and State.ABORTED not in found)

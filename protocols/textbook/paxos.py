@@ -1,29 +1,30 @@
-"""Paxos, single decree: a group chooses one value, once. The readable reference beside which the other engines are read.
+"""Single-decree Paxos: a group chooses one value, once. This is a readable reference for understanding the other engines.
 
-Sources: Lamport, "The Part-Time Parliament" (1998), cited as PTP; "Paxos Made Simple" (2001), cited as PMS.
+Sources: Lamport, "The Part-Time Parliament" (1998), cited as PTP, and "Paxos Made Simple" (2001), cited as PMS.
 
 Phases of a ballot
-    1   prepare, promise      the proposer learns what may have been chosen; acceptors promise to take part in nothing older
-    2   accept, accepted      the proposer proposes that, or its own value if it is free; whoever promised nothing newer accepts
 
-Messages (below). All carry the ballot that they are about
-    message   from -> to             when                                                    carries
-    Prepare   proposer -> acceptors  after fsync of its number, which no restart uses again  -
-    Promise   acceptor -> proposer   after fsync: it accepts nothing below this ballot       accepted: the ballot of its last vote; value
-    Accept    proposer -> acceptors  a quorum promised                                       value, one and the same for all
-    Accepted  acceptor -> learners   after fsync of the vote                                 value
-    Refused   acceptor -> proposer   it promised a newer one; saves but a silence            promised: that ballot
+    1   prepare, promise   The proposer learns which value may have been chosen. Acceptors promise to reject older ballots.
+    2   accept, accepted   The proposer proposes that value, or else its own. Acceptors accept unless they promised a newer ballot.
 
-Persistent: an acceptor's (promised, accepted, value); a proposer's round.
+Messages (defined below). All carry the ballot that they refer to.
+    message   from -> to             when                                                carries
+    Prepare   proposer -> acceptors  after fsync of its round, which is never reused     -
+    Promise   acceptor -> proposer   after fsync of the promise to reject lower ballots  accepted: the ballot of its last vote; value
+    Accept    proposer -> acceptors  a quorum has promised                               value, which is the same for all acceptors
+    Accepted  acceptor -> learners   after fsync of the vote                             value
+    Refused   acceptor -> proposer   it promised a newer ballot; only avoids a timeout   promised: that ballot
 
-Invariants: one vote per acceptor and ballot; one value per ballot; a ballot's value is safe: whatever was or may yet be chosen
-in an older ballot is this value; so at most one value is ever chosen. A promised ballot never falls, not across restarts either.
+Persistent state: an acceptor's (promised, accepted, value), and a proposer's round.
 
-Progress is not promised (Fischer, Lynch, Paterson 1985): two proposers that outbid each other's phase 1 duel for ever.
-tests/deterministic/protocols/textbook/paxos_duel.txt shows it, and both cures: waiting a random time after a refusal, or one
+Invariants: an acceptor votes once per ballot, and each ballot has one value. That value is safe, which means that no other value was or can
+be chosen in an older ballot. At most one value is therefore ever chosen. A promised ballot never decreases, even across restarts.
+
+Progress is not guaranteed (Fischer, Lynch, Paterson 1985), because two proposers can preempt each other's phase 1 forever.
+tests/deterministic/protocols/textbook/paxos_duel.txt shows this livelock and both remedies: a random backoff after a refusal, and a single
 distinguished proposer.
 
-Paxos chooses one value and is no log: it stands behind no `Core`. Multi-Paxos makes the log of it.
+Paxos chooses one value rather than a log, so it does not implement `Core`. Multi-Paxos builds a log from it.
 """
 
 from collections.abc import Sequence
@@ -33,12 +34,12 @@ from typing import NamedTuple
 
 from quorate.protocols.shared.quorum import majority
 
-# What proposers, acceptors and learners say to each other. PMS, section 2.2.
-# The rule it keeps: ballots are totally ordered and no two proposers ever share one, for the node's number is part of it.
+# The messages between proposers, acceptors and learners (PMS, section 2.2).
+# Ballots are totally ordered, and no two proposers share one, because each ballot includes the node's number.
 
 
 class Ballot(NamedTuple):
-    """Compared by round first, then by node: the same round of two nodes is two ballots."""
+    """A ballot, which compares by round and then by node. Two nodes in the same round have different ballots."""
 
     round: int
     node: int
@@ -48,7 +49,7 @@ class Ballot(NamedTuple):
 
 
 NO_BALLOT = Ballot(0, 0)
-"""Below every ballot that a proposer uses."""
+"""A ballot that is lower than any ballot that a proposer uses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,7 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """`accepted` is NO_BALLOT, and `value` None, where nothing was accepted yet."""
+    """Phase 1b. If the acceptor has not accepted anything yet, `accepted` is NO_BALLOT and `value` is None."""
 
     ballot: Ballot
     accepted: Ballot
@@ -79,30 +80,29 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """`ballot` came too late: `promised` is what stands in its way."""
+    """Rejects `ballot` because the acceptor has promised the higher ballot `promised`."""
 
     ballot: Ballot
     promised: Ballot
 
 
-# The proposer: asks a quorum what may have been chosen, then proposes that, or its own value if it is free to. PMS, section 2.2, P2c.
-# The rules it keeps: its round is durable before a Prepare leaves, so that a restart never uses a ballot twice; and it proposes
-# one value per ballot, to everybody.
+# The proposer asks a quorum which value may have been chosen, and proposes that value or else its own (PMS, section 2.2, P2c).
+# Its round is durable before a Prepare is sent, so it never reuses a ballot after a restart. It proposes only one value per ballot.
 
 
-# Waits double up to this many ticks: by then even a crowd of proposers rarely meets.
+# The maximum backoff, in ticks. At this length, even many proposers rarely collide.
 WAIT_TICKS_MAX = 64
 
-# The first wait is drawn from so many ticks: about what the two phases of a ballot take.
+# The upper bound of the first backoff, in ticks. This is about the time that both phases of a ballot take.
 WAIT_TICKS_FIRST = 4
 
 
 class Proposer:
-    """Tries to get `value` chosen, from round `durable_round` + 1 on. `number` is its node's, and no other proposer's.
+    """Tries to get `value` chosen, starting with round `durable_round` + 1. `number` must be unique among the proposers.
 
-    With `rng` it waits a random number of ticks after a refusal, twice as many each time: the cure of duels. Without, it bids
-    again at once. A node that is not the distinguished proposer simply does not call `begin`. Messages get lost: after a silence,
-    call it again.
+    With `rng`, the proposer uses randomized exponential backoff after a refusal, which resolves duels. Without it, the proposer retries
+    immediately. A node that is not the distinguished proposer simply does not call `begin`. Messages may be lost, so call `begin` again
+    after a timeout.
     """
 
     def __init__(self, number: int, acceptors: Sequence[str], value: bytes, *, durable_round: int = 0, rng: Random | None = None) -> None:
@@ -111,13 +111,13 @@ class Proposer:
         self.value = value
         self.round = durable_round
         self.ballot = NO_BALLOT
-        """The ballot that this life began: answers to one of a life before a restart count for nothing."""
+        """The ballot that this incarnation started. Responses to a ballot from before a restart are ignored."""
         self._rng = rng
         self._promises: dict[str, Promise] = {}
         self._accepted: set[str] = set()
         self._proposal: Accept | None = None
         self._seen = durable_round
-        """The highest round heard of, this proposer's own or another's."""
+        """The highest round seen so far, from this proposer or any other."""
         self._refusals = 0
         self._wait = 0
         self.chosen: bytes | None = None
@@ -127,16 +127,16 @@ class Proposer:
         return f"<Proposer {self.number} ballot={self.ballot} phase={phase}>"
 
     def begin(self) -> Prepare:
-        """The next ballot. The caller makes `self.round` durable, then sends this to all acceptors."""
+        """Starts the next ballot. The caller makes `self.round` durable, and then sends the result to all acceptors."""
         self.round = self._seen = self._seen + 1
         self.ballot = Ballot(self.round, self.number)
         self._promises, self._accepted, self._proposal, self._wait = {}, set(), None, 0
         return Prepare(self.ballot)
 
     def receive(self, sender: str, message: Promise | Accepted | Refused) -> Prepare | Accept | None:
-        """What to send to all acceptors now; as in `begin`, a Prepare only after `self.round` is durable."""
+        """Returns the message to send to all acceptors, if any. As in `begin`, a Prepare may be sent only after `self.round` is durable."""
         if self.chosen is not None or message.ballot != self.ballot or sender not in self.acceptors:
-            return None  # an answer to a ballot that we have left
+            return None  # A response to a previous ballot.
         match message:
             case Promise() if self._proposal is None:
                 self._promises[sender] = message
@@ -152,7 +152,7 @@ class Proposer:
         return None
 
     def tick(self) -> Prepare | None:
-        """A tick passed: the next ballot, when the wait after a refusal is over."""
+        """Advances time by one tick, and starts the next ballot when the backoff has expired."""
         if self.chosen is None and self._wait:
             self._wait -= 1
             if not self._wait:
@@ -160,11 +160,13 @@ class Proposer:
         return None
 
     def _is_quorum(self, count: int) -> bool:
-        """Any two quorums share an acceptor: it tells the later ballot what the earlier one may have chosen."""
+        """Returns whether `count` acceptors are a quorum. Any two quorums share an acceptor, which reports what an earlier ballot may have
+        chosen.
+        """
         return count >= majority(len(self.acceptors))
 
     def _value_to_propose(self) -> bytes:
-        """The value accepted in the highest ballot that the quorum has taken part in; one's own if it took part in none."""
+        """Returns the value of the highest-ballot vote in the quorum, or the proposer's own value if no member of the quorum has voted."""
         newest = max(self._promises.values(), key=lambda promise: promise.accepted)
         return self.value if newest.value is None else newest.value
 
@@ -177,14 +179,14 @@ class Proposer:
         return None
 
 
-# The acceptor: votes, at most once per ballot, and never in a ballot older than it promised. PMS, section 2.2, P1a.
-# The rule it keeps: what an answer says is durable before the answer leaves. So an acceptor does not answer: it returns the state to
-# write and the answer to send afterwards, and a crash between the two loses both.
+# The acceptor votes at most once per ballot, and never in a ballot older than its promise (PMS, section 2.2, P1a).
+# Whatever a reply states must be durable before the reply is sent. The acceptor therefore returns the state to write together with the
+# reply to send afterwards, and a crash before the write completes loses both.
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptorState:
-    """All that an acceptor must remember."""
+    """The persistent state of an acceptor."""
 
     promised: Ballot = NO_BALLOT
     accepted: Ballot = NO_BALLOT
@@ -196,14 +198,17 @@ FRESH = AcceptorState()
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Make `write` durable if there is any, then send `reply`: a Promise or a Refused to the proposer, an Accepted to all learners."""
+    """The result of handling a message: make `write` durable unless it is None, and then send `reply`.
+
+    A `Promise` or `Refused` goes to the proposer, and an `Accepted` goes to all learners.
+    """
 
     write: AcceptorState | None
     reply: Promise | Accepted | Refused
 
 
 class Acceptor:
-    """One acceptor, fresh or from what its disk gave back."""
+    """One acceptor, either new or recovered from its persistent state."""
 
     def __init__(self, state: AcceptorState = FRESH) -> None:
         self.state = state
@@ -214,7 +219,7 @@ class Acceptor:
         return f"<Acceptor promised={state.promised} accepted {vote}>"
 
     def receive(self, message: Prepare | Accept) -> Answer:
-        """A message again gives the same answer again: replies get lost, and proposers ask anew."""
+        """Handles a message. A duplicate gets the same reply, because replies may be lost and proposers retry."""
         if self._is_too_old(message.ballot):
             return Answer(None, Refused(message.ballot, self.state.promised))
         before = self.state
@@ -232,12 +237,12 @@ class Acceptor:
         return ballot < self.state.promised
 
 
-# The learner: knows a value as chosen when a quorum of acceptors accepted it in one and the same ballot. PMS, section 2.3.
-# The rule it keeps: votes of different ballots are never added up, not even for the same value, and each acceptor counts once.
+# The learner considers a value chosen once a quorum of acceptors has accepted it in the same ballot (PMS, section 2.3).
+# Votes from different ballots are never added together, even for the same value, and each acceptor counts once.
 
 
 class Learner:
-    """`chosen` is None until it knows."""
+    """Learns the chosen value. `chosen` is None until that value is known."""
 
     def __init__(self, acceptors: int) -> None:
         self._quorum = majority(acceptors)

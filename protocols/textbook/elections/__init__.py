@@ -1,15 +1,17 @@
-"""Election algorithms without a log, to read and to compare: the highest id leads.
+"""Leader election algorithms without a log, for reading and comparison. The node with the highest ID wins.
 
-    algorithm            module                  nodes know              messages at worst, to find the highest of n
-    bully                bully.py                all others              n(n - 1)/2 questions, as many answers
-    Chang-Roberts        chang_roberts.py        the next on a ring      n(n + 1)/2
-    Hirschberg-Sinclair  hirschberg_sinclair.py  both neighbours         less than 8n(1 + log2 n)
+    algorithm            module                  each node knows    worst-case messages to find the highest of n
+    bully                bully.py                all other nodes    n(n - 1)/2 requests and as many responses
+    Chang-Roberts        chang_roberts.py        its successor      n(n + 1)/2
+    Hirschberg-Sinclair  hirschberg_sinclair.py  both neighbours    fewer than 8n(1 + log2 n)
 
-Each node is a plain object: an event in, the messages to send out. node.py has what they share, ring.py the ring.
+Each node is a plain object that takes an event and returns the messages to send. node.py has the common base class, and ring.py implements
+the ring.
 
-A winner is only advice. Each node decides by what it reaches, so under a partition every side elects a leader, and nothing tells the two
-apart: there is no term, and no majority was asked. Where that matters, a replicated log elects (protocols/shared/voting, protocols/zab):
-its leader has a number that no other leader ever gets, and whoever sees a higher one refuses it.
+The result of these elections is only advisory. Each node decides based on the nodes that it can reach, so every side of a partition elects
+its own leader. Nothing distinguishes those leaders, because there are no terms and no majority is required. Where that matters, use the
+election of a replicated log (protocols/shared/voting, protocols/zab). Its leader has a unique term, and any node that has seen a higher
+term rejects it.
 """
 
 from quorate.protocols.textbook.elections.bully import Bully

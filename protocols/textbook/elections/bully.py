@@ -1,17 +1,18 @@
-"""The bully algorithm: the highest id that answers in time leads. Garcia-Molina, "Elections in a Distributed Computing System" (1982).
+"""The bully algorithm: the highest ID that responds in time wins. Garcia-Molina, "Elections in a Distributed Computing System" (1982).
 
-The rule: whoever begins asks all nodes with higher ids. If none answers in time, it has won and tells everybody. If one answers, that one
-carries on, and the asker waits for the winner.
+A node that starts an election contacts all nodes with higher IDs. If none responds in time, it has won and notifies all nodes. If one
+responds, that node continues the election, and the initiator waits for the winner.
 
-    message   from -> to                   when
-    Election  a node -> all higher ones    it has lost its leader, or a lower one asked and it knows no leader
-    Answer    asked -> asker               at once: a higher node lives
-    Victory   winner -> all others         no higher node answered in time
-    Victory   leader -> one node           that asked, or came back
+    message   from -> to                 when
+    Election  node -> all higher nodes   it has lost its leader, or it knows no leader and a lower node started an election
+    Answer    higher node -> initiator   immediately, to show that a higher node is alive
+    Victory   winner -> all others       no higher node responded in time
+    Victory   leader -> one node         that node started an election or has returned
 
-With n nodes it takes n - 1 messages if the highest begins, and n(n - 1)/2 Elections if the lowest does: all that are asked begin, too.
-
-It relies on time: a node whose answer is late is taken for dead, and then two lead."""
+With n nodes, the election takes n - 1 messages if the highest node starts it. It takes n(n - 1)/2 Election messages if the lowest node
+does, because every contacted node starts its own election. The algorithm depends on timing. A node whose response is late is presumed dead,
+which results in two leaders.
+"""
 
 from dataclasses import dataclass
 
@@ -19,27 +20,27 @@ from quorate.protocols.core import Message
 from quorate.protocols.textbook.elections.node import ElectionNode, Sends
 
 ANSWER_TICKS = 10
-"""How long to wait for an answer. Longer than a healthy peer ever takes, pauses included: with ticks of 10 ms, a tenth of a second."""
+"""How long to wait for a response. It must exceed a healthy peer's response time, including pauses. With 10 ms ticks, this is 0.1 s."""
 
 
 @dataclass(frozen=True, slots=True)
 class Election(Message):
-    """Does anybody higher live?"""
+    """Asks whether a node with a higher ID is alive."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer(Message):
-    """I do, and carry on."""
+    """Reports that the sender is alive and continues the election."""
 
 
 @dataclass(frozen=True, slots=True)
 class Victory(Message):
-    """I lead."""
+    """Announces that the sender is the leader."""
 
 
 class Bully(ElectionNode):
     _answered = False
-    """Somebody higher lives."""
+    """True if a node with a higher ID has responded."""
     _ticks_left = 0
 
     def elect(self) -> Sends:

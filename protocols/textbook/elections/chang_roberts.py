@@ -1,16 +1,18 @@
-"""Election on a ring with one direction. Chang and Roberts, "An Improved Algorithm for Decentralized Extrema-Finding in Circular
-Configurations of Processes" (1979).
+"""Leader election on a unidirectional ring.
 
-The rule: a candidate's id goes round the ring; a node passes on higher ids than its own and stops lower ones. Only the highest comes home,
-and has won.
+Source: Chang and Roberts, "An Improved Algorithm for Decentralized Extrema-Finding in Circular Configurations of Processes" (1979).
 
-    message    from -> to              when                                          carries
-    Candidate  a node -> next node     it has lost its leader, or stops a lower id   id: its own
-    Candidate  any node -> next node   the id is higher than its own                 id: the same
-    Elected    winner -> next node     its own id has come home (see ring.py)        id: of the winner
+A candidate's ID travels around the ring. A node forwards IDs that are higher than its own and discards lower ones. Only the highest ID
+returns to its sender, which has then won.
 
-If all n nodes begin at once, it takes n(n + 1)/2 messages at worst, when each node is followed by the next lower one, 2n - 1 at best, and
-n(1 + 1/2 + ... + 1/n) on average over all orders; and n to announce the winner."""
+    message    from -> to             when                                             carries
+    Candidate  node -> next node      it has lost its leader, or discards a lower ID   id: its own
+    Candidate  any node -> next node  the ID is higher than its own                    id: unchanged
+    Elected    winner -> next node    its own ID has returned (see ring.py)            id: the winner's
+
+If all n nodes start at once, the worst case is n(n + 1)/2 messages, which occurs when each node is followed by the next lower one. The best
+case is 2n - 1, and the average over all orders is n(1 + 1/2 + ... + 1/n). Announcing the winner takes another n messages.
+"""
 
 from dataclasses import dataclass
 
@@ -21,7 +23,7 @@ from quorate.protocols.textbook.elections.ring import Elected, RingMessage, Ring
 
 @dataclass(frozen=True, slots=True)
 class Candidate(RingMessage):
-    """This node would lead."""
+    """Nominates the node `id` as the leader."""
 
 
 class ChangRoberts(RingNode):

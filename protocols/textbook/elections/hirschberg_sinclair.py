@@ -1,18 +1,21 @@
-"""Election on a ring with two directions. Hirschberg and Sinclair, "Decentralized Extrema-Finding in Circular Configurations of
-Processors" (1980).
+"""Leader election on a bidirectional ring.
 
-The rule: in phase k a candidate asks the 2**k nodes on either side. A node with a higher id stops the question; the last one that it
-reaches answers it. A candidate with both answers is the highest among those it asked, and begins the next phase. A question that comes
-home has gone round the whole ring: its candidate has won.
+Source: Hirschberg and Sinclair, "Decentralized Extrema-Finding in Circular Configurations of Processors" (1980).
 
-    message  from -> to                       when                                                carries
-    Probe    candidate -> both neighbours     a phase begins                                      id: its own; phase; hops: how far it goes
-    Probe    any node -> next one on the way  its id is lower, and there are hops left            the same, with one hop less
-    Reply    the last one asked -> back       its id is lower, too                                id: the candidate's; phase
-    Elected  winner -> next node              its own question has come home (see ring.py)        id: of the winner
+In phase k, a candidate probes the 2**k nodes on each side. A node with a higher ID discards the probe, and otherwise the last node that the
+probe reaches replies. A candidate that receives both replies has the highest ID among those nodes, and starts the next phase. A probe that
+returns to its candidate has travelled around the whole ring, so that candidate has won.
 
-It takes less than 8n(1 + log2 n) messages, with the logarithm rounded up. A candidate of phase k > 0 was the highest among 2**(k - 1) nodes
-on either side, so there are at most n/(2**(k - 1) + 1) of them. Each causes at most 4 * 2**k messages: less than 8n in each phase."""
+    message  from -> to                    when                                       carries
+    Probe    candidate -> both neighbours  a phase starts                             id: its own; phase; hops: the remaining distance
+    Probe    any node -> next node         the node's ID is lower, and hops remain    the same, with one hop fewer
+    Reply    last probed node -> back      that node's ID is also lower               id: the candidate's; phase
+    Elected  winner -> next node           its own probe has returned (see ring.py)   id: the winner's
+
+The election takes fewer than 8n(1 + log2 n) messages, with the logarithm rounded up. A candidate in phase k > 0 had the highest ID among
+the 2**(k - 1) nodes on each side, so there are at most n/(2**(k - 1) + 1) such candidates. Each causes at most 4 * 2**k messages, which is
+fewer than 8n per phase in total.
+"""
 
 from dataclasses import dataclass, replace
 
@@ -23,7 +26,7 @@ from quorate.protocols.textbook.elections.ring import NEXT, PREVIOUS, Elected, R
 
 @dataclass(frozen=True, slots=True)
 class Probe(RingMessage):
-    """Is anybody higher, as far as this goes?"""
+    """Checks whether any node within `hops` hops has a higher ID."""
 
     phase: int = 0
     hops: int = 1
@@ -31,7 +34,7 @@ class Probe(RingMessage):
 
 @dataclass(frozen=True, slots=True)
 class Reply(RingMessage):
-    """Nobody is, that way."""
+    """Reports that no probed node in that direction has a higher ID."""
 
     phase: int = 0
 
@@ -39,7 +42,7 @@ class Reply(RingMessage):
 class HirschbergSinclair(RingNode):
     _phase = 0
     _replies: frozenset[int] = frozenset()
-    """The ways that this phase's answers came."""
+    """The directions from which the replies of this phase have arrived."""
 
     def elect(self) -> Sends:
         self._take_part()

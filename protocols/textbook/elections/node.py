@@ -1,35 +1,40 @@
-"""One node of an election: whom it follows, and when it begins an election. The three algorithms share this.
+"""The base class of the three election algorithms, which tracks the leader and decides when to start an election.
 
-The rules it keeps: it begins when its leader is lost, and of two winners that it hears of it follows the higher one. So the sides of a
-partition, each with a leader of its own, agree again once they reach each other. Until then nothing keeps them from having two leaders.
+A node starts an election when it loses its leader, and it follows the higher of two announced winners. The sides of a partition, each with
+its own leader, therefore agree again once they can reach each other. Until then, nothing prevents two leaders.
 
-A failure detector, which is no part of the algorithms, says which peers are lost and which are found again. Every event is answered with
-the messages to send."""
+A failure detector, which is not part of the algorithms, reports which peers are lost and which have returned. Each event handler returns
+the messages to send.
+"""
 
 from collections.abc import Sequence
 
 from quorate.protocols.core import Message
 
 Sends = list[tuple[int, Message]]
-"""(to whom, what)."""
+"""The messages to send, as (recipient, message)."""
 
 LEADERLESS_TICKS = 100
-"""Without a leader for so long, a node begins an election, again if need be: whoever would have won may have died. Longer than any election
-takes; with ticks of 10 ms, a second."""
+"""The time without a leader after which a node starts or restarts an election, because the would-be winner may have died.
+
+It is longer than any election takes. With 10 ms ticks, it is one second.
+"""
 
 
 class ElectionNode:
-    """`ids`: of all nodes, this one's too; on a ring, in its order. `leader` is None while unknown."""
+    """One node in an election. `ids` lists all nodes, including this one, in ring order if there is a ring. `leader` is None
+    while unknown.
+    """
 
     def __init__(self, id: int, ids: Sequence[int], *, takes_over: bool = True) -> None:
         assert id in ids, (id, ids)
         self.id = id
         self.ids = tuple(ids)
         self.takes_over = takes_over
-        """Whether it has itself elected when it comes back and finds a leader with a lower id."""
+        """If True, a returning node that finds a leader with a lower ID starts an election to replace it."""
         self.leader: int | None = None
         self.electing = False
-        """It takes part in an election and does not know the winner yet."""
+        """True while this node takes part in an election whose winner it does not know yet."""
         self._lost: set[int] = set()
         self._leaderless_ticks = 0
 
@@ -37,14 +42,14 @@ class ElectionNode:
         return f"<{type(self).__name__} {self.id} leader={self.leader}{' electing' if self.electing else ''}>"
 
     def elect(self) -> Sends:
-        """Begin an election."""
+        """Starts an election."""
         raise NotImplementedError
 
     def receive(self, sender: int, message: Message) -> Sends:
         raise NotImplementedError
 
     def tick(self) -> Sends:
-        """A tick of the clock has passed."""
+        """Advances time by one tick."""
         leaderless = self.leader is None or self.leader in self._lost
         self._leaderless_ticks = self._leaderless_ticks + 1 if leaderless else 0
         if self._leaderless_ticks < LEADERLESS_TICKS:
@@ -53,17 +58,17 @@ class ElectionNode:
         return self.elect()
 
     def lost(self, peer: int) -> Sends:
-        """The failure detector does not reach this peer any more."""
+        """Handles the failure detector's report that a peer is unreachable."""
         self._lost.add(peer)
         return self.elect() if peer == self.leader else []
 
     def found(self, peer: int) -> Sends:
-        """The failure detector reaches this peer again. It may have been restarted, and know no leader."""
+        """Handles the failure detector's report that a peer is reachable again. The peer may have restarted and may know no leader."""
         self._lost.discard(peer)
         return self._tell(peer)
 
     def undelivered(self, message: Message) -> Sends:
-        """This message went to a peer that is lost, and never arrived."""
+        """Handles a message that was sent to a lost peer and never arrived."""
         return []
 
     def _take_part(self) -> None:
@@ -73,15 +78,15 @@ class ElectionNode:
         self.leader, self.electing = winner, False
 
     def _tell(self, peer: int) -> Sends:
-        """Tell a peer that has come back who leads, if that is up to this node."""
+        """Tells a returning peer which node is the leader, if this node is responsible for doing so."""
         raise NotImplementedError
 
     def _win(self) -> Sends:
-        """Lead, and tell the others."""
+        """Becomes the leader and notifies the other nodes."""
         raise NotImplementedError
 
     def _on_winner(self, winner: int, pass_on: Sends) -> Sends:
-        """Somebody says that this node has won: the highest of several stays."""
+        """Handles the announcement that `winner` has won. If there are several winners, the highest remains the leader."""
         if self.leader == self.id and winner < self.id:
             return self._win()
         if self.leader is None or winner >= self.leader:

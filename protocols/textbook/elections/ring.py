@@ -1,12 +1,13 @@
-"""A ring of nodes that closes over those that are lost, and on which the winner of an election is announced.
+"""A ring of nodes that skips lost nodes, and on which the winner of an election is announced.
 
-The rules it keeps: a message goes to the next node that is not lost; one that did not arrive goes to the one after. Whoever gets a new
-neighbour tells it the leader.
+A message goes to the next node that is not lost. If it is not delivered, it goes to the node after that. A node that gets a new neighbour
+tells it which node is the leader.
 
-    message  from -> to           when                                  carries
-    Elected  winner -> next node  it has won; each node passes it on    id: of the winner
+    message  from -> to           when                                 carries
+    Elected  winner -> next node  it has won; each node forwards it    id: the winner's
 
-The announcement takes n messages: it ends where it began."""
+The announcement takes n messages, because it ends where it started.
+"""
 
 from dataclasses import dataclass
 
@@ -14,12 +15,12 @@ from quorate.protocols.core import Message
 from quorate.protocols.textbook.elections.node import ElectionNode, Sends
 
 NEXT, PREVIOUS = 1, -1
-"""The two ways round the ring."""
+"""The two directions around the ring."""
 
 
 @dataclass(frozen=True, slots=True)
 class RingMessage(Message):
-    """About the node `id`, on its way round."""
+    """A message about the node `id` that travels around the ring."""
 
     id: int
     way: int = NEXT
@@ -27,7 +28,7 @@ class RingMessage(Message):
 
 @dataclass(frozen=True, slots=True)
 class Elected(RingMessage):
-    """This node leads."""
+    """Announces that the node `id` is the leader."""
 
 
 class RingNode(ElectionNode):
@@ -36,12 +37,14 @@ class RingNode(ElectionNode):
         return self._pass_on(message)
 
     def _tell(self, peer: int) -> Sends:
-        """Its new neighbour does."""
+        """Tells a returning peer which node is the leader, if that peer is this node's new neighbour."""
         news = [] if self.leader is None else self._pass_on(Elected(self.leader))
         return [send for send in news if send[0] == peer]
 
     def _pass_on(self, message: RingMessage) -> Sends:
-        """To the next node on its way. If the node that it is about is lost, it ends at that node's place: nobody else would stop it."""
+        """Forwards a message to the next node. A message about a lost node ends at that node's position, because no other node would stop
+        it.
+        """
         place = self.ids.index(self.id)
         while True:
             place = (place + message.way) % len(self.ids)
@@ -52,7 +55,7 @@ class RingNode(ElectionNode):
                 return []
 
     def _give_way(self, message: RingMessage) -> Sends:
-        """Pass on what a higher candidate says: this node need not begin by itself any more."""
+        """Forwards a higher candidate's message. This node then no longer needs to start its own election."""
         if message.id != self.leader:
             self._take_part()
         return self._pass_on(message)
