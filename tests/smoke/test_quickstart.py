@@ -31,7 +31,7 @@ def test_the_show_kills_the_leader_loses_nothing_and_cleans_up(tmp_path: Path) -
     assert re.search(r"longest wait for a write around the crash: [\d,]+ ms", done.stdout)
     read, written = re.search(r"acknowledged writes read back: ([\d,]+) of ([\d,]+)", done.stdout).groups()  # type: ignore[union-attr]
     assert read == written
-    assert "2 of 3 voters answer" in done.stdout and "3 of 3 voters answer" in done.stdout
+    assert "2 of 3 voters are up" in done.stdout and "3 of 3 voters are up" in done.stdout
     assert [] == list(tmp_path.iterdir())
 
 

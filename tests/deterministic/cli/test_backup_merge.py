@@ -95,7 +95,7 @@ def test_a_damaged_backup_is_refused_even_if_nothing_would_be_taken_from_it(quor
 
     ran = quorate(*MERGE)
 
-    assert (5, True, ["n1", "n2"]) == (ran.code, "n2 is no whole backup" in ran.err, sorted(os.listdir()))
+    assert (5, True, ["n1", "n2"]) == (ran.code, "n2 is not a valid backup" in ran.err, sorted(os.listdir()))
 
 
 def test_a_survivor_named_in_the_place_of_the_result_is_not_replaced(quorate: Command) -> None:

@@ -13,7 +13,9 @@ def test_groups_are_given_by_name_or_by_number() -> None:
     assert ["g1", "g2", "g3"] == list(_groups("3"))
 
 
-@pytest.mark.parametrize(("groups", "words"), [("a/b", "groups.a/b"), ("default", "always there"), ("x,,y", "a name is 1 to 64")])
+@pytest.mark.parametrize(
+    ("groups", "words"), [("a/b", "groups.a/b"), ("default", "always exists"), ("x,,y", "a name must consist of 1 to 64")]
+)
 def test_a_wrong_name_makes_no_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str], groups: str, words: str) -> None:
     code = run(["up", "--detach", "--groups", groups, "--data", str(tmp_path / "cluster")])
 

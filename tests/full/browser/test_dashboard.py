@@ -49,8 +49,8 @@ def node(name: str, role: str, *, answers: bool = True, is_low: bool = False) ->
 
 
 VIEWS = {
-    "1 more may fail": [node("n1", "leader"), node("n2", "follower"), node("n3", "follower")],
-    "0 more may fail": [node("n1", "leader"), node("n2", "follower"), node("n3", "", answers=False)],
+    "1 more can fail": [node("n1", "leader"), node("n2", "follower"), node("n3", "follower")],
+    "0 more can fail": [node("n1", "leader"), node("n2", "follower"), node("n3", "", answers=False)],
     "shop cannot write": [node("n1", "candidate"), node("n2", "", answers=False), node("n3", "", answers=False)],
     "n1 waits for n2": [],
 }
@@ -91,26 +91,26 @@ def test_low_disks_and_an_old_backup_are_alarms(tmp_path: Path, tab: Phone) -> N
 
     assert [] == tab.problems()
     assert "shop cannot write" in tab.text()
-    assert "n2 is low on disk: 256 MiB are free for /volumes/" in tab.text()
+    assert "n2 is low on disk: 256 MiB free for /volumes/" in tab.text()
     assert 'Last backup</dt>\n<dd class="alarming">' in page
 
 
 async def test_the_page_of_a_real_node_changes_by_itself_and_says_when_that_node_is_gone(tmp_path: Path, tab: Phone) -> None:
     async def shows(words: str, *, answers: bool) -> None:
         await until(
-            lambda: words in (text := tab.text()) and answers == ("No answer" not in text), f"the page says {words!r}", blocking=True
+            lambda: words in (text := tab.text()) and answers == ("No response" not in text), f"the page says {words!r}", blocking=True
         )
         assert [] == tab.problems()
 
     with running_cluster(tmp_path / "cluster") as cluster:
         tab.open(f"http://{cluster.http_address('n1')}/")
-        await shows("1 more may fail", answers=True)
+        await shows("1 more can fail", answers=True)
         cluster.kill("n2")
-        await shows("0 more may fail", answers=True)
+        await shows("0 more can fail", answers=True)
         cluster.kill("n1")
         await shows("No answer from n1", answers=False)
 
-    assert "no answer - quorate" == tab.evaluate("document.title")
+    assert "no response - quorate" == tab.evaluate("document.title")
 
 
 def legends(tab: Phone) -> list[str]:
@@ -157,7 +157,7 @@ async def test_a_follower_charts_the_load_from_before_the_page_was_opened_and_an
         await until(lambda: chart(tab, "Replication lag")[other][-2:] == [None, None], "the line has a gap", blocking=True)
         assert any(chart(tab, "Store size")[other])
         assert tab.evaluate('document.querySelectorAll(".outage").length')
-        assert f"{other} does not answer" in tab.text()
+        assert f"{other} is not responding" in tab.text()
         assert [] == tab.problems()
         tab.open(tab.evaluate('document.querySelector(".alarms a").href'))
 

@@ -52,7 +52,7 @@ def test_up_shows_the_cluster_and_status_agrees(started: Terminal) -> None:
 
     assert 0 == status.code
     assert ["n1", "n2", "n3"] == [line.split()[0] for line in status.out.splitlines()[1:4]]
-    assert "3 of 3 voters answer; 1 more may fail." in status.out
+    assert "3 of 3 voters are up; 1 more can fail." in status.out
     up_again = started("up", "--detach")
     assert (0, True) == (up_again.code, "All 3 nodes run already." in up_again.out)
 
@@ -161,7 +161,7 @@ def test_a_killed_node_is_shown_as_down_and_the_others_serve(started: Terminal) 
     status = started("status")
     assert 0 == status.code
     [down] = [line.split()[0] for line in status.out.splitlines() if line.split()[1:2] == ["down"]]
-    assert f"2 of 3 voters answer; 0 more may fail. Start with `quorate start {down}`." in status.out
+    assert f"2 of 3 voters are up; 0 more can fail. Run `quorate start {down}`." in status.out
     again = started("start", down)
     assert (0, f"Started {down}.\n") == (again.code, again.out)
 
@@ -178,7 +178,7 @@ def test_without_a_majority_the_error_says_what_to_start(started: Terminal) -> N
     assert 3 == ran.code
     assert "start the other nodes with `quorate start n1 n2`" in ran.err
     assert 3 == status.code
-    assert "No leader: 1 of 3 nodes answers." in status.out
+    assert "No leader: 1 of 3 nodes is responding." in status.out
     assert 0 == started("put", "k", "v", "--timeout", "20").code
 
 
@@ -241,7 +241,7 @@ def test_endpoints_stand_above_the_local_cluster(started: Terminal) -> None:
     named.environment["QUORATE_ENDPOINTS"] = endpoints.split(",")[1]
     assert (0, "yes\n", "") == named("get", "reached")
     status = named("status")
-    assert (0, True) == (status.code, "3 of 3 voters answer" in status.out)
+    assert (0, True) == (status.code, "3 of 3 voters are up" in status.out)
 
 
 def test_data_survives_down_and_up(own: Terminal) -> None:
@@ -285,13 +285,13 @@ def test_a_fourth_node_joins_and_a_wiped_one_is_replaced(own: Terminal) -> None:
     LocalCluster.open(own.directory).wipe("n2")
     back = own("start", "n2")
     assert (3, True) == (back.code, "quorate member replace n2" in back.err), back
-    assert "n2 came back with another disk: `quorate member replace n2`." in own("status").out
+    assert "n2 came back with a different disk: run `quorate member replace n2`." in own("status").out
 
     assert 0 == own("member", "replace", "n2").code
     wait_until(lambda: voters(own) == ["n1", "n2", "n3", "n4"], "n2 votes again")
     assert 0 == own("member", "remove", "n4").code
     wait_until(lambda: voters(own) == ["n1", "n2", "n3"], "n4 no longer votes")
-    assert "No member: n4" in own("status").out
+    assert "Not a member: n4" in own("status").out
     own("kill", "n4")
     assert "All 3 nodes run already.\n" == own("start").out
     fifth = own.json("start", "--new", "--learner")

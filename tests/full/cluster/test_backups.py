@@ -63,7 +63,7 @@ def test_a_file_is_for_its_owner_alone_and_never_replaced(cluster: LocalCluster,
 
     again = shell(cluster, f"{QUORATE} backup {file}")
 
-    assert (74, True) == (again.returncode, "a backup replaces no file" in again.stderr)
+    assert (74, True) == (again.returncode, "a backup never overwrites a file" in again.stderr)
     assert (0o600, before, [file]) == (file.stat().st_mode & 0o777, file.read_bytes(), [*tmp_path.iterdir()])
 
 

@@ -82,7 +82,7 @@ async def test_a_node_that_waits_for_the_others_to_form_the_cluster_stops_at_onc
 ) -> None:
     with LocalCluster.create(tmp_path, engine=engine, settings=SMALL_LOGS) as cluster:
         cluster.start("n1")
-        await until(lambda: bool(told(cluster, "n1", "forming the cluster")), "n1 waits", blocking=True)
+        await until(lambda: bool(told(cluster, "n1", "bootstrapping the cluster")), "n1 waits", blocking=True)
         assert not cluster.status("n1", timeout_s=PATIENCE_S).ready
         assert "waiting for n2" in cluster.status("n1", timeout_s=PATIENCE_S).ready_detail
         cluster.signal("n1", number)
@@ -101,7 +101,7 @@ async def test_a_node_that_was_taken_out_says_so(tmp_path: Path, engine: str) ->
         detail = cluster.status(out, timeout_s=PATIENCE_S).ready_detail
         await put_many(cluster, "k", 20)
 
-        assert (out in detail and "taken out" in detail) or "no leader" in detail, detail
+        assert (out in detail and "removed from the cluster" in detail) or "no leader" in detail, detail
         await asyncio.to_thread(cluster.stop, out)
         assert 0 == cluster.exit_code(out)
 

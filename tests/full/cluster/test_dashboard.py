@@ -35,9 +35,9 @@ async def test_the_page_tells_how_many_more_may_fail(tmp_path: Path) -> None:
         def page() -> str:
             return fetch(cluster, "n1")
 
-        await until(lambda: "<b>1</b> more may fail" in page(), "one more may fail", blocking=True)
+        await until(lambda: "<b>1</b> more can fail" in page(), "one more can fail", blocking=True)
         cluster.kill("n2")
-        await until(lambda: "<b>0</b> more may fail" in page(), "no more may fail", blocking=True)
+        await until(lambda: "<b>0</b> more can fail" in page(), "no more can fail", blocking=True)
         none_spare = 'quorate_spare_voters{group="default"} 0.0'
         await until(lambda: none_spare in fetch(cluster, cluster.wait_leader(), "/metrics"), "so in its metrics", blocking=True)
         cluster.kill("n3")
@@ -78,6 +78,6 @@ async def test_nodes_of_this_and_the_latest_release_show_each_other(tmp_path: Pa
         async with connect(cluster.endpoints, timeout=60) as client:
             await client.put("greeting", "hello")
 
-        await until(lambda: all("<b>1</b> more may fail" in fetch(cluster, name) for name in cluster.names), "all are shown", blocking=True)
-        await until(lambda: "No current history from n2, n3:" in fetch(cluster, "n1"), "the older nodes are named", blocking=True)
+        await until(lambda: all("<b>1</b> more can fail" in fetch(cluster, name) for name in cluster.names), "all are shown", blocking=True)
+        await until(lambda: "No recent history from n2, n3." in fetch(cluster, "n1"), "the older nodes are named", blocking=True)
         await until(lambda: "hello" in fetch(cluster, "n1", "/dashboard/keys"), "the key is listed", blocking=True)

@@ -158,8 +158,8 @@ async def test_a_group_that_no_node_hosts_and_one_that_only_some_nodes_name_are_
         small.call("n3", "query", "stock", 0, b"", timeout_s=PATIENCE_S)
     await until(lambda: "stock" in small.log_path("n3").read_text(), "n3 heard of it", blocking=True)
     lines = [json.loads(line) for line in small.log_path("n3").read_text().splitlines()]
-    [told] = [line for line in lines if line["event"] == "a peer speaks of a group that is not hosted here"]
-    assert "name it under `groups`" in told["remedy"]
+    [told] = [line for line in lines if line["event"] == "a peer sent a message for a group that is not hosted here"]
+    assert "add the group under `groups`" in told["remedy"]
     assert ("stock",) == small.status("n3", timeout_s=PATIENCE_S).unknown_groups
 
     small.configure("n3", {"groups": {"stock": {}}})

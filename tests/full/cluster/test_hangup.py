@@ -97,7 +97,7 @@ def test_a_hangup_during_the_start_is_kept_and_unusable_files_and_logs_change_no
         node.send_signal(signal.SIGHUP)
         wait_for(log, "cannot reopen")
 
-        assert "the earlier ones stay in use" in reloads(log)[-1]["certificates"]
+        assert "the previous certificates stay in use" in reloads(log)[-1]["certificates"]
         assert 0 == ask(tmp_path, address, "--certificate", "tls/ada.pem")
 
 

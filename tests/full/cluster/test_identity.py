@@ -130,7 +130,7 @@ async def test_a_newer_data_format_is_refused_naming_both_versions(cluster: Loca
     await until(lambda: cluster.exit_code("n2") is not None, "n2 ends", blocking=True)
 
     assert 1 == cluster.exit_code("n2")
-    assert f"format version 99, this program knows up to {FORMAT}" in last_reason(cluster, "n2")
+    assert f"format version 99 is not supported; the latest supported version is {FORMAT}" in last_reason(cluster, "n2")
 
 
 async def test_a_directory_of_another_cluster_is_refused_and_says_whose_it_is(cluster: LocalCluster) -> None:

@@ -27,7 +27,7 @@ async def test_writes_are_refused_before_the_disks_are_full_and_go_on_once_there
                     await client.put(f"k{number}", bytes(10_000), timeout=4)
 
             await until(lambda: cluster.leader() == "n3", "the node that has room leads", blocking=True)
-            assert f"MiB are free for {disks[1]}.\nA majority is low" in shell(cluster, f"{QUORATE} status").stdout
+            assert f"MiB free for {disks[1]}.\nA majority of the voters is low" in shell(cluster, f"{QUORATE} status").stdout
             assert "quorate_disk_low 1.0" in fetch(cluster, "n1", "/metrics")
             assert 0 == shell(cluster, f"{QUORATE} del k0").returncode
             (disks[0] / "ballast").unlink()

@@ -120,13 +120,13 @@ async def nodes_fail(operator: Operator) -> None:
     assert "Start or check n2" in operator.follow("No leader", code=3)
     cluster.start("n3")
     cluster.wait_ready("n1", "n3")
-    assert "0 more may fail" in operator.follow("A node is down")
+    assert "0 more can fail" in operator.follow("A node is down")
 
     cluster.wipe("n2")
     cluster.start("n2")
     await operator.wait_for("quorate status", "other disk")
     operator.follow("One disk is lost", again=5)
-    await operator.wait_for("quorate status", "1 more may fail")
+    await operator.wait_for("quorate status", "1 more can fail")
     operator.follow("Low on disk")  # tests/full/cluster/test_low_disk.py has disks that are
     operator.run("quorate put cache/1 x", codes=[0])
     operator.follow("Low on disk", 1)

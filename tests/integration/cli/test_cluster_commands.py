@@ -197,4 +197,4 @@ def test_up_warns_of_the_engine_that_loses_writes_and_of_no_other() -> None:
         local_cluster._warn(engine, said.append)
 
     assert 1 == len(said)
-    assert "warning: logship is log shipping, no consensus: it LOSES ACKNOWLEDGED WRITES" in said[0]
+    assert "warning: logship is log shipping, not consensus: it LOSES ACKNOWLEDGED WRITES" in said[0]

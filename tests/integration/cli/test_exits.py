@@ -204,7 +204,9 @@ def test_letters_that_the_output_cannot_hold_are_escaped() -> None:
 def test_a_mistyped_variable_is_told_before_another_cluster_is_asked(quorate: Command) -> None:
     ran = quorate("get", "k", environment={"QUORATE_ENDPOINT": "10.0.0.1:7001"})
 
-    assert "warning: QUORATE_ENDPOINT is no setting and has no effect; the nearest is QUORATE_ENDPOINTS\nerror: no cluster" in ran.err
+    assert (
+        "warning: QUORATE_ENDPOINT is not a setting and has no effect; the closest match is QUORATE_ENDPOINTS\nerror: no cluster" in ran.err
+    )
 
 
 def test_a_home_that_is_unknown_is_said_in_a_sentence(quorate: Command) -> None:

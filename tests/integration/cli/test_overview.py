@@ -37,14 +37,14 @@ def view(*nodes: NodeView, local: bool = True) -> View:
 def test_a_healthy_cluster_can_lose_one() -> None:
     seen = view(node("n1", "leader"), node("n2"), node("n3", applied=7))
 
-    assert "n1 leads; 3 of 3 voters answer; 1 more may fail." == describe_state(seen)
+    assert "n1 is the leader; 3 of 3 voters are up; 1 more can fail." == describe_state(seen)
     assert ["n3", "follower", "2", "10", "7", "3", "5", "1 min 1 s", "127.0.0.1:3"] == rows(seen)[0][2]
 
 
 def test_with_one_down_none_may_fail_and_the_command_that_starts_it_is_named() -> None:
     seen = view(node("n1", "leader"), node("n2"), silent("n3"))
 
-    assert "n1 leads; 2 of 3 voters answer; 0 more may fail. Start with `quorate start n3`." == describe_state(seen)
+    assert "n1 is the leader; 2 of 3 voters are up; 0 more can fail. Run `quorate start n3`." == describe_state(seen)
     assert ["n3", "down", "", "", "", "", "", "", "127.0.0.1:3"] == rows(seen)[0][2]
 
 
@@ -55,9 +55,10 @@ def test_only_members_in_step_count() -> None:
         assert each.reported is not None
         each.reported = replace(each.reported, groups={"default": replace(each.reported.groups["default"], commit=5_000)})
 
-    text = "n1 leads; 2 of 3 voters answer; 0 more may fail. n3 answers, but no longer takes part: `quorate start n3` restarts it."
+    text = "n1 is the leader; 2 of 3 voters are up; 0 more can fail. "
+    text += "n3 is responding, but has stopped participating: restart it with `quorate start n3`."
     assert text == describe_state(stopped)
-    assert "n1 leads; 1 of 3 voters answer; too few to commit anything." in describe_state(behind)
+    assert "n1 is the leader; 1 of 3 voters are up; too few to commit anything." in describe_state(behind)
     assert "n3 answers, but is 2,000 entries behind, and does not count until it has caught up." in describe_state(behind)
 
 
@@ -73,22 +74,24 @@ def test_a_voter_counts_by_its_own_report_of_every_group() -> None:
     restarted = with_groups("n3", "follower", default=9_000, topics=10, caught_up=False)
 
     assert {"n3": 40} == view(leader, under_load, restarted).behind
-    assert "2 of 3 voters answer; 0 more may fail" in describe_state(view(leader, under_load, restarted))
+    assert "2 of 3 voters are up; 0 more can fail" in describe_state(view(leader, under_load, restarted))
 
 
 def test_without_a_leader() -> None:
-    assert "No leader: 1 of 3 nodes answers. Start with `quorate start n1 n2`." == describe_state(
+    assert "No leader: 1 of 3 nodes is responding. Run `quorate start n1 n2`." == describe_state(
         view(silent("n1"), silent("n2"), node("n3"))
     )
-    assert "No leader: 0 of 2 nodes answer. Start them with `quorate up`." == describe_state(view(silent("n1"), silent("n2")))
-    assert "No leader: 0 of 1 node answer. Start or check n1 127.0.0.1:1." == describe_state(view(silent("n1", "no answer"), local=False))
+    assert "No leader: 0 of 2 nodes are responding. Start them with `quorate up`." == describe_state(view(silent("n1"), silent("n2")))
+    assert "No leader: 0 of 1 node is responding. Start or check n1 127.0.0.1:1." == describe_state(
+        view(silent("n1", "no answer"), local=False)
+    )
 
 
 def test_without_a_leader_although_all_answer_a_node_says_why() -> None:
     waiting = NodeView("n1", "127.0.0.1:1", NodeStatus(node="n1", ready_detail="waiting for n2"))
 
     assert (
-        "No leader: 1 of 1 node answers. n1 says: waiting for n2. "
+        "No leader: 1 of 1 node is responding. n1 reports: waiting for n2. "
         "An election takes about a second; if this stays, `quorate logs` shows more." == describe_state(view(waiting))
     )
 
@@ -98,22 +101,23 @@ def test_log_shipping_needs_no_quorum_and_says_what_may_be_lost() -> None:
     for one in seen.nodes:
         if one.reported is not None:
             one.reported = replace(one.reported, engine="logship")
-    remedy = "Start with `quorate start n3`."
+    remedy = "Run `quorate start n3`."
 
     assert (
-        f"n1 leads; 2 of 3 voters answer; it needs none of them, and with it acknowledged writes may be lost (logship). {remedy}"
-        == describe_state(seen)
+        f"n1 is the leader; 2 of 3 voters are up; "
+        f"it commits without a quorum, and acknowledged writes may be lost if it fails (logship). {remedy}" == describe_state(seen)
     )
     seen.nodes[0] = silent("n1")
-    assert "Nobody is elected: let the primary come back, or see `quorate member promote-by-hand --help`. Start with" in describe_state(
-        seen
+    assert (
+        "This engine has no elections: restart the primary, or see `quorate member promote-by-hand --help`. Run `quorate start"
+        in describe_state(seen)
     )
 
 
 def test_a_paused_node_can_go_on() -> None:
     reported = describe_state(view(node("n1", "leader"), node("n2"), silent("n3", "paused")))
 
-    assert reported.endswith("Let it go on with `quorate kill n3 --signal CONT`.")
+    assert reported.endswith("Resume it with `quorate kill n3 --signal CONT`.")
 
 
 def test_the_leader_of_the_highest_term_is_the_leader() -> None:
@@ -129,7 +133,7 @@ def test_a_node_with_another_disk_does_not_count_as_a_voter() -> None:
     seen = view(node("n1", "leader"), node("n2"), wiped)
 
     assert (
-        "n1 leads; 2 of 3 voters answer; 0 more may fail. n3 came back with another disk: `quorate member replace n3`."
+        "n1 is the leader; 2 of 3 voters are up; 0 more can fail. n3 came back with a different disk: run `quorate member replace n3`."
         == describe_state(seen)
     )
     assert "other disk" == rows(seen)[0][2][1]
@@ -138,18 +142,18 @@ def test_a_node_with_another_disk_does_not_count_as_a_voter() -> None:
 def test_a_node_that_is_no_member_is_shown_as_such() -> None:
     seen = view(node("n1", "leader"), node("n2"), node("n3"), node("n4", "learner"))
 
-    said_of_all = "n1 leads; 3 of 3 voters answer; 1 more may fail."
-    assert f"{said_of_all} No member: n4 (`quorate member add n4`)." == describe_state(seen)
-    assert "no member" == rows(seen)[0][3][1]
+    said_of_all = "n1 is the leader; 3 of 3 voters are up; 1 more can fail."
+    assert f"{said_of_all} Not a member: n4 (`quorate member add n4`)." == describe_state(seen)
+    assert "not a member" == rows(seen)[0][3][1]
     seen.is_local = False
-    assert f"{said_of_all} No member: n4 (`quorate member add n4 --client 127.0.0.1:4`)." == describe_state(seen)
+    assert f"{said_of_all} Not a member: n4 (`quorate member add n4 --client 127.0.0.1:4`)." == describe_state(seen)
 
 
 def test_learners_are_named() -> None:
     members = (*MEMBERS[:2], MemberStatus(name="n3", number=3, voter=False, storage="disk-n3"))
     leader = NodeView("n1", "127.0.0.1:1", reported("n1", "leader", members=members))
 
-    assert "n1 leads; 2 of 2 voters answer, learners: n3; 0 more may fail." == describe_state(
+    assert "n1 is the leader; 2 of 2 voters are up, learners: n3; 0 more can fail." == describe_state(
         view(leader, node("n2"), node("n3", "learner"))
     )
 
@@ -166,7 +170,7 @@ def test_one_endpoint_is_enough_to_see_all_members(served: Served) -> None:
     seen = view_endpoints([served.cluster["n2"].address])
 
     assert ["n1", "n2", "n3"] == [each.name for each in seen.nodes]
-    assert "n1 leads; 3 of 3 voters answer; 1 more may fail." == describe_state(seen)
+    assert "n1 is the leader; 3 of 3 voters are up; 1 more can fail." == describe_state(seen)
 
 
 def test_a_node_that_crashed_is_known_from_the_others(served: Served) -> None:
@@ -184,7 +188,7 @@ def test_status_prints_the_table_and_the_sentence(quorate: Command, served: Serv
     assert 0 == ran.code
     lines = ran.out.splitlines()
     assert ["NODE", "ROLE", "TERM"] == lines[0].split()[:3]
-    assert "n1 leads; 3 of 3 voters answer; 1 more may fail." == lines[-1]
+    assert "n1 is the leader; 3 of 3 voters are up; 1 more can fail." == lines[-1]
 
 
 def test_status_without_a_leader_exits_with_3(quorate: Command, served: Served) -> None:
@@ -198,7 +202,7 @@ def test_who_leads_which_group_is_said_in_a_line() -> None:
         groups = {group: GroupStatus(role="leader" if group in leads else "follower", term=1) for group in ("default", "orders", "users")}
         return NodeView(name, f"127.0.0.1:{name[1:]}", NodeStatus(node=name, groups=groups))
 
-    assert "3 groups: n1 leads default, orders; nobody leads users." == other_groups(
+    assert "3 groups: n1 leads default, orders; no leader for users." == other_groups(
         View([node("n1", "default", "orders"), node("n2")], True)
     )
     alone = NodeView("n1", "127.0.0.1:1", NodeStatus(node="n1", groups={"default": GroupStatus(role="leader")}))

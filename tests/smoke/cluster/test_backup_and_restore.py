@@ -74,14 +74,14 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
         asyncio.run(check_new(new, lease, revision))
         old.configure("n3", {"routes": {name: new.status(name, timeout_s=PATIENCE_S).peer_address for name in ("n1", "n2")}})
         old.restart("n3")
-        refused = "left from a former cluster, start it with an empty data directory and run `quorate member replace n3`"
+        refused = "left over from a previous cluster, start it with an empty data directory and run `quorate member replace n3`"
         logs = (old.log_path("n3"), new.log_path("n1"), new.log_path("n2"))
         wait_until(lambda: all(refused in log.read_text() for log in logs), "the old node is refused")
         new.restart()
         new.wait_ready()
         asyncio.run(check_again(new))
         again = shell(new, f"{QUORATE} restore {backup} --config {tmp_path}/new/n1/node.toml")
-        assert (5, True) == (again.returncode, "a backup is restored into an empty directory only" in again.stderr)
+        assert (5, True) == (again.returncode, "a backup can be restored only into an empty directory" in again.stderr)
 
 
 async def write_old(cluster: LocalCluster) -> tuple[int, int]:

@@ -55,7 +55,9 @@ async def test_a_torn_tail_is_cut_and_reported(cluster: LocalCluster) -> None:
     cluster.start("n2")
     await asyncio.to_thread(cluster.wait_ready, "n2")
 
-    assert any(str(line.get("event", "")).startswith("torn tail cut") and str(segment.name) in str(line) for line in logged(cluster, "n2"))
+    assert any(
+        str(line.get("event", "")).startswith("torn tail truncated") and str(segment.name) in str(line) for line in logged(cluster, "n2")
+    )
 
 
 async def test_a_flipped_bit_in_the_middle_refuses_to_start_and_says_what_to_do(cluster: LocalCluster) -> None:

@@ -67,7 +67,7 @@ def test_a_state_machine_need_not_look_for_the_end_of_its_state() -> None:
 def test_a_backup_that_was_cut_anywhere_is_refused() -> None:
     whole = backup(state(b"a"), state(b"b", b"c"))
     for size in range(len(whole)):
-        with pytest.raises(DamagedBackup, match="b is no whole backup: "):
+        with pytest.raises(DamagedBackup, match="b is not a valid backup: "):
             check(whole[:size])
 
 
@@ -76,15 +76,15 @@ def test_a_backup_with_another_byte_anywhere_is_refused() -> None:
     for at in range(len(whole)):
         changed = bytearray(whole)
         changed[at] ^= rng.randint(1, 255)
-        with pytest.raises(DamagedBackup, match="b is no whole backup: "):
+        with pytest.raises(DamagedBackup, match="b is not a valid backup: "):
             check(bytes(changed))
 
 
 def test_a_backup_that_goes_on_or_lacks_a_group_is_refused() -> None:
     one, two = backup(state(b"a")), backup(state(b"a"), state(b"b"))
-    with pytest.raises(DamagedBackup, match="goes on after its end"):
+    with pytest.raises(DamagedBackup, match="trailing data after the end"):
         check(one + b"x")
-    with pytest.raises(DamagedBackup, match="the checksum of a frame is wrong"):
+    with pytest.raises(DamagedBackup, match="a frame has an invalid checksum"):
         check(two[: len(one) - FRAME.size] + two[-FRAME.size :])
 
 
@@ -95,7 +95,9 @@ def test_a_state_that_its_machine_cannot_read_is_refused_though_every_checksum_i
 
 def test_a_backup_of_a_newer_format_names_both_formats() -> None:
     later = START.pack(MAGIC, FORMAT + 1, _start_checksum(FORMAT + 1)) + backup()[START.size :]
-    with pytest.raises(NewerFormat, match=f"format version {FORMAT + 1}, this program knows up to {FORMAT}") as caught:
+    with pytest.raises(
+        NewerFormat, match=f"format version {FORMAT + 1} is not supported; the latest supported version is {FORMAT}"
+    ) as caught:
         check(later)
 
     assert isinstance(caught.value, StorageError)

@@ -109,9 +109,9 @@ def test_a_node_needs_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"peer": {"listen": "h:70000"}}, ["peer.listen", "0 to 65535"]),
         ({"node": "n 1"}, ["node", "letters, digits"]),
         ({"timing": {"heartbeat_ms": 600}}, ["timing", "election_timeout_ms must be at least"]),
-        ({"timing": {"lease_ms": 2_000}}, ["timing", "lease_ms must be above heartbeat_ms"]),
+        ({"timing": {"lease_ms": 2_000}}, ["timing", "lease_ms must be greater than heartbeat_ms"]),
         ({"node": "n9"}, ["n9 is not among them (n1, n2)", "join = true"]),
-        ({"members": {"n2": {"number": 1}}}, ["every member needs a number of its own"]),
+        ({"members": {"n2": {"number": 1}}}, ["every member must have a unique number"]),
         ({"members": {"n2": {"number": 256}}}, ["members.n2.number", "255"]),
     ],
 )
@@ -141,7 +141,7 @@ def test_a_variable_that_cannot_be_read_is_an_error_of_that_setting(path: Path, 
 
 
 def test_files_that_are_none_are_named(tmp_path: Path) -> None:
-    assert "give an existing file" in refused(tmp_path / "no-such.toml")
+    assert "specify an existing file" in refused(tmp_path / "no-such.toml")
 
     (tmp_path / "broken.toml").write_text("cluster = ")
 
@@ -179,7 +179,7 @@ def test_an_address_that_means_every_machine_is_not_told_to_others(path: Path) -
 
     assert ("127.0.0.1:7101", "127.0.0.1:7001") == (config.peer_address, config.client_address), "as `members` says"
     said = refused(path, node="n3", join=True, **wild)
-    assert "peer.advertise: needed, because 0.0.0.0:7101 is no address that others can dial" in said
+    assert "peer.advertise: required, because 0.0.0.0:7101 is a wildcard address that other machines cannot dial" in said
     assert "client.advertise: needed" in refused(path, node="n3", join=True, client={"listen": ":7001"})
 
 
@@ -187,8 +187,8 @@ def test_a_mistyped_variable_is_told_with_the_nearest_setting() -> None:
     given = {"QUORATE_ENGIN": "zab", "QUORATE_LOG_SEGMENT_MIB": "8", "quorate_engine": "zab", "QUORATE_ENDPOINTS": "n1:1", "PATH": "/bin"}
 
     assert [
-        "QUORATE_ENGIN is no setting and has no effect; the nearest is QUORATE_ENGINE",
-        "QUORATE_LOG_SEGMENT_MIB is no setting and has no effect; the nearest is QUORATE_LOG__SEGMENT_MIB",
+        "QUORATE_ENGIN is not a setting and has no effect; the closest match is QUORATE_ENGINE",
+        "QUORATE_LOG_SEGMENT_MIB is not a setting and has no effect; the closest match is QUORATE_LOG__SEGMENT_MIB",
     ] == list(unknown_variables(given))
 
 
@@ -252,9 +252,9 @@ def test_groups_are_names_or_tables_and_take_what_they_leave_out_from_the_node(p
     ("groups", "words"),
     [
         (["orders", "orders"], "named twice: orders"),
-        (["default"], "always there"),
+        (["default"], "always exists"),
         ([".."], "begins with a letter"),
-        (["_orders"], "names that begin with '_' are reserved for groups that services bring"),
+        (["_orders"], "group names that begin with '_' are reserved for services"),
         (["a/b"], "not 'a/b'"),
         (["größe"], "ASCII"),
         ([7], "string"),

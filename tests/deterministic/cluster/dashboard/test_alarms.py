@@ -47,22 +47,22 @@ def alarming(what):
 
 CASES = {
     "QuorateNoLeader": (cluster(groups=("default", "orders"), leader={"role": "candidate"}), {}, "No leader with a quorum in group orders"),
-    "QuorateNodeDown": (cluster(down=["n3"]), {}, "n3 does not answer"),
-    "QuorateNoneMayFail": (cluster(down=["n3"]), {}, "The next failure of a voter stops group default"),
+    "QuorateNodeDown": (cluster(down=["n3"]), {}, "n3 is not responding"),
+    "QuorateNoneMayFail": (cluster(down=["n3"]), {}, "The next voter failure will stop group default"),
     "QuorateManyLeaders": (cluster(), {"n2": Activity(NOW_MS, [], ["orders"])}, "The leader of group orders changed"),
     "QuorateSlowDisk": (cluster(sync_p99_us=250_000), {}, "The disk of n2 is slow"),
     "QuorateBehind": (cluster(groups=("default", "orders"), follower={"applied": 1}), {}, "n2 is 4,999 entries behind in group orders"),
     "QuorateDiskFull": (cluster(disk_free_bytes=19 << 30), {}, "n1 has 19,456 MiB left"),
-    "QuorateCorruptFrames": (cluster(), counted(corrupt_frame_count=1), "Damaged messages reached n1"),
+    "QuorateCorruptFrames": (cluster(), counted(corrupt_frame_count=1), "Corrupt frames received by n1"),
     "QuorateLowOnDisk": (cluster(is_low_on_disk=True), {}, "n3 is low on disk"),
-    "QuorateWritesRefused": (cluster(leader={"refuses_writes": True}), {}, "A majority is low on disk"),
-    "QuorateStoreNearQuota": (cluster(store_bytes=81), {}, "The store takes 81%"),
+    "QuorateWritesRefused": (cluster(leader={"refuses_writes": True}), {}, "A majority of the voters is low on disk"),
+    "QuorateStoreNearQuota": (cluster(store_bytes=81), {}, "The store is using 81%"),
     "QuorateQuotaExceeded": (cluster(is_over_quota=True), {}, "The storage quota is exceeded"),
     "QuorateNoBackup": (cluster(last_backup_unix_ms=0, uptime_ms=601_000), {}, "Last backup: none is known"),
     "QuorateCertificateEnds": (alarming("certificates"), {}, "Certificates: &lt;i&gt;"),
     "QuorateTlsFilesUnusable": (alarming("new certificates"), {}, "New certificates"),
     "QuorateHandshakesFail": (cluster(), counted(failed_handshake_count=31), "31 TLS handshakes failed at n1"),
-    "QuorateRequestsRefused": (cluster(), counted(refusal_count=31), "31 requests lacked"),
+    "QuorateRequestsRefused": (cluster(), counted(refusal_count=31), "31 requests were denied"),
     "QuorateTransactionsStuck": (alarming("Transactions"), {}, "Transactions"),
 }
 

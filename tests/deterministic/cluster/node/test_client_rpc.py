@@ -143,9 +143,9 @@ def test_membership_changes_are_read_from_their_rows() -> None:
 @pytest.mark.parametrize(
     ("row", "complaint"),
     [
-        (["add", "", 4, "disk-4", True, "h:1", "h:2"], "a name is"),
-        (["add", "n 4", 4, "disk-4", True, "h:1", "h:2"], "a name is"),
-        (["add", "n4", 0, "disk-4", True, "h:1", "h:2"], "a number is 1 to 255, not 0"),
+        (["add", "", 4, "disk-4", True, "h:1", "h:2"], "a name must consist of"),
+        (["add", "n 4", 4, "disk-4", True, "h:1", "h:2"], "a name must consist of"),
+        (["add", "n4", 0, "disk-4", True, "h:1", "h:2"], "number must be between 1 and 255, got 0"),
         (["add", "n4", 256, "disk-4", True, "h:1", "h:2"], "not 256"),
         (["add", "n4", -1, "disk-4", True, "h:1", "h:2"], "not -1"),
         (["add", "n4", 4, "", True, "h:1", "h:2"], "storage id"),

@@ -57,18 +57,20 @@ def test_the_modes_of_log_shipping_are_checked() -> None:
     assert not mode().semisync
     with pytest.raises(ValueError, match="Input should be 'async' or 'semisync'"):
         mode(mode="sync")
-    with pytest.raises(ValueError, match='acks and ack_timeout_ms are for mode = "semisync": mode async waits for nobody'):
+    with pytest.raises(
+        ValueError, match='acks and ack_timeout_ms require mode = "semisync", because async mode does not wait for replicas'
+    ):
         mode(acks=2)
     with pytest.raises(ValueError, match="greater than or equal to 1"):
         mode(mode="semisync", acks=0)
-    with pytest.raises(ValueError, match='logship: these settings are for engine = "logship", not raft; leave out the section'):
+    with pytest.raises(ValueError, match='logship: these settings require engine = "logship", got raft; remove the section'):
         mode("raft", mode="semisync")
 
 
 def test_priorities_are_refused_where_they_would_do_nothing() -> None:
     with pytest.raises(ValueError, match="zab elects the longest history, then the highest number"):
         config("zab", priority=3, target_priority=3)
-    with pytest.raises(ValueError, match="logship elects nobody, people promote; leave out priority"):
+    with pytest.raises(ValueError, match="logship has no elections, and primaries are promoted manually; remove priority"):
         config("logship", priority=3, target_priority=3)
-    with pytest.raises(ValueError, match="multipaxos elects whoever prepares first; leave out priority"):
+    with pytest.raises(ValueError, match="multipaxos elects the first node to complete the prepare phase; remove priority"):
         config("multipaxos", priority=3, target_priority=3)

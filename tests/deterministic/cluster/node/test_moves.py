@@ -83,7 +83,7 @@ def test_a_move_by_hand_reaches_all_groups_and_holds_until_the_member_starts_aga
         name = min(cluster.hosts.keys() - {cluster.leader()})
         with pytest.raises(ChangeRefused, match="n9 is not a member"):
             do(cluster, client.move_member("n9", peer_address="n9:1"))
-        with pytest.raises(BadRequest, match="no address that others can dial"):
+        with pytest.raises(BadRequest, match="cannot be dialed by other machines"):
             do(cluster, client.move_member(name, peer_address="0.0.0.0:1"))
 
         do(cluster, client.move_member(name, peer_address=f"{name}:8000"))

@@ -86,7 +86,7 @@ def test_an_unknown_command_is_refused_and_changes_no_node() -> None:
         before = cluster.states()
 
         async def propose() -> None:
-            with pytest.raises(BadRequest, match="does not know that command"):
+            with pytest.raises(BadRequest, match="does not support the command"):
                 await client.propose(encode((99, b"key")), timeout=5)
             await client.close()
 

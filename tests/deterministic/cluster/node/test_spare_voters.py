@@ -1,4 +1,4 @@
-"""How many more may fail, while all machines of a cluster are exchanged."""
+"""How many more can fail, while all machines of a cluster are exchanged."""
 
 from quorate.cluster.client.status import decode_status
 from quorate.cluster.node.monitoring.metrics import spare_voters
@@ -20,6 +20,6 @@ def test_status_and_metric_reach_0_before_the_last_of_three_old_nodes_is_switche
         for old, left in (("n1", 2), ("n2", 1), ("n3", 0)):
             cluster.run_for(2 * SECOND)
             nodes = [NodeView(name, "", decode_status(host.node.status()) if host.is_up else None) for name, host in cluster.hosts.items()]
-            assert f"{left} more may fail" in describe_state(View(nodes, is_local=False))
+            assert f"{left} more can fail" in describe_state(View(nodes, is_local=False))
             assert [left] == [spare_voters(replica.core.status) for replica in cluster.replicas() if replica.is_leader]
             cluster.hosts[old].crash(power_loss=True)

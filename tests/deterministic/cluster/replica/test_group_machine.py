@@ -57,15 +57,18 @@ def test_after_the_mark_an_unknown_command_stops_the_replica() -> None:
     machine.apply(entry(1, MARK))
 
     for command in (plain(UNKNOWN), bytes((99,))):
-        with pytest.raises(UnknownCommands, match="the log has an"):
+        with pytest.raises(UnknownCommands, match="the log contains an"):
             machine.apply(entry(2, command))
 
 
 @pytest.mark.parametrize(
     ("mark", "complaint"),
     [
-        (version_mark(COMMANDS_VERSION + 1, 0), f"commands of version {COMMANDS_VERSION + 1}, this release knows them up to"),
-        (version_mark(COMMANDS_VERSION, 7), "commands of version 7 for KeyValueMachine, which knows them up to 2 here: stop all nodes"),
+        (version_mark(COMMANDS_VERSION + 1, 0), f"commands of version {COMMANDS_VERSION + 1}, but this release supports only up to"),
+        (
+            version_mark(COMMANDS_VERSION, 7),
+            "commands of version 7 for KeyValueMachine, but this node supports only up to 2; stop all nodes",
+        ),
     ],
 )
 def test_a_version_that_is_not_known_stops_the_replica_naming_both_and_the_remedy(mark: bytes, complaint: str) -> None:
@@ -91,13 +94,13 @@ def test_an_unknown_command_is_refused_before_it_is_proposed(enveloped) -> None:
     machine.apply(entry(1, MARK))
 
     machine.check(enveloped(encode(put("x", "1"))))
-    with pytest.raises(BadRequest, match="does not know that command"):
+    with pytest.raises(BadRequest, match="does not support the command"):
         machine.check(enveloped(UNKNOWN))
 
 
 def test_a_client_cannot_mark_the_log_nor_found_a_group() -> None:
     for envelope in (MARK, create_group_envelope("_own", MEMBERS), bytes((99,))):
-        with pytest.raises(BadRequest, match="no request of a client"):
+        with pytest.raises(BadRequest, match="clients may not propose"):
             GroupMachine(Words()).check(envelope)
 
 
@@ -121,7 +124,7 @@ def test_what_the_check_lets_through_never_stops_a_replica() -> None:
 def test_a_command_of_this_release_waits_for_its_mark() -> None:
     machine = GroupMachine(NextRelease())
     machine.apply(entry(1, MARK))
-    with pytest.raises(Unavailable, match="not marked"):
+    with pytest.raises(Unavailable, match="does not accept the commands of this release yet"):
         machine.check(plain(UNKNOWN))
     [mark] = machine.due(0, 1)
     machine.apply(entry(2, mark))

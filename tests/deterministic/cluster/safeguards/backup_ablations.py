@@ -49,7 +49,7 @@ def frame_or_end(reader):
     try:
         return _frame(reader)
     except DamagedBackup as damage:
-        if "cut short" not in str(damage):
+        if "truncated" not in str(damage):
             raise
         return END, b""
 

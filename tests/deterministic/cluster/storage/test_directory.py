@@ -50,7 +50,7 @@ def test_a_new_incarnation_can_be_drawn_while_running(tmp_path: Path) -> None:
 def test_the_last_incarnation_is_refused_rather_than_wrapped(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as directory:
         directory.incarnation = INCARNATION_MAX
-        with pytest.raises(StorageError, match="is the last"):
+        with pytest.raises(StorageError, match="is the maximum"):
             directory.next_incarnation()
 
 
@@ -69,7 +69,7 @@ def test_a_newer_format_is_refused_naming_both(tmp_path: Path) -> None:
     path = tmp_path / "data" / "identity.json"
     path.write_text(json.dumps({**json.loads(path.read_text()), "format": 4}))
 
-    with pytest.raises(NewerFormat, match=r"identity.json: format version 4, this program knows up to 3"):
+    with pytest.raises(NewerFormat, match=r"identity.json: format version 4 is not supported; the latest supported version is 3"):
         opened(tmp_path / "data")
 
 
@@ -98,7 +98,7 @@ def test_a_log_without_its_identity_is_refused(tmp_path: Path, lost: str) -> Non
         directory.close_journal(directory.open_journal(HandLoop(), OPTIONS))
     (tmp_path / "data" / lost).unlink()
 
-    with pytest.raises(DamagedDirectory, match="missing, though there is a log beside it"):
+    with pytest.raises(DamagedDirectory, match="missing, but the directory contains a log"):
         opened(tmp_path / "data")
 
 
@@ -107,7 +107,7 @@ def test_the_bootstrap_is_recorded_once(tmp_path: Path) -> None:
         before = directory.bootstrap
         directory.record_bootstrap(CONFIGURATION)
         directory.record_bootstrap(CONFIGURATION)
-        with pytest.raises(WrongDirectory, match="bootstrapped before"):
+        with pytest.raises(WrongDirectory, match="already bootstrapped"):
             directory.record_bootstrap(CONFIGURATION.without("n1"))
     with opened(tmp_path / "data") as again:
         assert before is None
@@ -184,7 +184,7 @@ def test_a_log_that_vanished_is_refused(tmp_path: Path) -> None:
         directory.open_journal(HandLoop(), OPTIONS)
     shutil.rmtree(tmp_path / "data" / "wal")
 
-    with opened(tmp_path / "data") as directory, pytest.raises(DamagedLog, match="the log is gone"):
+    with opened(tmp_path / "data") as directory, pytest.raises(DamagedLog, match="the log has no segments"):
         directory.open_journal(HandLoop(), OPTIONS)
 
 

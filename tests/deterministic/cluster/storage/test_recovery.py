@@ -77,7 +77,7 @@ def test_after_a_clean_shutdown_nothing_can_be_torn(tmp_path: Path) -> None:
     files.flip(path, position.offset - 100)
 
     assert 9 == len(reopened(world)[1])  # without the mark it looks like a torn tail ...
-    with pytest.raises(DamagedLog, match="a clean shutdown noted 10") as caught:
+    with pytest.raises(DamagedLog, match="a clean shutdown recorded batch 10") as caught:
         reopened(world, position)  # ... with it, it is damage
     assert path == caught.value.path
 
@@ -145,7 +145,7 @@ def test_a_missing_segment_is_refused(tmp_path: Path, lost: int) -> None:
 
 
 def test_a_log_without_segments_is_refused_unless_it_is_new(tmp_path: Path) -> None:
-    with pytest.raises(DamagedLog, match="the log is gone"):
+    with pytest.raises(DamagedLog, match="the log has no segments"):
         Journal.open(str(tmp_path / "wal"), HandLoop(), fresh=False, options=KEEP_ALL)
 
 
@@ -165,7 +165,7 @@ def test_exchanged_segments_are_refused(tmp_path: Path) -> None:
     Path(segment(world, 3)).rename(segment(world, 2))
     (tmp_path / "aside").rename(segment(world, 3))
 
-    with pytest.raises(DamagedLog, match="says that it is segment 3"):
+    with pytest.raises(DamagedLog, match="identifies this file as segment 3"):
         reopened(world)
 
 
@@ -173,7 +173,7 @@ def test_a_segment_of_a_newer_format_is_refused_naming_both(tmp_path: Path) -> N
     world, files = filled(tmp_path)
     files.flip(segment(world, 2), 8, 1)
 
-    with pytest.raises(NewerFormat, match=r"format version 3, this program knows up to 1"):
+    with pytest.raises(NewerFormat, match=r"format version 3 is not supported; the latest supported version is 1"):
         reopened(world)
 
 

@@ -184,7 +184,7 @@ def test_another_snapshot_under_the_same_name_is_refused(snapshots: SnapshotStor
 
 def test_an_id_of_a_peer_never_leaves_the_directory(snapshots: SnapshotStore) -> None:
     for identity in ("../../etc/passwd", "a/b", "", "A", "x" * 100, "."):
-        with pytest.raises(DamagedSnapshot, match="no snapshot id"):
+        with pytest.raises(DamagedSnapshot, match="not a valid snapshot id"):
             snapshots.receive(Snapshot(identity, 1, 1, CONFIGURATION))
 
 

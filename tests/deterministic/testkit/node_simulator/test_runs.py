@@ -156,7 +156,7 @@ def test_the_real_log_recovers_from_a_write_that_a_power_cut_has_torn() -> None:
     for seed in range(20):
         result = run(seed, power_cuts(), check=judged)
         assert "" == result.violation, result.replay
-        if any("torn tail cut" in event for event in result.events):
+        if any("torn tail truncated" in event for event in result.events):
             return
     pytest.fail("no seed has torn a write")
 

@@ -208,7 +208,7 @@ async def test_a_power_cut_loses_what_was_not_synced_and_nothing_that_was_acknow
         await load.stop()
 
         assert [] == await load.verify()
-    assert "torn tail cut" in cluster.log_path(injection.nodes[0]).read_text("utf-8")
+    assert "torn tail truncated" in cluster.log_path(injection.nodes[0]).read_text("utf-8")
 
 
 # -- clocks and disks

@@ -201,5 +201,5 @@ async def test_a_browser_logs_in_with_a_token_as_its_password_and_can_switch_the
 
         browser = {"Sec-Fetch-Mode": "navigate"}
         status, text = await n1.http(n1.nobody, "/", headers=browser)
-        assert 401 == status and text.startswith("Quorate: this needs a user")
+        assert 401 == status and text.startswith("Quorate: authentication required")
         assert [403, 200] == [(await n1.http(shop, "/", headers=headers))[0] for headers in ({}, browser)]

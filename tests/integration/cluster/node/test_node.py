@@ -112,7 +112,7 @@ def test_a_node_whose_disk_has_stalled_ends_upon_a_signal(tmp_path: Path, number
         told = node.stderr.read()
 
     assert 1 == node.returncode
-    assert "the disk may not answer" in told
+    assert "the disk may be unresponsive" in told
 
 
 HOLDER = r"""
@@ -191,7 +191,7 @@ async def test_more_connections_than_open_files_are_refused_and_the_log_goes_on(
                     with pytest.raises(Unavailable) as refused:
                         async with connect(address, timeout=timeout_s) as late:
                             await late.get("x")
-                    if "n1 takes no more clients: this process may have" in refused.value.message:
+                    if "n1 cannot accept more clients: this process is limited to" in refused.value.message:
                         break
             async with connect(address, timeout=PATIENCE_S) as later:
                 assert b"1" == (await later.get("x")).value

@@ -118,7 +118,7 @@ def test_a_group_gets_the_machine_of_the_service_that_it_names(install_tally: In
         ("tally", "tally:Missing", "service 'tally' .* cannot be imported: .*Missing.*; mend or uninstall"),
         ("tally", "nowhere:TallyService", "cannot be imported: No module named 'nowhere'"),
         ("tally", "tally:NoService", "is no subclass of quorate.services.Service"),
-        ("count", "tally:TallyService", "calls itself 'tally': give its entry point that name"),
+        ("count", "tally:TallyService", "has the name 'tally'; its entry point must have the same name"),
     ],
 )
 def test_an_entry_point_that_names_no_service_is_told_with_the_cure(install_tally: Install, name: str, value: str, complaint: str) -> None:
@@ -132,7 +132,7 @@ def test_an_entry_point_that_names_no_service_is_told_with_the_cure(install_tall
     ("value", "complaint"),
     [
         ("TakesMethod", "there is a method 'ping' already"),
-        ("LacksNeeds", "the method 'tally' does not say who may call it"),
+        ("LacksNeeds", "the method 'tally' does not specify who may call it"),
         ("TakesRoute", "the route /health is that of the node already"),
     ],
 )
@@ -176,21 +176,21 @@ async def test_a_node_serves_without_a_group_of_a_service_that_cannot_be_hosted(
     config = alone(tmp_path)
     for _ in range(2):  # when it is founded, and after a restart
         async with running(config) as n1:
-            await until(lambda: "a group of a service is not hosted" in capsys.readouterr().out)
+            await until(lambda: "cannot host a service group" in capsys.readouterr().out)
             assert ((True, ""), (True, "")) == (n1.node.ready(), n1.node.health())
 
 
 def test_a_group_of_a_service_has_a_name_that_no_configuration_can_give(install_tally: Install) -> None:
     install_tally({"quorate.services": {"tally": "tally:BadlyGrouped"}})
 
-    with pytest.raises(BadRequest, match="the name of a group that it brings begins with '_', not 'tally'"):
+    with pytest.raises(BadRequest, match="the names of its groups must begin with '_', got 'tally'"):
         groups_of_services()
 
 
 async def test_an_engine_that_loses_writes_does_not_host_them(install_tally: Install, tmp_path: Path) -> None:
     install_tally({"quorate.services": {"tally": "tally:Grouped"}})
     async with running(alone(tmp_path, engine="logship")) as n1:
-        with pytest.raises(BadRequest, match="group '_tally' of a service needs another engine: logship is log shipping"):
+        with pytest.raises(BadRequest, match="service group '_tally' requires another engine: logship is log shipping"):
             n1.node.replica("_tally")
 
 
@@ -210,7 +210,7 @@ def test_a_service_has_a_section_of_the_configuration_and_of_the_environment(
     install_tally({"quorate.services": {"tally": "tally:TallyService"}})
     services, plain = settings_of_services(), alone(tmp_path).model_dump(exclude={"services"}, exclude_unset=True)
 
-    with pytest.raises(ConfigError, match=r"services\.tally\.step: needed, but neither in the file"):
+    with pytest.raises(ConfigError, match=r"services\.tally\.step: required, but not set in the file"):
         load(None, plain, services)
     with pytest.raises(ConfigError, match=r"services\.tally\.stop: no such setting; accepted: step, names, password"):
         load(None, {**plain, "services": {"tally": {"step": 1, "stop": 2}}}, services)

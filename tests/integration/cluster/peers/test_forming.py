@@ -164,7 +164,7 @@ async def test_members_that_do_not_hold_the_same_backup_form_no_cluster() -> Non
         whole, _ = await forming("n1", made)._query_all()
 
     assert (None, None) == (found, of_empty)
-    assert ["n3 (does not hold the backup"] == [line.partition(" that")[0] for line in missing]
+    assert ["n3 (was not restored from the same backup"] == [line.partition(" as this")[0] for line in missing]
     assert ["n1", "n2"] == [line.split()[0] for line in missing_of_empty]
     assert whole is not None
 

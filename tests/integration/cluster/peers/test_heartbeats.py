@@ -113,9 +113,9 @@ def rows(*rows: object) -> bytes:
 @pytest.mark.parametrize(
     ("tag", "payload", "words"),
     [
-        (49, rows(), "tag 49 do not travel together"),
-        (Append.tag, rows(), f"tag {Append.tag} do not travel together"),
-        (Heartbeat.tag, b"\xc1", "not msgpack rows"),
+        (49, rows(), "tag 49 cannot be coalesced"),
+        (Append.tag, rows(), f"tag {Append.tag} cannot be coalesced"),
+        (Heartbeat.tag, b"\xc1", "not valid msgpack"),
         (Heartbeat.tag, msgpack.packb(7), "expected rows"),
         (Heartbeat.tag, rows(()), "expected a row"),
         (Heartbeat.tag, rows((7, 1, 2, 3)), "expected a row"),

@@ -342,7 +342,7 @@ async def test_only_the_certificate_of_a_node_says_hello_as_that_node(tmp_path):
             (await say_hello(identity, "n1", n1.node.config.peer_address))[0].abort("done")
 
         await hello_as_n2("n2")
-        for name, why in (("n3", "shows a certificate of node n3"), ("ada", "shows a certificate of user ada"), (None, "speaks TLS")):
+        for name, why in (("n3", "shows a certificate of node n3"), ("ada", "shows a certificate of user ada"), (None, "requires TLS")):
             with pytest.raises(BadRequest, match=why):
                 await hello_as_n2(name)
 

@@ -28,7 +28,7 @@ async def test_who_cannot_log_in_is_told_why(tmp_path):
     async with secured(tmp_path) as n1:
         shop = await n1.add("shop", APP)
         for credentials, why in [
-            (Credentials(), "n1 speaks TLS on this port: give --authority FILE"),
+            (Credentials(), "n1 requires TLS on this port; pass --authority FILE"),
             (n1.nobody, "serves only its users"),
             (n1.credentials("eve"), "there is no user eve"),
             (n1.credentials(token="wrong"), "not known here"),
@@ -209,7 +209,7 @@ async def test_a_user_gets_no_more_than_its_share_and_others_get_theirs(tmp_path
         for number in range(2):
             await shop(*request_of(number))
 
-        with pytest.raises(Overloaded, match="this user is at its limit of 2"):
+        with pytest.raises(Overloaded, match="this user has reached the limit of 2"):
             await shop(*request_of(2))
         assert await other(*request_of(2))
 
