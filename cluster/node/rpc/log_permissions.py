@@ -14,7 +14,7 @@ from quorate.cluster.wire.rpc import Caller, ServerConnection
 from quorate.errors import Overloaded, QuorateError
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status
 
-SESSIONS_OF_USER_MAX = SESSIONS_MAX // 2
+SESSIONS_PER_USER_MAX = SESSIONS_MAX // 2
 """The maximum number of sessions per user, so that one user cannot use up all sessions."""
 NO_SESSION = 0
 """A session id that never exists, because no entry has this index."""
@@ -60,8 +60,8 @@ class LogPermissions:
         replica, sessions, service = self._hosted(group)
         kind = envelope[0] if envelope else PLAIN
         if kind == OPEN and len(envelope) > NONCE_BYTES:
-            if len(sessions) >= SESSIONS_OF_USER_MAX and sum(each.nonce.startswith(owner) for each in sessions) >= SESSIONS_OF_USER_MAX:
-                raise Overloaded(f"this user has reached the limit of {SESSIONS_OF_USER_MAX} sessions; close unused clients")
+            if len(sessions) >= SESSIONS_PER_USER_MAX and sum(each.nonce.startswith(owner) for each in sessions) >= SESSIONS_PER_USER_MAX:
+                raise Overloaded(f"this user has reached the limit of {SESSIONS_PER_USER_MAX} sessions; close unused clients")
             return [group, envelope[:1] + owned_nonce(owner, envelope[1 : 1 + NONCE_BYTES]) + envelope[1 + NONCE_BYTES :]]
         if kind != PLAIN and len(envelope) >= _SESSION_PREFIX.size and sessions.get(_SESSION_PREFIX.unpack_from(envelope)[1]) is None:
             # The session has ended, or another user is opening it right now. A serving leader knows every session that a client knows.

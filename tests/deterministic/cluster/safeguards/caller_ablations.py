@@ -99,7 +99,7 @@ ABLATIONS = {
         "RenewalsCounted": Ablation([Principal], "count_request", one_rate_for_all, 0, "renewal crowded out"),
         "TakesAllConnections": Ablation([NodeSecurity], "__init__", with_all_connections, 0, "too many connections: mail"),
         "TakesAllSessions": Ablation(
-            [log_permissions], "SESSIONS_OF_USER_MAX", log_permissions.SESSIONS_MAX, 0, "all places taken: sessions"
+            [log_permissions], "SESSIONS_PER_USER_MAX", log_permissions.SESSIONS_MAX, 0, "all places taken: sessions"
         ),
         "TakesAllLeases": Ablation([permissions], "LEASES_PER_USER_MAX", permissions.LEASES_MAX, 0, "all places taken: leases"),
         "TakesAllWatches": Ablation([keyvalue_rpc], "WATCHES_PER_USER_MAX", keyvalue_rpc.WATCHERS_MAX, 0, "all places taken: watches"),

@@ -26,7 +26,7 @@ CONNECTIONS, RATE = 3, 20
 """The limits of LIMITED."""
 LOGIN_S_MAX = 0.5
 SHARES = {
-    (log_permissions, "SESSIONS_OF_USER_MAX"): log_permissions.SESSIONS_MAX,
+    (log_permissions, "SESSIONS_PER_USER_MAX"): log_permissions.SESSIONS_MAX,
     (permissions, "LEASES_PER_USER_MAX"): permissions.LEASES_MAX,
     (keyvalue_rpc, "WATCHES_PER_USER_MAX"): keyvalue_rpc.WATCHERS_MAX,
 }

@@ -196,8 +196,8 @@ async def test_a_session_or_lease_that_is_being_made_is_not_reached_by_guessing_
 @pytest.mark.parametrize(
     ("limit", "request_of"),
     [
-        ("node.rpc.log_needs.SESSIONS", lambda number: ("propose", "default", sessions.open_session(bytes([number]) * 16, 60_000))),
-        ("kv.needs.LEASES", lambda _: ("propose", "default", sessions.plain(commands.encode(commands.lease_grant(60_000))))),
+        ("node.rpc.log_permissions.SESSIONS", lambda number: ("propose", "default", sessions.open_session(bytes([number]) * 16, 60_000))),
+        ("kv.permissions.LEASES", lambda _: ("propose", "default", sessions.plain(commands.encode(commands.lease_grant(60_000))))),
         ("kv.keyvalue_rpc.WATCHES", lambda number: ("watch", "default", number, commands.encode(commands.watch(b"app/a", b"app/b")))),
     ],
     ids=["sessions", "leases", "watches"],
@@ -205,7 +205,7 @@ async def test_a_session_or_lease_that_is_being_made_is_not_reached_by_guessing_
 async def test_a_user_gets_no_more_than_its_share_and_others_get_theirs(tmp_path, monkeypatch, limit, request_of):
     async with secured(tmp_path) as n1:
         shop, other = [await n1.line(await n1.add(name, APP)) for name in ("shop", "other")]
-        monkeypatch.setattr(f"quorate.cluster.{limit}_OF_USER_MAX", 2)
+        monkeypatch.setattr(f"quorate.cluster.{limit}_PER_USER_MAX", 2)
         for number in range(2):
             await shop(*request_of(number))
 
