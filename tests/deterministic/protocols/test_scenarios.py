@@ -85,38 +85,38 @@ def test_every_verb_has_an_example_in_the_guide_and_is_used_by_a_scenario() -> N
 
 
 MISTAKES = {
-    "dance n1": "unknown command; there are break bridge campaign",
+    "dance n1": "unknown command; the commands are break bridge campaign",
     "quietly": "the command is missing, in: quietly; usage: quietly COMMAND",
     "quietly dance": "unknown command",
     "tick": "the node is missing, in: tick; usage: tick NODE [COUNT]",
-    "tick n9": "there is no node 'n9'; there are n1 n2 n3, in: tick n9",
-    "tick n1 soon": "COUNT is a whole number, not 'soon'",
-    "tick n1 -3": "COUNT is at least 0, not -3",
-    "tick n1 2 3": "'3' is too much, in: tick n1 2 3",
-    "wait 1000000": "COUNT is at most 10000",
-    "clock n1 drift 1000000": "PPM is at most 900000",
-    "restart n1": "n1 is running",
+    "tick n9": "unknown node 'n9'; the nodes are n1 n2 n3, in: tick n9",
+    "tick n1 soon": "COUNT must be an integer, got 'soon'",
+    "tick n1 -3": "COUNT must be at least 0, got -3",
+    "tick n1 2 3": "unexpected argument '3', in: tick n1 2 3",
+    "wait 1000000": "COUNT must be at most 10000",
+    "clock n1 drift 1000000": "PPM must be at most 900000",
+    "restart n1": "n1 is already running",
     "resume n1": "n1 is not paused",
-    "cluster 0": "how many nodes is at least 1, not 0",
-    "cluster 10": "a scenario has 9 nodes at most, not 10",
-    "cluster 3 speed=9": "'speed=9' is no option=figure; the options of raft are heartbeat_ticks",
-    "cluster 3 election_ticks": "'election_ticks' is no option=figure",
-    "cluster 3 election_ticks=x": "election_ticks is a whole number, not 'x'",
+    "cluster 0": "COUNT must be at least 1, got 0",
+    "cluster 10": "COUNT must be at most 9, got 10",
+    "cluster 3 speed=9": "expected option=value, got 'speed=9'; the options of raft are heartbeat_ticks",
+    "cluster 3 election_ticks": "expected option=value, got 'election_ticks'",
+    "cluster 3 election_ticks=x": "election_ticks must be an integer, got 'x'",
     "cluster 3 election_ticks=2": "election_ticks (2) must be at least 3 heartbeat_ticks",
-    "deliver n1>n9": "there is no node 'n9'",
-    "deliver >": "a link is n1>n2, n1>, >n1 or n1, not '>'",
+    "deliver n1>n9": "unknown node 'n9'",
+    "deliver >": "a link must have the form n1>n2, n1>, >n1 or n1, got '>'",
     "cut": "the link is missing",
     "partition n1 n2": "/ between two groups of nodes is missing",
-    "partition n1 / n1": "two groups of nodes that have none in common stand around /",
-    "change n1 sack n2": "the change is add or promote or promote_by_hand or remove, not 'sack'",
-    "change n1 add m4": "a node's name is n and its number, not 'm4'",
-    "change n1 add n4 soon": "the rest is promote, not 'soon'",
-    "expect luck": "what to expect is leader or term",
-    "expect leader n9": "there is no node 'n9'",
-    "settle n1": "'n1' is too much",
-    "clock n1 -10001": "COUNT is at least -10000",
-    "kill n1 --torn-tail": "n1 is writing nothing; `hold` keeps a batch from being synced",
-    "flip-bit n1": "n1's log has not two batches yet",
+    "partition n1 / n1": "expected two non-empty, disjoint groups of nodes separated by /",
+    "change n1 sack n2": "the change must be add or promote or promote_by_hand or remove, got 'sack'",
+    "change n1 add m4": "a node name must be n followed by a number, got 'm4'",
+    "change n1 add n4 soon": "the last argument must be promote, got 'soon'",
+    "expect luck": "the condition must be leader or term",
+    "expect leader n9": "unknown node 'n9'",
+    "settle n1": "unexpected argument 'n1'",
+    "clock n1 -10001": "COUNT must be at least -10000",
+    "kill n1 --torn-tail": "n1 has no unsynced batch; use `hold` to keep a batch from being synced",
+    "flip-bit n1": "the log of n1 must have at least two batches",
     "wipe-disk n1": "n1 is running; kill it first",
 }
 
@@ -137,12 +137,12 @@ def test_a_node_that_is_down_does_nothing() -> None:
 
 
 def test_commands_without_an_output_are_named() -> None:
-    with pytest.raises(ScenarioError, match=r"no_end\.txt:2: no line ---- after: state"):
+    with pytest.raises(ScenarioError, match=r"no_end\.txt:2: expected a ---- line after: state"):
         Scenario(RAFT).run("cluster 3\nstate\n", "no_end.txt")
 
 
 def test_a_scenario_begins_with_a_cluster() -> None:
-    with pytest.raises(ScenarioError, match="begins with `cluster`"):
+    with pytest.raises(ScenarioError, match="must begin with `cluster`"):
         Scenario(RAFT).run("state\n----\n")
 
 
@@ -152,13 +152,13 @@ LED = "cluster 3 election_ticks=10 heartbeat_ticks=2 lease_ticks=3\nelect n1\npr
 
 HOLDS = ("leader n1", "term 1", "committed 2 n1 n2", "committed 2", "voters n1 n2 n3", "down n3", "agreement")
 FAILS = {
-    "leader n2": "the leader is n1, not n2",
-    "leader nobody": "the leader is n1, not nobody",
-    "term 2 n2": "term of n2 is 1, not 2",
-    "committed 3": "commit of n1 is 2, not 3",
-    "committed 2 n3": "commit of n3 is down, not 2",
-    "voters n1 n2": "the voters is n1 n2 n3, not n1 n2",
-    "down n2": "n2 is follower term=1",
+    "leader n2": "expected the leader to be n2, got n1",
+    "leader nobody": "expected the leader to be nobody, got n1",
+    "term 2 n2": "expected term of n2 to be 2, got 1",
+    "committed 3": "expected commit of n1 to be 3, got 2",
+    "committed 2 n3": "expected commit of n3 to be 2, got down",
+    "voters n1 n2": "expected the voters to be n1 n2, got n1 n2 n3",
+    "down n2": "expected n2 to be down, got follower term=1",
 }
 
 

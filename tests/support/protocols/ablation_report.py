@@ -7,14 +7,20 @@ from collections.abc import Callable, Iterable, Sequence
 from quorate.testkit.engine_simulator.ablations.row import SEEDS_MAX, STEPS, Row
 from quorate.testkit.engine_simulator.campaign import Result
 
-PREFACE = f"""# Safeguards, and what happens without them
+PREFACE = f"""# Ablation tests of the consensus engines
 
-Each row takes one safeguard out of an engine, of the driver, of the disk or of the sessions: a class for tests only that overrides
-one method or two. The world of the seed is the ordinary one: nothing in it was arranged for the row, and with the safeguard in place
-the same seed holds. Seeds are hunted for from 0 on, and at most {SEEDS_MAX:,} are tried. "Events" is how many passed until the
-invariant broke; a liveness row has {STEPS:,} events of faults first, and then a bound in ticks.
+An ablation removes one safeguard from an engine, the driver, the disk or the session layer, to show that the simulator detects the
+resulting bug. Each ablation is a test-only class that overrides one or two methods. It runs in the standard simulation for its seed,
+with no faults arranged for it, and the same seed passes when the safeguard is in place.
 
-`quorate sim --ablations --engine raft` runs every row and prints this table.
+`quorate sim --ablations --engine raft` runs every ablation of an engine and prints the results.
+
+- **Source** is where the safeguard is specified. "thesis" is Ongaro's dissertation on Raft, and "DSN 2011" is the ZAB paper by Junqueira,
+  Reed and Serafini. "interface" refers to a [rule of the engine interface](writing-an-engine.md#rules). A path such as
+  `protocols/logship` refers to the docstrings of that package. `sync_binlog`, `sync_relay_log` and `AFTER_SYNC` are MySQL settings.
+- **Seed** is a seed that detects the ablation. The search starts at 0 and tries at most {SEEDS_MAX:,} seeds.
+- **Events** is the number of events until the invariant was violated. A liveness ablation first runs {STEPS:,} events with faults, and
+  then has a time limit for making progress.
 """
 
 Run = Callable[[Row], Result]
@@ -34,7 +40,7 @@ def at_its_seed(row: Row) -> Result:
 
 def table(rows: Sequence[Row], run: Run = at_its_seed) -> list[str]:
     """The lines of one engine's table. ValueError if a row holds at its seed."""
-    lines = ["| without | safeguard | source | kind | seed | invariant | events |", "|---|---|---|---|--:|---|--:|"]
+    lines = ["| ablation | removed safeguard | source | kind | seed | violated invariant | events |", "|---|---|---|---|--:|---|--:|"]
     for row in rows:
         if row.seed is not None:
             result = run(row)
@@ -44,7 +50,7 @@ def table(rows: Sequence[Row], run: Run = at_its_seed) -> list[str]:
             lines.append(f"| {' | '.join(cells)} |")
     rare = [row for row in rows if row.seed is None]
     if rare:
-        lines += ["", f"No seed below {SEEDS_MAX:,} misses these; a fixed schedule in tests/deterministic/protocols shows each:", ""]
+        lines += ["", f"No seed below {SEEDS_MAX:,} detects these ablations. Fixed schedules in tests/deterministic/protocols do:", ""]
         lines += [f"- {row.name}: {row.safeguard} ({row.source}). {row.rare}" for row in rare]
     return lines
 

@@ -103,12 +103,12 @@ def test_a_mistake_is_told_with_its_line_its_field_and_what_is_accepted(old: str
     [
         ("kill client", "kill: no node 'client'; there are n1, n2, n3"),
         ("isolate client", "isolate: no node 'client'"),
-        ("isolate follower", "isolate: 'follower' means n2, n3 here, but one node is needed"),
-        ("ring", "ring: this shape takes no link of a cluster of this size; a ring, for instance, needs four nodes"),
+        ("isolate follower", "isolate: 'follower' must select exactly one node, but it selects n2, n3"),
+        ("ring", "ring: this shape cuts no link in a cluster of this size; for example, a ring needs at least four nodes"),
         ("partition n1,leader / n2,n1", "partition: n1 is in two groups"),
         ("drop 10% --only Appendd", "drop: only: no message type 'Appendd'; known: "),
         ("corrupt 1% --link client>n1", "corrupt: client>n1: client frames have no checksum"),
-        ("duplicate 1% --link n1>client", "duplicate: n1>client is a stream, which neither doubles nor reorders"),
+        ("duplicate 1% --link n1>client", "duplicate: n1>client is a stream, which cannot duplicate or reorder frames"),
         ("flapping 1us", "flapping: shape.flapping.half_period_ms: Input should be greater than or equal to 1"),
     ],
 )

@@ -62,7 +62,7 @@ def test_who_elects_faster_is_decided_by_the_time_until_somebody_leads(raft: lis
     made.put("election.closed.3.ms", "raft", of(raft))
     made.put("election.closed.3.ms", "zab", of(zab))
 
-    assert verdict is verdict_of(made, ELECTS_FASTER, "3 nodes, connections close")
+    assert verdict is verdict_of(made, ELECTS_FASTER, "3 nodes, connections closed")
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_who_asks_for_votes_again_is_decided_by_the_seeds_that_did(raft: list[fl
     made.put("election.closed.3.attempts", "raft", of(raft))
     made.put("election.closed.3.attempts", "zab", of(zab))
 
-    assert verdict is verdict_of(made, ONE_ELECTION_ROUND, "3 nodes, connections close")
+    assert verdict is verdict_of(made, ONE_ELECTION_ROUND, "3 nodes, connections closed")
 
 
 def test_what_looks_the_same_is_the_same() -> None:
@@ -97,8 +97,8 @@ def test_one_shape_in_which_nobody_can_write_refutes_that_partitions_do_no_harm(
     made.put("cut.ring.leader", "zab", "3 another, 2 nobody")
     found = {claim.case: claim for claim in evaluate(made)[0] if claim.note == STAYS_AVAILABLE}
 
-    assert (YES, "goes on in all of 8 shapes") == (found["raft"].verdict, found["raft"].evidence)
-    assert (NO, "in the end nobody could write with: ring") == (found["zab"].verdict, found["zab"].evidence)
+    assert (YES, "available in all 8 partition shapes") == (found["raft"].verdict, found["raft"].evidence)
+    assert (NO, "writes stopped in: ring") == (found["zab"].verdict, found["zab"].evidence)
 
 
 def test_a_write_that_a_minority_holds_is_no_safe_one() -> None:
@@ -126,7 +126,7 @@ def test_the_aim_for_live_engines_is_a_part_of_rafts_rate(ratios: list[float], v
     made = results()
     made.put("live.ratio.64", "zab", of(ratios))
 
-    assert verdict is verdict_of(made, "zab reaches at least 80% of Raft's writes a second", "live, 64 in flight")
+    assert verdict is verdict_of(made, "zab reaches at least 80% of Raft's write throughput", "live, 64 in flight")
 
 
 def test_the_evidence_holds_the_figures() -> None:
@@ -154,14 +154,14 @@ def test_what_was_not_measured_is_listed_with_the_reason_and_not_judged() -> Non
     partly = results()
     del partly.cells["election.closed.3.ms"]
 
-    assert [(f"{ELECTS_FASTER} (3 nodes, connections close)", "its figures were not measured in this run")] == evaluate(partly)[1]
+    assert [(f"{ELECTS_FASTER} (3 nodes, connections closed)", "the required values were not measured in this run")] == evaluate(partly)[1]
 
 
 def test_an_engine_whose_election_is_by_hand_is_not_judged_by_it() -> None:
     made = results()
     made.put("election.closed.3.ms", "zab", "by hand")
 
-    assert [f"{ELECTS_FASTER} (3 nodes, connections close)"] == [what for what, _ in evaluate(made)[1]]
+    assert [f"{ELECTS_FASTER} (3 nodes, connections closed)"] == [what for what, _ in evaluate(made)[1]]
 
 
 def test_every_claim_asks_for_a_row_that_there_is() -> None:

@@ -86,7 +86,7 @@ def test_what_an_engine_did_not_do_in_its_time_is_missing_with_the_reason() -> N
     cells, missing = run(Step("raft", "catch-up", Effort(1, (), catch_up_lag=50), 1.0, "snapshot"))
 
     assert {} == cells
-    assert ["raft, seed 0: caught up by the log, where a snapshot was to be measured"] == missing
+    assert ["raft, seed 0: expected the follower to catch up from a snapshot, but it used the log"] == missing
 
 
 def test_one_reason_for_many_steps_is_told_once() -> None:
@@ -96,5 +96,5 @@ def test_one_reason_for_many_steps_is_told_once() -> None:
     results = Results(("raft",))
     simulate(work, results, lambda done, words: None, 1)
 
-    why = "raft, seed 0: caught up by the log, where a snapshot was to be measured"
+    why = "raft, seed 0: expected the follower to catch up from a snapshot, but it used the log"
     assert [("raft: catch-up snapshot, catch-up snapshot", why)] == results.missing

@@ -175,7 +175,7 @@ def test_catching_up_by_a_snapshot_sends_what_is_left_instead_of_what_happened()
 
 def test_a_way_of_catching_up_that_was_not_taken_is_not_measured() -> None:
     """What lies within the margin that engines keep below a snapshot is sent from the log."""
-    with pytest.raises(MeasurementError, match="caught up by the log, where a snapshot was to be measured"):
+    with pytest.raises(MeasurementError, match="to catch up from a snapshot, but it used the log"):
         catch_up(RAFT, RAFT_OPTIONS, frame_bytes, 1, by_snapshot=True, lag=3_000)
 
 

@@ -123,7 +123,7 @@ def test_shrinking_is_deterministic() -> None:
 def test_a_case_that_holds_cannot_be_shrunk() -> None:
     run: Run = World({1}, nodes=9).run
 
-    with pytest.raises(NothingToShrink, match="seed 12 breaks no invariant"):
+    with pytest.raises(NothingToShrink, match="seed 12 violates no invariant"):
         shrink(Case(12), run)
 
 
@@ -140,7 +140,7 @@ def test_numbers_are_written_as_ranges_and_read_back(numbers: tuple[int, ...], t
 
 @pytest.mark.parametrize("text", ["", "x", "3-", "-3", "3,,4", "3, 4", "3;4", "1-2-3", "9-3", "9999999999"])
 def test_what_is_no_list_of_numbers_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match=r"3,5-9|a range goes"):
+    with pytest.raises(ValueError, match=r"3,5-9|a range must start"):
         parse_numbers(text)
 
 

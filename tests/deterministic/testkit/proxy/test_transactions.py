@@ -61,15 +61,15 @@ async def test_nothing_is_changed_where_anything_is_wrong() -> None:
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
-        ({"links": ["n1>n1"], "cut": True}, "no link n1>n1; there are: n1>n2"),
-        ({"links": ["n1"], "cut": True}, "a link is written source>destination"),
-        ({"links": ["client>n9"], "cut": True}, "no node 'n9'"),
+        ({"links": ["n1>n1"], "cut": True}, "unknown link n1>n1; the links are n1>n2"),
+        ({"links": ["n1"], "cut": True}, "a link must have the form source>destination"),
+        ({"links": ["client>n9"], "cut": True}, "unknown node 'n9'"),
         ({"links": ["client>n1"], "corrupt": 1}, "client frames have no checksum"),
-        ({"links": ["client>n1"], "duplicate": 1}, "client>n1 is a stream, which neither doubles nor reorders"),
+        ({"links": ["client>n1"], "duplicate": 1}, "client>n1 is a stream, which cannot duplicate or reorder frames"),
         ({"links": ["n1>n2"], "mode": "stream", "duplicate": 1}, "n1>n2 is a stream"),
-        ({"shape": {"kind": "isolate", "node": "follower"}}, "'follower' means n1, n3, n4, n5 here, but one node is needed"),
-        ({"shape": {"kind": "halves", "left": ["n1", "n2"], "right": ["n2"]}}, "n2 stands on both sides"),
-        ({"shape": {"kind": "ring", "nodes": ["n1", "n2", "n3"]}}, "takes no link"),
+        ({"shape": {"kind": "isolate", "node": "follower"}}, "'follower' must select exactly one node, but it selects n1, n3, n4, n5"),
+        ({"shape": {"kind": "halves", "left": ["n1", "n2"], "right": ["n2"]}}, "n2 must not be on both sides"),
+        ({"shape": {"kind": "ring", "nodes": ["n1", "n2", "n3"]}}, "cuts no link"),
     ],
 )
 async def test_a_fault_that_cannot_be_is_an_error_that_says_why(fault: dict[str, object], message: str) -> None:
@@ -84,12 +84,12 @@ async def test_a_fault_that_cannot_be_is_an_error_that_says_why(fault: dict[str,
         ({"ttl_s": 1e9}, "ttl_s: Input should be less than or equal to 3600"),
         ({"id": "a b"}, "id: a name is"),
         ({"faults": []}, "faults: List should have at least 1"),
-        ({"faults": [{"links": ["n1>n2"]}]}, "faults.0: this fault does nothing"),
-        ({"faults": [{"cut": True}]}, "faults.0: a fault needs either links or a shape"),
+        ({"faults": [{"links": ["n1>n2"]}]}, "faults.0: this fault has no effect"),
+        ({"faults": [{"cut": True}]}, "faults.0: a fault must have exactly one of links and shape"),
         ({"faults": [{"links": ["n1>n2"], "delya_ms": 5}]}, "faults.0.delya_ms: no such field"),
         ({"faults": [{"links": ["n1>n2"], "drop": 10}]}, "faults.0.drop: Input should be less than or equal to 1"),
-        ({"faults": [{"links": ["n1>n2"], "reorder": 0.5}]}, "reorder needs reorder_ms"),
-        ({"faults": [{"links": ["n1>n2"], "cut": True, "only": ["Appendix"]}]}, "only: no message type 'Appendix'; known: "),
+        ({"faults": [{"links": ["n1>n2"], "reorder": 0.5}]}, "reorder requires reorder_ms"),
+        ({"faults": [{"links": ["n1>n2"], "cut": True, "only": ["Appendix"]}]}, "only: unknown message type 'Appendix'; the types are "),
         ({"faults": [{"shape": {"kind": "star"}}]}, "faults.0.shape: Input tag 'star'"),
     ],
 )
@@ -216,5 +216,5 @@ async def test_the_leader_is_asked_for_only_where_it_is_named_and_nobody_leads_i
     world = World(leader=None)
     await world.put("x", {"links": ["n1>n2"], "cut": True})
     assert 0 == world.asked
-    with pytest.raises(Unavailable, match="nobody leads now"):
+    with pytest.raises(Unavailable, match="no node reports being the leader"):
         await world.put("y", {"links": ["leader>*"], "cut": True})

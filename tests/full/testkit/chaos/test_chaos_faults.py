@@ -358,9 +358,9 @@ async def test_the_leadership_is_handed_over(cluster: LocalCluster, injector: Fa
         ("isolate n9", "no node 'n9'"),
         ("cut --link n1:n1", "no link n1>n1; there are: n1>n2"),
         ("cut --link n1:client", ""),
-        ("ring", "a ring, for instance, needs four nodes"),
-        ("corrupt 1% --link client:n1", "without corrupt"),
-        ("partition minority / n1,n2,n3", "stands on both sides"),
+        ("ring", "a ring needs at least four nodes"),
+        ("corrupt 1% --link client:n1", "does not support corrupt"),
+        ("partition minority / n1,n2,n3", "must not be on both sides"),
     ],
 )
 async def test_a_fault_that_cannot_be_changes_nothing(cluster: LocalCluster, injector: FaultInjector, text: str, complaint: str) -> None:

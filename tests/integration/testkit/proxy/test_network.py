@@ -65,7 +65,7 @@ async def test_a_connection_that_does_not_begin_with_hello_goes_nowhere(world: W
     reader, _ = await dial(world.proxy.ports["n1", "n2"].address, first)
     answer = await reader.read()
 
-    assert b"the first frame is no hello" in answer
+    assert b"instead of a hello" in answer
 
 
 async def test_garbage_ends_its_connection_and_nothing_else(world: World) -> None:

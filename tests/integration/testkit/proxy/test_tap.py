@@ -168,7 +168,7 @@ def test_a_ring_does_not_grow_while_it_fills() -> None:
 
 async def test_the_frames_between_nodes_are_kept_from_the_request_on_until_they_are_not(api: Api) -> None:  # noqa: F811
     status, refused = await api.ask("GET", "/frames")
-    assert (400, "no frames are kept; begin it with PUT /frames") == (status, refused["error"]["message"])
+    assert (400, "frames are not being recorded; start recording with PUT /frames") == (status, refused["error"]["message"])
     status, begun = await api.ask("PUT", "/frames", {"keep": 50, "links": ["n1>*"]})
     assert (200, {"keep": 50, "links": ["n1>n2", "n1>n3"]}) == (status, begun)
     for destination in ("n2", "n3"):
