@@ -121,21 +121,21 @@ class EmbeddedClient(Client):
             _warn_of_relative_path(_configuration(self._data, self._store_settings))
             self._data = self._data.absolute()  # The program may change its working directory before it reopens the client.
         loop = asyncio.get_running_loop()
-        hosts_or_ended: asyncio.Future[None] = loop.create_future()
+        started_or_exited: asyncio.Future[None] = loop.create_future()
 
-        def tell(_: object = None) -> None:
-            if not hosts_or_ended.done():
-                hosts_or_ended.set_result(None)
+        def wake(_: object = None) -> None:
+            if not started_or_exited.done():
+                started_or_exited.set_result(None)
 
         # Use an empty context. The node would keep the values in the caller's context alive for as long as it runs.
         context = Context()
         context.run(logs.use_application_logging)
-        around = Environment(make_core=_make_core, has_ports=False, timer_ticks=TIMER_TICKS, on_hosting=tell)
-        node = self._node = context.run(Node, _configuration(self._data, self._store_settings), around)
+        environment = Environment(make_core=_make_core, has_ports=False, timer_ticks=TIMER_TICKS, on_hosting=wake)
+        node = self._node = context.run(Node, _configuration(self._data, self._store_settings), environment)
         running = self._running = loop.create_task(self._run(node), context=context)
-        running.add_done_callback(tell)
+        running.add_done_callback(wake)
         try:
-            await hosts_or_ended
+            await started_or_exited
             if running.done():
                 running.result()
             return await super().start(timeout=timeout)
@@ -181,14 +181,14 @@ class EmbeddedClient(Client):
     async def _connect_pair(self, make_protocol: Callable[[], Connection], _: Sequence[Address]) -> tuple[asyncio.Transport, Connection]:
         if self._node is None or self._running is None or self._running.done():
             raise OSError("the embedded node is not running; start it with `await client` or `async with client`")
-        own, of_node = socket.socketpair()
+        client_end, node_end = socket.socketpair()
         try:
-            await self._node.ports.attach(of_node)
+            await self._node.ports.attach(node_end)
         except BaseException:
-            own.close()
-            of_node.close()
+            client_end.close()
+            node_end.close()
             raise
-        return await asyncio.get_running_loop().create_unix_connection(make_protocol, sock=own)
+        return await asyncio.get_running_loop().create_unix_connection(make_protocol, sock=client_end)
 
     def _on_forked(self) -> None:
         super()._on_forked()
@@ -209,13 +209,13 @@ def _warn_of_relative_path(config: NodeConfig) -> None:
     script = Path(main_file).resolve() if main_file else None
     location = DataLocation(config, str(config.data), script)
     # An interactive session, a notebook or `python -c` has no script, so the working directory is the only sensible location.
-    is_at_home = script is None or script.parent == Path.cwd()
+    is_next_to_script = script is None or script.parent == Path.cwd()
     warning, elsewhere = location_warning(config.data), location.data_elsewhere()
-    if warning and (elsewhere or not is_at_home or has_data(config.data)):
+    if warning and (elsewhere or not is_next_to_script or has_data(config.data)):
         logs.application_logger().warning(
             "check the data directory", what=f"{warning}; existing data was found in {elsewhere}" if elsewhere else warning
         )
-    if not is_at_home:
+    if not is_next_to_script:
         location.record()
 
 

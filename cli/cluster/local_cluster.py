@@ -102,10 +102,10 @@ def up(
     if groups is not None:
         chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
     cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy, tls=tls)
-    if detach and cluster.directory.up_is_held():
-        cluster.directory.hold_up()  # This raises an error that names the process holding the lock.
+    if detach and cluster.directory.is_up_lock_held():
+        cluster.directory.acquire_up_lock()  # This raises an error that names the process holding the lock.
     if not detach:
-        cluster.directory.hold_up()
+        cluster.directory.acquire_up_lock()
     _warn(cluster.record.engine, output.error_line if invocation.json else output.line)
     if invocation.json:
         output.document(_started_json(cluster))
@@ -199,7 +199,7 @@ def _warn(engine: str, write_line: Callable[[str], None]) -> None:
 
 def _start(cluster: "LocalCluster") -> None:
     began = monotonic()
-    started = cluster.bring_back()
+    started = cluster.ensure_running()
     if not started:
         output.line(f"The cluster is already running ({counted(len(cluster.record.remaining), 'node')}).")
         return
@@ -209,7 +209,7 @@ def _start(cluster: "LocalCluster") -> None:
 
 
 def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
-    started = cluster.bring_back()
+    started = cluster.ensure_running()
     _wait_ready(cluster, started)
     return {
         "cluster": cluster.record.cluster,
@@ -285,7 +285,7 @@ def _stop(cluster: "LocalCluster") -> None:
     with contextlib.suppress(OSError):  # The terminal may have been closed.
         output.line("Stopping ...")
     cluster.stop()
-    cluster.directory.release_up()
+    cluster.directory.release_up_lock()
     with contextlib.suppress(OSError):
         output.line(f"Stopped. The data is kept in {cluster.directory.path}; run `quorate up` to resume.")
 
@@ -347,7 +347,7 @@ def down(
         return
     cluster = LocalCluster.open(path, attached=False)
     running = [name for name in cluster.names if cluster.is_running(name)]
-    if directory.up_is_held():
+    if directory.is_up_lock_held():
         _terminate_foreground_up(directory)
     cluster.stop()
     if not invocation.json:
@@ -376,12 +376,12 @@ def _terminate_foreground_up(directory: "Directory") -> None:
     """Terminates the `quorate up` that is running in another terminal, and waits until it has stopped its nodes."""
     from quorate.cluster.local.directory import LocalError
 
-    holder = directory.up_holder()
+    holder = directory.up_lock_holder()
     if holder:
         with contextlib.suppress(ProcessLookupError):
             os.kill(holder, signal.SIGTERM)
     deadline = monotonic() + DOWN_TIMEOUT_S
-    while directory.up_is_held():
+    while directory.is_up_lock_held():
         if monotonic() >= deadline:
             raise LocalError(f"`quorate up` (pid {holder}) did not exit; check its terminal")
         sleep_blocking(POLL_S)

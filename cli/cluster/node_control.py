@@ -51,7 +51,7 @@ def start(
     if new:
         _start_new(replace(invocation, endpoints=None, data=str(cluster.directory.path)), cluster, promote=not learner)
         return
-    started = cluster.bring_back(*nodes or ())
+    started = cluster.ensure_running(*nodes or ())
     for node in started:
         _wait(cluster, node, invocation.timeout)
     if invocation.json:

@@ -44,23 +44,23 @@ class SecurityStatus(NamedTuple):
 class NodeResponses(NamedTuple):
     """The result or the error from each node, keyed by node name."""
 
-    given: Mapping[str, object]
-    missing: Mapping[str, QuorateError]
+    results: Mapping[str, object]
+    errors: Mapping[str, QuorateError]
 
 
 async def call_all_nodes(client: Client, method: str, nodes: Sequence[str] = ()) -> NodeResponses:
     """Calls a method concurrently on the given nodes, or on all members if `nodes` is empty."""
-    given: dict[str, object] = {}
-    missing: dict[str, QuorateError] = {}
+    results: dict[str, object] = {}
+    errors: dict[str, QuorateError] = {}
 
     async def ask(node: str) -> None:
         try:
-            given[node] = await client.ask(node, method)
+            results[node] = await client.ask(node, method)
         except QuorateError as error:
-            missing[node] = error
+            errors[node] = error
 
     await asyncio.gather(*map(ask, nodes or [member.name for member in await client.members()]))
-    return NodeResponses(dict(sorted(given.items())), dict(sorted(missing.items())))
+    return NodeResponses(dict(sorted(results.items())), dict(sorted(errors.items())))
 
 
 class AccessAdministration:
@@ -111,4 +111,4 @@ class AccessAdministration:
         nodes = [member.name for member in await self._client.members()]
         if refusal := await self._group.propose(packb((change, name, *arguments)), timeout=self._timeout):
             raise BadRequest(refusal.decode())
-        return list((await call_all_nodes(self._client, "access_catch_up", nodes)).missing)
+        return list((await call_all_nodes(self._client, "access_catch_up", nodes)).errors)

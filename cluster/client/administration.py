@@ -32,13 +32,13 @@ class Administration:
         """Returns the status of the node with this name or address. Defaults to the leader, or to any node if there is no leader."""
         if node is None:
             try:
-                return decode_status(await self._requests.to_leader("status", (), self._half_way_ms(deadline_ms)))
+                return decode_status(await self._requests.to_leader("status", (), self._halfway_ms(deadline_ms)))
             except Unavailable:
                 connection = self._network.any_connection()
                 if connection is None:
                     raise
-                return decode_status(await self._ask_once(connection, "status", (), deadline_ms))
-        return decode_status(await self._ask_once(await self._reach(node, deadline_ms), "status", (), deadline_ms))
+                return decode_status(await self._call_once(connection, "status", (), deadline_ms))
+        return decode_status(await self._call_once(await self._connection_to(node, deadline_ms), "status", (), deadline_ms))
 
     async def members(self, deadline_ms: int) -> tuple[MemberStatus, ...]:
         """Returns the members as reported by the leader."""
@@ -54,33 +54,33 @@ class Administration:
 
     async def identity(self, node: str, deadline_ms: int) -> NodeIdentity:
         """Returns the identity of the node with this name or address, even if the node is not a cluster member yet."""
-        return decode(NodeIdentity, await self._ask_once(await self._reach(node, deadline_ms), "identity", (), deadline_ms))
+        return decode(NodeIdentity, await self._call_once(await self._connection_to(node, deadline_ms), "identity", (), deadline_ms))
 
     async def snapshot(self, node: str | None, deadline_ms: int) -> SnapshotInfo:
         """Takes a snapshot on the given node, or on the leader if `node` is None."""
-        connection = await (self._leader.wait(deadline_ms) if node is None else self._reach(node, deadline_ms))
-        return decode(SnapshotInfo, await self._ask_once(connection, "snapshot", (self._requests.group,), deadline_ms))
+        connection = await (self._leader.wait(deadline_ms) if node is None else self._connection_to(node, deadline_ms))
+        return decode(SnapshotInfo, await self._call_once(connection, "snapshot", (self._requests.group,), deadline_ms))
 
     async def ask(self, node: str, method: str, params: tuple[object, ...], deadline_ms: int, *, keep_connection: bool = False) -> object:
         """Calls a method on the node with this name or address."""
-        connection = await self._reach(node, deadline_ms)
+        connection = await self._connection_to(node, deadline_ms)
         if keep_connection:
-            connection.kept_until_ms = deadline_ms
-        return await self._ask_once(connection, method, params, deadline_ms)
+            connection.keep_open_until_ms = deadline_ms
+        return await self._call_once(connection, method, params, deadline_ms)
 
     async def transfer(self, to: str, deadline_ms: int) -> None:
         await self._to_leader_once("transfer", (self._requests.group, to), deadline_ms)
 
     async def reconfigure(self, change: MembershipChange, deadline_ms: int) -> None:
         if isinstance(change, ForcePrimary):
-            await self._promote_by_hand(change, deadline_ms)
+            await self._force_primary(change, deadline_ms)
             return
         await self._to_leader_once("reconfigure", (self._requests.group, _encode_change(change)), deadline_ms)
 
-    async def _promote_by_hand(self, change: ForcePrimary, deadline_ms: int) -> None:
+    async def _force_primary(self, change: ForcePrimary, deadline_ms: int) -> None:
         """Sends the change to the node being promoted. Other requests go to the primary, but in this case the primary has failed."""
-        connection = await self._reach(change.name, deadline_ms)
-        engine = decode_status(await self._ask_once(connection, "status", (), deadline_ms)).engine
+        connection = await self._connection_to(change.name, deadline_ms)
+        engine = decode_status(await self._call_once(connection, "status", (), deadline_ms)).engine
         if engine not in ("", "logship"):
             raise ChangeRefused(
                 f"{change.name} runs {engine}, which elects its leader automatically; to change the leader, run: quorate leader transfer"
@@ -88,8 +88,8 @@ class Administration:
         try:
             await self._requests.send(connection, "reconfigure", (self._requests.group, _encode_change(change)), deadline_ms)
         except (DeadlinePassed, ConnectionLost) as error:
-            why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
-            raise Uncertain(f"{change.name} may have become the primary: {why}; check `quorate status` before retrying") from None
+            reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
+            raise Uncertain(f"{change.name} may have become the primary: {reason}; check `quorate status` before retrying") from None
 
     async def add(self, member: Member, deadline_ms: int) -> Member:
         """Adds a learner and returns the added member. A missing storage ID or member number is filled in."""
@@ -141,18 +141,18 @@ class Administration:
         return replace(member, storage=identity.storage)
 
     async def _to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int) -> None:
-        await self._requests.to_leader_once(method, params, deadline_ms, first="check the member list")
+        await self._requests.to_leader_once(method, params, deadline_ms, advice="check the member list")
 
-    async def _ask_once(self, connection: Connection, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
+    async def _call_once(self, connection: Connection, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
         """Sends one request to one node, without retries."""
         node = connection.peer_name
         try:
             return await self._requests.send(connection, method, params, deadline_ms)
         except (DeadlinePassed, ConnectionLost, NotSent) as error:
-            why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
-            raise Unavailable(f"{node}: {why}") from None
+            reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
+            raise Unavailable(f"{node}: {reason}") from None
 
-    async def _reach(self, node: str, deadline_ms: int) -> Connection:
+    async def _connection_to(self, node: str, deadline_ms: int) -> Connection:
         """Waits for a connection to the node with this name or address."""
         endpoint = self._find(node)
         while True:
@@ -176,7 +176,7 @@ class Administration:
             raise BadRequest(f"unknown node {node!r}; known nodes: {known}")
         return found
 
-    def _half_way_ms(self, deadline_ms: int) -> int:
+    def _halfway_ms(self, deadline_ms: int) -> int:
         """Returns the time halfway to the deadline, which leaves time to query another node if there is no leader."""
         now_ms = self._requests.timing.now_ms()
         return now_ms + max(1, (deadline_ms - now_ms) // 2)

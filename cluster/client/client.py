@@ -191,14 +191,16 @@ class Client(AwaitableClient):
             tasks=BackgroundTasks(),
             resolve=resolve,
             connect=connect,
-            discovers=not only_given,
+            discovery_enabled=not only_given,
             credentials=credentials,
         )
         self._groups: dict[str, Client] = {group: self}
-        self._begin(SharedState(self._new_network(), to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group)
+        self._initialize(
+            SharedState(self._new_network(), to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group
+        )
         call_in_forked_child(self)
 
-    def _begin(self, shared: SharedState, group: str) -> None:
+    def _initialize(self, shared: SharedState, group: str) -> None:
         """Creates the state that is preserved when the client is reopened."""
         super().__init__(self)
         self._starts_on_enter = False
@@ -261,9 +263,9 @@ class Client(AwaitableClient):
         self._reopen_if_loop_closed()
         self._reopen_if_closed()
         try:
-            await (self._leader.wait if self._network.discovers else self._leader.any_node)(self._deadline_ms(timeout))
+            await (self._leader.wait if self._network.discovery_enabled else self._leader.any_node)(self._deadline_ms(timeout))
         except BaseException as error:
-            if not isinstance(error, Unavailable) or not self._network.answers:
+            if not isinstance(error, Unavailable) or not self._network.is_responsive:
                 self.abort()  # No node responded, or the call was cancelled. The caller never receives the client and cannot close it.
                 await self._network.tasks.close()
                 raise
@@ -284,7 +286,7 @@ class Client(AwaitableClient):
     def _reopen_if_closed(self) -> None:
         if self._network.is_closed:
             shared = replace(self._shared, network=self._new_network())
-            shared.network.keeps_all = len(self._groups) > 1
+            shared.network.is_shared = len(self._groups) > 1
             for client in self._groups.values():
                 client._use_network(shared)
 
@@ -336,7 +338,7 @@ class Client(AwaitableClient):
             name: The name of the group. If no node hosts the group, it has no leader and its requests raise `Unavailable`.
         """
         if name not in self._groups:
-            self._network.keeps_all = True
+            self._network.is_shared = True
             self._groups[name] = GroupClient(self, name)
         return self._groups[name]
 
@@ -385,7 +387,7 @@ class Client(AwaitableClient):
         command = commands.encode(operation)
         result = await self._propose(command, deadline_ms)
         if result[1] == LOCKED:
-            result = await self._writes.repeat_while_locked(command, result, deadline_ms)
+            result = await self._writes.retry_while_locked(command, result, deadline_ms)
         return decode_put(result)
 
     async def get(
@@ -406,7 +408,7 @@ class Client(AwaitableClient):
             Compacted: The revision has been compacted.
             FutureRevision: The revision does not exist yet.
         """
-        return decode_get(await self._ask(commands.get(key, revision=revision), consistency, timeout)).item
+        return decode_get(await self._read(commands.get(key, revision=revision), consistency, timeout)).item
 
     async def range(
         self,
@@ -456,7 +458,7 @@ class Client(AwaitableClient):
             count_only=count_only,
             descending=descending,
         )
-        return decoding.decode_range(await self._ask(query, consistency, timeout))
+        return decoding.decode_range(await self._read(query, consistency, timeout))
 
     async def scan(
         self,
@@ -487,7 +489,7 @@ class Client(AwaitableClient):
         """
         low, high = bounds(start, end, prefix)
         while True:
-            page = decoding.decode_range(await self._ask(commands.range(low, high, revision=revision), consistency, timeout))
+            page = decoding.decode_range(await self._read(commands.range(low, high, revision=revision), consistency, timeout))
             for item in page.items:
                 yield item
             if not page.more or not page.items:
@@ -508,7 +510,7 @@ class Client(AwaitableClient):
         Raises:
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
-        return decoding.decode_delete(await self._do(commands.delete(key, previous=previous), timeout))
+        return decoding.decode_delete(await self._write(commands.delete(key, previous=previous), timeout))
 
     async def delete_range(
         self, start: Text, end: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None
@@ -529,7 +531,7 @@ class Client(AwaitableClient):
             TooLarge: The range has more than 10,000 keys and `limit` is 0. Use `limit` to delete the keys in batches.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
-        return decoding.decode_delete(await self._do(commands.delete_range(start, end, limit=limit, previous=previous), timeout))
+        return decoding.decode_delete(await self._write(commands.delete_range(start, end, limit=limit, previous=previous), timeout))
 
     async def delete_prefix(self, prefix: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None) -> DeleteResult:
         """Deletes the keys with a prefix atomically, in one revision.
@@ -548,7 +550,7 @@ class Client(AwaitableClient):
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
         return decoding.decode_delete(
-            await self._do(commands.delete_range(prefix=to_bytes(prefix), limit=limit, previous=previous), timeout)
+            await self._write(commands.delete_range(prefix=to_bytes(prefix), limit=limit, previous=previous), timeout)
         )
 
     async def compare_and_swap(
@@ -570,7 +572,7 @@ class Client(AwaitableClient):
             LeaseNotFound: The lease has expired, was revoked, or was never granted.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
-        return decoding.decode_swap(await self._do(commands.compare_and_swap(key, expected, value, lease=_lease_id(lease)), timeout))
+        return decoding.decode_swap(await self._write(commands.compare_and_swap(key, expected, value, lease=_lease_id(lease)), timeout))
 
     async def transaction(
         self,
@@ -600,7 +602,7 @@ class Client(AwaitableClient):
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
         check_size((comparisons, then, otherwise), "the transaction")
-        return decoding.decode_transaction(await self._do(commands.transaction(comparisons, then, otherwise), timeout))
+        return decoding.decode_transaction(await self._write(commands.transaction(comparisons, then, otherwise), timeout))
 
     def txn(self, *, timeout: float | None = None) -> KeyValueTransaction:
         """Returns a builder for a transaction, used as `await client.txn().when(...).then(...).otherwise(...).commit()`.
@@ -624,7 +626,7 @@ class Client(AwaitableClient):
             Compacted: The history has already been compacted beyond the revision.
             FutureRevision: The revision does not exist yet.
         """
-        return decoding.decode_compact(await self._do(commands.compact(revision), timeout))
+        return decoding.decode_compact(await self._write(commands.compact(revision), timeout))
 
     # Leases
 
@@ -682,7 +684,7 @@ class Client(AwaitableClient):
             LeaseNotFound: The lease has expired, was revoked, or was never granted.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
-        return decoding.decode_lease_revoke(await self._do(commands.lease_revoke(id), timeout))
+        return decoding.decode_lease_revoke(await self._write(commands.lease_revoke(id), timeout))
 
     async def lease_info(self, id: int, *, keys: bool = False, timeout: float | None = None) -> LeaseInfo:
         """Returns the TTL of a lease and the number of keys that are attached to it.
@@ -695,7 +697,7 @@ class Client(AwaitableClient):
         Raises:
             LeaseNotFound: The lease has expired, was revoked, or was never granted.
         """
-        return decoding.decode_lease(await self._ask(commands.lease(id, keys=keys), LINEARIZABLE, timeout))
+        return decoding.decode_lease(await self._read(commands.lease(id, keys=keys), LINEARIZABLE, timeout))
 
     async def leases(self, *, after: int = 0, timeout: float | None = None) -> LeaseList:
         """Returns up to 5,000 lease IDs in ascending order.
@@ -704,7 +706,7 @@ class Client(AwaitableClient):
             after: Only IDs greater than this value are returned. Pass the last ID of a page to get the next page.
             timeout: The timeout in seconds. Defaults to the client's timeout.
         """
-        return decoding.decode_leases(await self._ask(commands.leases(after=after), LINEARIZABLE, timeout))
+        return decoding.decode_leases(await self._read(commands.leases(after=after), LINEARIZABLE, timeout))
 
     async def stats(self, *, consistency: Consistency = LINEARIZABLE, timeout: float | None = None) -> Stats:
         """Returns the size and the revisions of the key-value store.
@@ -713,7 +715,7 @@ class Client(AwaitableClient):
             consistency: The consistency level of the read.
             timeout: The timeout in seconds. Defaults to the client's timeout.
         """
-        return decoding.decode_stats(await self._ask(commands.stats(), consistency, timeout))
+        return decoding.decode_stats(await self._read(commands.stats(), consistency, timeout))
 
     # Watches
 
@@ -1045,13 +1047,13 @@ class Client(AwaitableClient):
     def _deadline_ms(self, timeout: float | None) -> int:
         return self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
 
-    async def _do(self, command: Operation, timeout: float | None) -> bytes:
+    async def _write(self, command: Operation, timeout: float | None) -> bytes:
         self._reopen_if_loop_closed()
         deadline_ms, encoded = self._deadline_ms(timeout), commands.encode(command)
         result = await self._propose(encoded, deadline_ms)
-        return await self._writes.repeat_while_locked(encoded, result, deadline_ms) if result[1] == LOCKED else result
+        return await self._writes.retry_while_locked(encoded, result, deadline_ms) if result[1] == LOCKED else result
 
-    async def _ask(self, query: Operation, consistency: Consistency, timeout: float | None) -> bytes:
+    async def _read(self, query: Operation, consistency: Consistency, timeout: float | None) -> bytes:
         self._reopen_if_loop_closed()
         return await self._requests.query(consistency, commands.encode(query), self._deadline_ms(timeout), spread=self._shared.spread_reads)
 
@@ -1061,7 +1063,7 @@ class GroupClient(Client):
 
     def __init__(self, first: Client, group: str) -> None:
         self._first = first
-        self._begin(first._shared, group)
+        self._initialize(first._shared, group)
 
     async def start(self, *, timeout: float | None = None) -> Client:
         """Reopens the first client if it is closed, and waits for this group's leader."""

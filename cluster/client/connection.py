@@ -57,14 +57,14 @@ class Connection(Stream):
     ) -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX)
         self._on_notification = on_notification
-        self._ended = on_closed
+        self._closed_callback = on_closed
         self._pending: dict[int, tuple[asyncio.Future[object], int]] = {}
         self._queue: deque[tuple[asyncio.Future[None], int]] = deque()
         self._last_id = IGNORED_ID
         self._is_write_paused = False
         self._has_received = False
         self._quiet_since_ms = 0
-        self.kept_until_ms = 0
+        self.keep_open_until_ms = 0
         """Until this time, the connection is kept open even if the node is silent."""
         self._pinged_ms = 0
         self.closing_error: QuorateError | None = None
@@ -107,7 +107,7 @@ class Connection(Stream):
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self.notify, method, params)
 
-    def room(self, deadline_ms: int) -> "asyncio.Future[None]":
+    def wait_for_capacity(self, deadline_ms: int) -> "asyncio.Future[None]":
         """Returns a future that resolves when another request can be sent. Callers are served in FIFO order."""
         if self._loop is None or self._transport is None:
             raise NotSent
@@ -123,7 +123,7 @@ class Connection(Stream):
         self._has_received = True
         super().data_received(data)
         if self.is_full:
-            self._make_room()
+            self._admit_waiters()
 
     def _on_frame(self, frame: object) -> None:
         if type(frame) is list and len(frame) == 4 and frame[0] == RESPONSE and type(frame[1]) is int:
@@ -150,9 +150,9 @@ class Connection(Stream):
 
     def resume_writing(self) -> None:
         self._is_write_paused = False
-        self._make_room()
+        self._admit_waiters()
 
-    def _make_room(self) -> None:
+    def _admit_waiters(self) -> None:
         if self._is_write_paused:
             return
         free = IN_FLIGHT_MAX - len(self._pending)
@@ -171,7 +171,7 @@ class Connection(Stream):
             if not future.done():
                 future.set_exception(NotSent("the request timed out before the node could accept it"))
         if self.is_full:
-            self._make_room()
+            self._admit_waiters()
         if self._has_received or not (self._pending or self._queue):
             self._has_received = False
             self._quiet_since_ms, self._pinged_ms = now_ms, 0
@@ -179,10 +179,10 @@ class Connection(Stream):
             if now_ms - self._quiet_since_ms >= SILENCE_MS_MAX:
                 self._pinged_ms = now_ms
                 self.notify("ping", ())
-        elif now_ms - self._pinged_ms >= PING_MS_MAX and now_ms >= self.kept_until_ms:
+        elif now_ms - self._pinged_ms >= PING_MS_MAX and now_ms >= self.keep_open_until_ms:
             self.abort(f"no response for {now_ms - self._quiet_since_ms} ms, even to a ping")
 
-    def begin_watching_silence(self, now_ms: int) -> None:
+    def reset_silence_timer(self, now_ms: int) -> None:
         """Restarts the silence timer after a period without sweeps."""
         self._quiet_since_ms, self._pinged_ms = now_ms, 0
 
@@ -195,16 +195,16 @@ class Connection(Stream):
             self.abort(because)
 
     def _on_closed(self, error: Exception | None) -> None:
-        why = self.closed_because or str(self.closing_error or error or "the node closed the connection")
+        reason = self.closed_because or str(self.closing_error or error or "the node closed the connection")
         pending, self._pending = self._pending, {}
         queue, self._queue = self._queue, deque()
-        self._ended(self, why)
+        self._closed_callback(self, reason)
         for future, _ in pending.values():
             if not future.done():
-                future.set_exception(ConnectionLost(why))
+                future.set_exception(ConnectionLost(reason))
         for waiting, _ in queue:
             if not waiting.done():
-                waiting.set_exception(NotSent(why))
+                waiting.set_exception(NotSent(reason))
 
 
 def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> bytes:

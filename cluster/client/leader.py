@@ -48,23 +48,25 @@ class Leader:
         self._node_waiters: Waiters[None] = Waiters("a node")
         self._search: asyncio.Task[None] | None = None
         self._round: asyncio.Future[None] | None = None
-        self._asked: set[Connection] = set()
+        self._pending_status: set[Connection] = set()
         self._redirect_count = 0
-        self._absences: dict[str, str] = {}
+        self._not_hosted_reasons: dict[str, str] = {}
         """For each queried node, the reason why it does not host the group, or an empty string if it does."""
         network.on_open.append(self._on_open)
         network.on_lost.append(self._on_lost)
         network.on_silent.append(self._on_silent)
-        network.on_sweep.append(lambda now_ms: self._leader_waiters.sweep(now_ms, self.no_leader))
-        network.on_sweep.append(lambda now_ms: self._node_waiters.sweep(now_ms, self.no_leader))
+        network.on_sweep.append(lambda now_ms: self._leader_waiters.sweep(now_ms, self.no_leader_error))
+        network.on_sweep.append(lambda now_ms: self._node_waiters.sweep(now_ms, self.no_leader_error))
 
-    def no_leader(self) -> QuorateError:
+    def no_leader_error(self) -> QuorateError:
         """Returns the error with which the nodes reject this client, or else an Unavailable that describes the state of each node."""
         if (refusal := self._network.refusal) is not None:
             return type(refusal)(refusal.message)
-        what = "no leader" if self._network.answers else "no node can be reached"
-        why = f"; {min(self._absences.values())}" if self._absences and all(self._absences.values()) else ""
-        return Unavailable(f"{what}: {self._network.describe()}{why}")
+        what = "no leader" if self._network.is_responsive else "no node can be reached"
+        reason = (
+            f"; {min(self._not_hosted_reasons.values())}" if self._not_hosted_reasons and all(self._not_hosted_reasons.values()) else ""
+        )
+        return Unavailable(f"{what}: {self._network.describe()}{reason}")
 
     async def wait(self, deadline_ms: int) -> Connection:
         """Waits for a connection to the leader. Raises Unavailable at the deadline."""
@@ -82,7 +84,7 @@ class Leader:
         if self._network.is_closed:
             raise self._network.closed()
         if self._timing.now_ms() >= deadline_ms:
-            raise self.no_leader()
+            raise self.no_leader_error()
         found = waiters.add(deadline_ms)
         self._network.begin_sweeping()
         self.search()
@@ -97,7 +99,7 @@ class Leader:
     def search(self) -> None:
         """Starts a background search for the leader unless one is already running."""
         if self._search is None and not self._network.is_closed:
-            self._search = self._network.tasks.start(self._searching())
+            self._search = self._network.tasks.start(self._run_search())
             self._search.add_done_callback(self._on_search_done)
 
     def refused(self, connection: Connection, error: QuorateError | None = None) -> None:
@@ -108,9 +110,9 @@ class Leader:
         hint = self._network.find(error.leader, error.address) if isinstance(error, NotLeader) else None
         if hint is not None and hint.connection is not None and hint.connection is not connection and self._redirect_count < REDIRECTS_MAX:
             self._redirect_count += 1
-            self._found(hint.connection)
+            self._set_leader(hint.connection)
             # Fetch the new leader's term. Until it is known, a response from the old leader could replace the new one.
-            self._ask_status(hint)
+            self._request_status(hint)
             return
         if hint is not None:
             self._network.open(hint)
@@ -122,7 +124,7 @@ class Leader:
         while not self._network.is_closed:
             for endpoint in list(self._network.endpoints):
                 self._network.open(endpoint)
-                self._ask_status(endpoint)
+                self._request_status(endpoint)
             if self.term > max(latest, 0):
                 latest = self.term
                 yield latest
@@ -131,13 +133,13 @@ class Leader:
 
     # Leader search
 
-    async def _searching(self) -> None:
+    async def _run_search(self) -> None:
         """Polls every node, with backoff, until a leader is found or no waiters remain."""
         attempt = 0
         while self.connection is None and (self._leader_waiters or self._node_waiters or attempt == 0):
             for endpoint in list(self._network.endpoints):
                 self._network.open(endpoint)
-                self._ask_status(endpoint)
+                self._request_status(endpoint)
             self._round = asyncio.get_running_loop().create_future()
             timer = self._timing.call_later(backoff_ms(attempt, self._network.rng), self._end_round)
             try:
@@ -146,8 +148,8 @@ class Leader:
                 timer.cancel()
             attempt += 1
             if attempt >= FORBIDDEN_AFTER_ROUNDS and isinstance(self._network.refusal, Forbidden):
-                self._leader_waiters.fail(self.no_leader)
-                self._node_waiters.fail(self.no_leader)
+                self._leader_waiters.fail(self.no_leader_error)
+                self._node_waiters.fail(self.no_leader_error)
 
     def _end_round(self) -> None:
         if self._round is not None and not self._round.done():
@@ -159,7 +161,7 @@ class Leader:
             self.search()
 
     def _on_open(self, endpoint: Endpoint) -> None:
-        self._ask_status(endpoint)
+        self._request_status(endpoint)
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
         if connection is self.connection:
@@ -170,24 +172,24 @@ class Leader:
         """Queries all nodes without waiting for the silent connection to time out, because another node may already be the leader."""
         if connection is self.connection:
             for endpoint in list(self._network.endpoints):
-                self._ask_status(endpoint)
+                self._request_status(endpoint)
 
-    def _ask_status(self, endpoint: Endpoint) -> None:
+    def _request_status(self, endpoint: Endpoint) -> None:
         connection = endpoint.connection
-        if connection is None or connection in self._asked:
+        if connection is None or connection in self._pending_status:
             return
-        self._asked.add(connection)
-        answer = connection.call("status_of", (self._group,), self._timing.now_ms() + STATUS_MS_MAX)
-        answer.add_done_callback(lambda answer: self._on_status(endpoint, connection, answer))
+        self._pending_status.add(connection)
+        response = connection.call("status_of", (self._group,), self._timing.now_ms() + STATUS_MS_MAX)
+        response.add_done_callback(lambda response: self._on_status(endpoint, connection, response))
         self._network.begin_sweeping()
 
-    def _on_status(self, endpoint: Endpoint, connection: Connection, answer: "asyncio.Future[object]") -> None:
-        self._asked.discard(connection)
-        if answer.cancelled() or endpoint.connection is not connection:
-            answer.cancelled() or answer.exception()
+    def _on_status(self, endpoint: Endpoint, connection: Connection, response: "asyncio.Future[object]") -> None:
+        self._pending_status.discard(connection)
+        if response.cancelled() or endpoint.connection is not connection:
+            response.cancelled() or response.exception()
             return
         try:
-            status = decode_status(answer.result())
+            status = decode_status(response.result())
         except QuorateError as error:
             endpoint.problem = f"{type(error).__name__}: {error.message}"
             return
@@ -206,9 +208,9 @@ class Leader:
             self.term = self._leading_term = 0
         self._cluster_id = self._network.cluster_id
         self._network.identify(endpoint, status.node)
-        if endpoint.answers:
+        if endpoint.is_responsive:
             self._node_waiters.resolve(None)
-        self._absences[status.node] = status.ready_detail if group is None else ""
+        self._not_hosted_reasons[status.node] = status.ready_detail if group is None else ""
         if group is None or group.term < self.term:
             return
         if group.leader:
@@ -219,14 +221,14 @@ class Leader:
             self._network.keep_only({member.name for member in group.members})
             self._redirect_count = 0
             if endpoint.connection is connection and (self.connection is None or group.term > self._leading_term):
-                self._found(connection)
+                self._set_leader(connection)
         elif self._search is not None and (hint := self._network.find(group.leader, group.leader_address)) is not None:
             self._network.open(hint)
 
-    def _found(self, connection: Connection) -> None:
+    def _set_leader(self, connection: Connection) -> None:
         before, self.connection = self.connection, connection
         self._leading_term = self.term
-        if before is not None and before is not connection and before.is_silent and self._timing.now_ms() >= before.kept_until_ms:
+        if before is not None and before is not connection and before.is_silent and self._timing.now_ms() >= before.keep_open_until_ms:
             before.abort(
                 "the node is not responding, and another node is now the leader"
             )  # The pending requests are retried on the new leader.

@@ -45,7 +45,7 @@ class Lease:
         self._writes = writes
         self._timeout_ms = timeout_ms
         self._expires_ms = sent_ms + ttl_ms - ROUNDING_MS
-        self._keeper: asyncio.Task[None] | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
         self._expiry: Cancellable | None = None
         call_in_forked_child(self)
 
@@ -69,9 +69,9 @@ class Lease:
         except QuorateError:
             return  # The lease will expire anyway, and this error must not mask an exception from the block.
 
-    def _begin_keeping(self) -> None:
+    def _start_renewing(self) -> None:
         self._watch_expiry()
-        self._keeper = self._requests.network.tasks.start(self._keep())
+        self._renewal_task = self._requests.network.tasks.start(self._renew_periodically())
 
     async def keep_alive(self) -> int:
         """Renews the lease immediately.
@@ -94,7 +94,7 @@ class Lease:
         try:
             command, deadline_ms = commands.encode(commands.lease_revoke(self.id)), self._requests.timing.now_ms() + self._timeout_ms
             result = await self._writes.propose(command, deadline_ms)
-            return decode_lease_revoke(await self._writes.repeat_while_locked(command, result, deadline_ms)).deleted
+            return decode_lease_revoke(await self._writes.retry_while_locked(command, result, deadline_ms)).deleted
         except LeaseNotFound:
             return 0
 
@@ -108,7 +108,7 @@ class Lease:
         self._expires_ms = max(self._expires_ms, sent_ms + left_ms - ROUNDING_MS)
         return left_ms
 
-    async def _keep(self) -> None:
+    async def _renew_periodically(self) -> None:
         interval_ms = max(1, self.ttl_ms // KEEP_ALIVES_PER_TTL)
         while not self.lost.is_set():
             await sleep(self._requests.timing, interval_ms)
@@ -134,8 +134,8 @@ class Lease:
         self.lost.set()
         if self._expiry is not None:
             self._expiry.cancel()
-        if self._keeper is not None and self._keeper is not asyncio.current_task():
-            self._keeper.cancel()
+        if self._renewal_task is not None and self._renewal_task is not asyncio.current_task():
+            self._renewal_task.cancel()
 
 
 async def renew(requests: Requests, id: int, deadline_ms: int) -> int:
@@ -145,7 +145,7 @@ async def renew(requests: Requests, id: int, deadline_ms: int) -> int:
     try:
         left_ms = await requests.to_leader("keep_alive", (requests.group, id), deadline_ms)
     except (DeadlinePassed, ConnectionLost, NotSent):
-        raise requests.no_answer() from None
+        raise requests.timeout_error() from None
     return left_ms if type(left_ms) is int else 0
 
 
@@ -181,5 +181,5 @@ class LeaseRequest:
         reply = await self._writes.propose(commands.encode(commands.lease_grant(self._ttl_ms, id=self._id)), sent_ms + self._timeout_ms)
         id, ttl_ms = decode_lease_grant(reply)
         lease = Lease(id, ttl_ms, sent_ms=sent_ms, requests=self._requests, writes=self._writes, timeout_ms=self._timeout_ms)
-        lease._begin_keeping()
+        lease._start_renewing()
         return lease

@@ -46,7 +46,7 @@ class Endpoint:
     name: str = ""
     """The node's name. Until the node itself responds, this is the name that other nodes report for it."""
     connection: Connection | None = None
-    answers: bool = False
+    is_responsive: bool = False
     """True once the node has identified itself on this connection. An open connection alone could lead to a paused process or another
     program.
     """
@@ -81,20 +81,20 @@ class Network:
         tasks: BackgroundTasks | None = None,
         resolve: Resolve = resolve,
         connect: Connect[Connection] = connect,
-        discovers: bool = True,
+        discovery_enabled: bool = True,
         credentials: Credentials | None = None,
     ) -> None:
         self.endpoints = [Endpoint(host, port, given=True) for host, port in endpoints]
         self.timing = timing
         self.rng = rng
         self.tasks = tasks or BackgroundTasks()
-        self.discovers = discovers
+        self.discovery_enabled = discovery_enabled
         """True if the client may contact nodes other than the given endpoints."""
         self.cluster_id = ""
         """The cluster ID of the responsive nodes."""
         self._has_known_leader = False
         """True if a node of the cluster with `cluster_id` has reported a leader."""
-        self.keeps_all = False
+        self.is_shared = False
         """True if several groups share these connections. An endpoint that is not a member of one group may be a member of another."""
         self.watch_ids = count(1)
         """The source of watch IDs for all groups, because a node identifies events only by connection and watch ID."""
@@ -125,9 +125,9 @@ class Network:
         """The event loop that the connections belong to, or None before the first connection attempt."""
 
     @property
-    def answers(self) -> bool:
+    def is_responsive(self) -> bool:
         """True if any node is responsive."""
-        return any(endpoint.answers for endpoint in self.endpoints)
+        return any(endpoint.is_responsive for endpoint in self.endpoints)
 
     @property
     def refusal(self) -> QuorateError | None:
@@ -148,7 +148,7 @@ class Network:
         avoided: Connection | None = None
         for step in range(1, count + 1):
             endpoint = self.endpoints[(self._last_used + step) % count]
-            if endpoint.connection is None or not endpoint.answers:
+            if endpoint.connection is None or not endpoint.is_responsive:
                 continue
             if endpoint.avoided_until_ms <= now_ms:
                 self._last_used = (self._last_used + step) % count
@@ -172,7 +172,7 @@ class Network:
         moved.
         """
         named = [endpoint for endpoint in self.endpoints if name and endpoint.name == name]
-        known = min(named, key=lambda endpoint: (not endpoint.answers, endpoint.failures), default=None)
+        known = min(named, key=lambda endpoint: (not endpoint.is_responsive, endpoint.failures), default=None)
         if not address or (known is not None and not known.failures):
             return known
         return self._find_at(address, name) or known
@@ -186,7 +186,7 @@ class Network:
             if (endpoint.host, endpoint.port) == (host, port):
                 endpoint.name = endpoint.name or name or ""
                 return endpoint
-        if not self.discovers or len(self.endpoints) >= ENDPOINTS_MAX:
+        if not self.discovery_enabled or len(self.endpoints) >= ENDPOINTS_MAX:
             return None
         endpoint = Endpoint(host, port, given=False, name=name or "")
         self.endpoints.append(endpoint)
@@ -194,14 +194,14 @@ class Network:
 
     def identify(self, endpoint: Endpoint, name: str) -> None:
         """Records the name of the node at this endpoint, and removes other discovered addresses of the same node."""
-        endpoint.name, endpoint.answers, endpoint.refusal = name, endpoint.connection is not None, None
+        endpoint.name, endpoint.is_responsive, endpoint.refusal = name, endpoint.connection is not None, None
         for other in [other for other in self.endpoints if other.name == name and other is not endpoint and not other.given]:
             if other.connection is None and not other.connecting:
                 self.endpoints.remove(other)
 
     def keep_only(self, names: set[str]) -> None:
         """Removes discovered nodes that are no longer members. Endpoints that the caller specified are kept."""
-        if self.keeps_all:
+        if self.is_shared:
             return
         gone = [endpoint for endpoint in self.endpoints if not endpoint.given and endpoint.name and endpoint.name not in names]
         for endpoint in gone:
@@ -217,7 +217,7 @@ class Network:
         leftover node may have responded first.
         """
         if cluster_id and self.cluster_id not in ("", cluster_id):
-            others = [each for each in self.endpoints if each.answers and each is not endpoint]
+            others = [each for each in self.endpoints if each.is_responsive and each is not endpoint]
             if others and (self._has_known_leader or not knows_leader):
                 self.reject(endpoint, OTHER_CLUSTER.format(cluster_id, self.cluster_id))
                 return False
@@ -236,14 +236,14 @@ class Network:
 
     def describe(self) -> str:
         """Describes the state of the endpoints for an error message."""
-        answering = [str(endpoint) for endpoint in self.endpoints if endpoint.answers]
-        silent = [f"{endpoint}: {endpoint.problem}" for endpoint in self.endpoints if not endpoint.answers]
+        responsive = [str(endpoint) for endpoint in self.endpoints if endpoint.is_responsive]
+        silent = [f"{endpoint}: {endpoint.problem}" for endpoint in self.endpoints if not endpoint.is_responsive]
         count = len(self.endpoints)
-        text = f"{len(answering)} of {count} nodes {'is' if len(answering) == 1 else 'are'} responding"
-        if answering:
-            text += f" ({', '.join(answering)})"
+        text = f"{len(responsive)} of {count} nodes {'is' if len(responsive) == 1 else 'are'} responding"
+        if responsive:
+            text += f" ({', '.join(responsive)})"
         if silent:
-            text += f"; {'; '.join(silent)}; {'start the others' if answering else 'start them'} or check the endpoints"
+            text += f"; {'; '.join(silent)}; {'start the others' if responsive else 'start them'} or check the endpoints"
         return text
 
     # Connecting
@@ -280,7 +280,9 @@ class Network:
         """Connects to the resolved addresses, with a timeout."""
         limit_ms = CONNECT_MS_MAX + round(NEXT_ADDRESS_S * 1000) * (len(addresses) - 1)
         limit_ms += LOGIN_MS_MAX if self.credentials.authority else 0
-        connection = Connection(on_notification=self._on_notification, on_closed=lambda closed, why: self._on_closed(endpoint, closed, why))
+        connection = Connection(
+            on_notification=self._on_notification, on_closed=lambda closed, reason: self._on_closed(endpoint, closed, reason)
+        )
         attempt = asyncio.ensure_future(self._establish(endpoint, connection, addresses))
         timer = self.timing.call_later(limit_ms, attempt.cancel)
         try:
@@ -318,7 +320,7 @@ class Network:
         if self.is_closed or not connection.is_open:
             endpoint.problem = str(connection.closing_error or "the node closed the connection")
             return
-        connection.begin_watching_silence(self.timing.now_ms())
+        connection.reset_silence_timer(self.timing.now_ms())
         endpoint.connection = connection
         endpoint.problem = "accepts connections but has not responded yet"
         endpoint.failures = endpoint.retry_at_ms = 0
@@ -330,12 +332,12 @@ class Network:
         endpoint.retry_at_ms = self.timing.now_ms() + backoff_ms(endpoint.failures, self.rng)
         endpoint.failures += 1
 
-    def _on_closed(self, endpoint: Endpoint, connection: Connection, why: str) -> None:
+    def _on_closed(self, endpoint: Endpoint, connection: Connection, reason: str) -> None:
         if endpoint.connection is connection:
-            endpoint.problem = why
+            endpoint.problem = reason
             if isinstance(connection.closing_error, Forbidden):
-                self._on_unreachable(endpoint, why, connection.closing_error)
-            endpoint.connection, endpoint.answers = None, False
+                self._on_unreachable(endpoint, reason, connection.closing_error)
+            endpoint.connection, endpoint.is_responsive = None, False
             for call in self.on_lost:
                 call(endpoint, connection)
 
@@ -351,7 +353,7 @@ class Network:
             self.is_sweeping = True
             now_ms = self.timing.now_ms()
             for connection in self.open_connections():
-                connection.begin_watching_silence(now_ms)
+                connection.reset_silence_timer(now_ms)
             self._sweep_after(now_ms, SWEEP_MS)
 
     def _sweep_after(self, now_ms: int, delay_ms: int) -> None:
@@ -362,7 +364,7 @@ class Network:
         now_ms = self.timing.now_ms()
         if now_ms - self._sweep_due_ms > LATE_SWEEP_MS:
             for connection in self.open_connections():
-                connection.begin_watching_silence(now_ms)
+                connection.reset_silence_timer(now_ms)
             self._sweep_after(now_ms, 1)
             return
         busy = False
@@ -420,9 +422,9 @@ def parse(endpoints: str | Iterable[str], credentials: Credentials | None = None
         raise BadRequest(str(error)) from None
     secure = next((each for each in given if each.needs_tls), None)
     if secure and (credentials is None or not credentials.authority or credentials.accepts_plain):
-        cure = "do not set accepts_plain" if credentials and credentials.authority else "specify the cluster's CA certificate"
+        remedy = "do not set accepts_plain" if credentials and credentials.authority else "specify the cluster's CA certificate"
         raise BadRequest(
-            f"endpoint https://{join_address(secure.host, secure.port)} requires TLS: {cure} (--authority FILE, "
+            f"endpoint https://{join_address(secure.host, secure.port)} requires TLS: {remedy} (--authority FILE, "
             "QUORATE_AUTHORITY or Credentials), or omit the scheme to allow plaintext"
         )
     found = list(dict.fromkeys((each.host, each.port) for each in given))

@@ -120,7 +120,7 @@ def identity(address: str, *, timeout_s: float = TIMEOUT_S, credentials: Credent
     Raises:
         Unavailable: The node is unreachable or did not return a valid response in time.
     """
-    answer = call(address, "identity", timeout_s=timeout_s, credentials=credentials)
-    if not isinstance(answer, dict):
-        raise Unavailable(f"{address} returned an invalid identity: {answer!r:.100}")
-    return answer
+    response = call(address, "identity", timeout_s=timeout_s, credentials=credentials)
+    if not isinstance(response, dict):
+        raise Unavailable(f"{address} returned an invalid identity: {response!r:.100}")
+    return response

@@ -76,7 +76,7 @@ class Requests:
                     raise
             attempt += 1
 
-    async def to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int, *, first: str) -> object:
+    async def to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int, *, advice: str) -> object:
         """Sends a request to the leader, and retries only if the previous attempt definitely had no effect.
 
         `advice` is included in an Uncertain error and tells the user what to do before retrying.
@@ -88,8 +88,8 @@ class Requests:
                 connection = await self.leader.wait(deadline_ms)
                 return await self.send(connection, method, params, deadline_ms)
             except Uncertain as error:
-                why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
-                raise Uncertain(f"{method} may have been executed: {why}; {first} before retrying") from None
+                reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
+                raise Uncertain(f"{method} may have been executed: {reason}; {advice} before retrying") from None
             except QuorateError as error:
                 await self.prepare_retry(error, connection, attempt, deadline_ms)
             attempt += 1
@@ -118,7 +118,7 @@ class Requests:
                 try:
                     await self.prepare_retry(error, connection, attempt, deadline_ms)
                 except (Uncertain, NotSent):
-                    raise self.no_answer() from None
+                    raise self.timeout_error() from None
             attempt += 1
 
     async def send(self, connection: Connection, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
@@ -126,10 +126,10 @@ class Requests:
         if not self.network.is_sweeping:
             self.network.begin_sweeping()
         if connection.is_full:
-            await connection.room(deadline_ms)
+            await connection.wait_for_capacity(deadline_ms)
         return await connection.call(method, params, deadline_ms)
 
-    def no_answer(self) -> QuorateError:
+    def timeout_error(self) -> QuorateError:
         return Unavailable(f"the request timed out: {self.network.describe()}")
 
     async def _reader(self, deadline_ms: int, *, spread: bool) -> Connection:

@@ -37,7 +37,7 @@ class Session:
         self.ttl_ms = ttl_ms
         self.low_water = 0
         self.sequence = 0
-        self._answered: set[int] = set()
+        self._completed: set[int] = set()
         """The completed sequence numbers above the low-water mark."""
 
     def __repr__(self) -> str:
@@ -49,7 +49,7 @@ class Session:
 
     @property
     def in_flight(self) -> int:
-        return self.sequence - self.low_water - len(self._answered)
+        return self.sequence - self.low_water - len(self._completed)
 
     def begin(self) -> int:
         self.sequence += 1
@@ -60,13 +60,13 @@ class Session:
 
     def end(self, sequence: int) -> None:
         """Marks a write as complete, and advances the low-water mark over all consecutive completed writes."""
-        answered = self._answered
+        completed = self._completed
         if sequence != self.low_water + 1:
-            answered.add(sequence)
+            completed.add(sequence)
             return
-        while sequence + 1 in answered:
+        while sequence + 1 in completed:
             sequence += 1
-            answered.remove(sequence)
+            completed.remove(sequence)
         self.low_water = sequence
 
 
@@ -105,7 +105,7 @@ class SessionKeeper:
         self._make_nonce = make_nonce
         self._waiters: Waiters[None] = Waiters("a session")
         self._opening = False
-        requests.network.on_sweep.append(lambda now_ms: self._waiters.sweep(now_ms, self._late))
+        requests.network.on_sweep.append(lambda now_ms: self._waiters.sweep(now_ms, self._timeout_error))
 
     async def wait(self, deadline_ms: int) -> Session | NoSession:
         """Returns the current session, opening one if necessary."""
@@ -140,16 +140,16 @@ class SessionKeeper:
             if not reply or reply[0] != Status.OPENED:
                 raise Overloaded("the cluster has reached its limit of sessions: close clients that are no longer needed")
         except QuorateError as error:
-            failure = self._late() if isinstance(error, Uncertain) else error
+            failure = self._timeout_error() if isinstance(error, Uncertain) else error
             self._waiters.fail(lambda: type(failure)(failure.message, **failure.details))
             return
         finally:
             self._opening = False
         session = self.current = Session(*opened(reply))
         self._waiters.resolve(None)
-        self._network.tasks.start(self._keep(session))
+        self._network.tasks.start(self._refresh_periodically(session))
 
-    async def _keep(self, session: Session) -> None:
+    async def _refresh_periodically(self, session: Session) -> None:
         """Refreshes the session while it has no writes."""
         interval_ms = max(1, session.ttl_ms // REFRESHES_PER_TTL)
         written = session.sequence
@@ -169,8 +169,8 @@ class SessionKeeper:
         reply = await self._requests.to_leader("propose", (self._requests.group, envelope), deadline_ms)
         return reply if type(reply) is bytes else b""
 
-    def _late(self) -> QuorateError:
+    def _timeout_error(self) -> QuorateError:
         # The error is definite, because the caller's write was never sent.
         if self._requests.leader.connection is None:
-            return self._requests.leader.no_leader()
+            return self._requests.leader.no_leader_error()
         return Unavailable(f"timed out opening a session: {self._network.describe()}")

@@ -39,7 +39,7 @@ class Subscription:
         self._timeout_ms = timeout_ms
         self._connection: Connection | None = None
         self._id = 0
-        self._waiting: deque[list[object]] = deque()
+        self._buffer: deque[list[object]] = deque()
         self._failure: QuorateError | None = None
         self._arrived = asyncio.Event()
         self.reply: object = None
@@ -63,7 +63,7 @@ class Subscription:
 
     async def __anext__(self) -> list[object]:
         """Waits for the next notification, without a timeout. Raises Unavailable if the node is disconnected or is no longer the leader."""
-        while not self._waiting:
+        while not self._buffer:
             if self._failure is not None:
                 raise self._failure
             self._arrived.clear()
@@ -72,9 +72,9 @@ class Subscription:
                 await self._arrived.wait()
             finally:
                 timer.cancel()
-            if not self._waiting and self._failure is None:
+            if not self._buffer and self._failure is None:
                 await self._check_leader()
-        return self._waiting.popleft()
+        return self._buffer.popleft()
 
     async def _begin(self, deadline_ms: int) -> None:
         """Subscribes, with retries. A subscription that may have started is cancelled before the next attempt."""
@@ -89,11 +89,11 @@ class Subscription:
                 return
             except QuorateError as error:
                 connection = self._connection
-                self._leave()
+                self._unsubscribe()
                 try:
                     await self._requests.prepare_retry(error, connection, attempt, deadline_ms)
                 except Uncertain:
-                    raise self._requests.no_answer() from None
+                    raise self._requests.timeout_error() from None
             attempt += 1
 
     async def _check_leader(self) -> None:
@@ -115,10 +115,10 @@ class Subscription:
     def _on_notification(self, connection: Connection, method: str, params: list[object]) -> None:
         if connection is not self._connection or method != self._method or not params or params[0] != self._id or self._failure is not None:
             return
-        if len(self._waiting) >= BUFFERED_MAX:
+        if len(self._buffer) >= BUFFERED_MAX:
             self._fail(Overloaded(f"{BUFFERED_MAX} notifications from {self._method} are unread; subscribe again and read them faster"))
             return
-        self._waiting.append(params[1:])
+        self._buffer.append(params[1:])
         self._arrived.set()
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
@@ -130,12 +130,12 @@ class Subscription:
         self._failure = self._failure or error
         self._arrived.set()
 
-    def _leave(self) -> None:
+    def _unsubscribe(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.notify(self._end, (self._id,))
 
     def _close(self) -> None:
-        self._leave()
+        self._unsubscribe()
         self._network.on_notification.remove(self._on_notification)
         self._network.on_lost.remove(self._on_lost)

@@ -64,7 +64,7 @@ class Watch:
         self._previous = previous
         self.from_leader = from_leader
         self._timeout_ms = timeout_ms
-        self._begun = False
+        self._has_started = False
         self._partial = 0
         """The revision of the last received event. That revision may be incomplete."""
         self._seen = 0
@@ -180,7 +180,7 @@ class Watch:
 
     async def _subscribe(self) -> None:
         """Subscribes on a node. The first subscription has a timeout, whereas resuming is retried indefinitely."""
-        deadline_ms = None if self._begun else self._watches.timing.now_ms() + self._timeout_ms
+        deadline_ms = None if self._has_started else self._watches.timing.now_ms() + self._timeout_ms
         self._skip = self._seen
         request = commands.encode(commands.watch(self._start, self._end, from_revision=self.revision + 1, previous=self._previous))
         try:
@@ -188,7 +188,7 @@ class Watch:
         except DeadlinePassed:
             raise Unavailable("timed out starting the watch") from None
         except FutureRevision as error:
-            if not self._begun:
+            if not self._has_started:
                 raise
             last = error.details.get("revision")
             self._failure = Compacted(
@@ -199,7 +199,7 @@ class Watch:
             return
         if self._closed:
             self._watches.unsubscribe(self)
-        self._begun, self._lost = True, None
+        self._has_started, self._lost = True, None
         self.revision = max(self.revision, first - 1)
 
 
@@ -214,7 +214,7 @@ class Watches:
         self._active: WeakValueDictionary[tuple[Connection, int], Watch] = WeakValueDictionary()
         self.awaited: set[Watch] = set()
         """Strong references to the watches that a task is waiting for. Without them, the garbage collector could destroy that task."""
-        self._is_checking = False
+        self._is_polling = False
         self._unready: dict[Connection, int] = {}
         self._network.on_notification.append(self._on_notification)
         self._network.on_lost.append(self._on_lost)
@@ -231,7 +231,7 @@ class Watches:
                 return await self._begin(watch, connection, request, attempt_ms)
             except RETRYABLE as error:
                 if deadline_ms is not None and self.timing.now_ms() >= deadline_ms:
-                    raise self._requests.no_answer() if isinstance(error, Uncertain) else error from None
+                    raise self._requests.timeout_error() if isinstance(error, Uncertain) else error from None
             await sleep(self.timing, backoff_ms(attempt, self._network.rng))
             attempt += 1
 
@@ -270,8 +270,8 @@ class Watches:
         if type(first) is not int:
             self.unsubscribe(watch)
             raise ProtocolError(f"the response to watch must be a revision, got {first!r:.100}")
-        if not self._is_checking:
-            self._is_checking = True
+        if not self._is_polling:
+            self._is_polling = True
             self._network.tasks.start(self._check_nodes())
         return id, first
 
@@ -307,7 +307,7 @@ class Watches:
             self._network.open_all()
             for connection in self._serving():
                 await self._check_node(connection)
-        self._is_checking = False
+        self._is_polling = False
         self._unready.clear()
 
     def _serving(self) -> Iterable[Connection]:

@@ -64,7 +64,7 @@ class Writes:
         write.session, write.sequence = session, sequence
         return await write.resume(write.refusal(reply), connection)
 
-    async def repeat_while_locked(self, command: bytes, result: bytes, deadline_ms: int) -> bytes:
+    async def retry_while_locked(self, command: bytes, result: bytes, deadline_ms: int) -> bytes:
         """Retries a key-value command while its `result` reports that a distributed transaction has locked the key.
 
         Such a lock usually lasts milliseconds. If the key is still locked at the deadline, the last result is returned.
@@ -171,12 +171,12 @@ class _Write:
         if self.is_uncertain:
             return self._uncertain(error)
         if isinstance(error, Unavailable) and type(error) is not Unavailable:
-            return self.requests.no_answer()
+            return self.requests.timeout_error()
         return error
 
     def _uncertain(self, error: QuorateError) -> QuorateError:
-        why = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
-        return Uncertain(f"the write may have been applied or may still be applied: {why}; {self.requests.network.describe()}")
+        reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
+        return Uncertain(f"the write may have been applied or may still be applied: {reason}; {self.requests.network.describe()}")
 
     def _end(self) -> None:
         if self.session is not None:

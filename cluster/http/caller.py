@@ -33,7 +33,7 @@ class HttpCaller:
         if self.keys_hidden_reason and any(need.verb is Verb.READ for need in needs):
             raise Forbidden(self.keys_hidden_reason)
         if self.access is not None:
-            self.access.judge(self.request, needs)
+            self.access.authorize(self.request, needs)
 
     def may(self, need: Permission) -> bool:
         if self.keys_hidden_reason and need.verb is Verb.READ:
@@ -41,14 +41,14 @@ class HttpCaller:
         if self.access is None or not self.access.is_required:
             return True
         principal = self.access.principal(self.request.user)
-        return principal is not None and principal.rights.allow(need)
+        return principal is not None and principal.permissions.allow(need)
 
     def readable(self, group: str) -> list[tuple[bytes, bytes]]:
         """Returns the disjoint ranges [start, end) that the caller may read, in order. An empty end means that the range is unbounded."""
         if self.may(Permission(Verb.READ, group)):
             return [(b"", b"")]
         principal = self.access.principal(self.request.user) if self.access is not None and not self.keys_hidden_reason else None
-        return [] if principal is None else principal.rights.ranges(Verb.READ, group)
+        return [] if principal is None else principal.permissions.ranges(Verb.READ, group)
 
 
 CALLER: ContextVar[HttpCaller | None] = ContextVar("caller", default=None)

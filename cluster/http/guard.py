@@ -134,7 +134,7 @@ class HttpGuard:
         try:
             if secret:
                 login = await access.log_in(asked, login, user, secret)
-            principal = access.judge(asked._replace(user=login.user), self.needs(request.method, path))
+            principal = access.authorize(asked._replace(user=login.user), self.needs(request.method, path))
         except Forbidden as error:
             if login.user:
                 raise

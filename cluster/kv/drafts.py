@@ -40,7 +40,7 @@ class Draft:
         self.changes: Overlay = {}
         self._attached: dict[int, set[bytes]] = {}
         self._deleted = 0
-        self._answered = 0
+        self._result_bytes = 0
 
     def run(self, operation: Sequence[object]) -> PartialResult:
         """Stages one put, delete, delete_range, get or range operation."""
@@ -82,25 +82,25 @@ class Draft:
         if flags & codes.KEEP_LEASE:
             lease = fields(old)[4] if old is not None else 0
         self.put(key, value, lease)
-        return self._answer((3, pack_pair(key, old))) if flags & codes.PREVIOUS else (2, b"")
+        return self._count_result((3, pack_pair(key, old))) if flags & codes.PREVIOUS else (2, b"")
 
     def _get(self, key: object) -> PartialResult:
         key = checked_key(key)
-        return self._answer(get_result(key, self.record(key)))
+        return self._count_result(get_result(key, self.record(key)))
 
     def _range(self, start: object, end: object, limit: object, revision: object, flags: object) -> PartialResult:
         if revision != 0 or not isinstance(flags, int):
             raise _invalid_operation()
         start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
         if flags == codes.QUEUE_ENDS and self._queues is not None and not self.changes and (ends := self._queues.ends(start, end)):
-            return self._answer(ends)
-        return self._answer(range_result(self._store, start, end, limit, flags, self._within(start, end)))
+            return self._count_result(ends)
+        return self._count_result(range_result(self._store, start, end, limit, flags, self._within(start, end)))
 
     def _delete_key(self, key: object, flags: object = 0) -> PartialResult:
         if not isinstance(flags, int):
             raise _invalid_operation()
         if not flags:
-            return self._answer(_DELETED[self.delete(checked_key(key))])
+            return self._count_result(_DELETED[self.delete(checked_key(key))])
         return self._delete([checked_key(key)], flags)
 
     def _delete_range(self, start: object, end: object, limit: object, flags: object) -> PartialResult:
@@ -108,10 +108,10 @@ class Draft:
             raise _invalid_operation()
         start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
         # Without a limit, take one key more than the maximum so that `delete` rejects the command.
-        most = min(limit, DELETED_KEYS_MAX) if limit else DELETED_KEYS_MAX + 1
+        count_max = min(limit, DELETED_KEYS_MAX) if limit else DELETED_KEYS_MAX + 1
         overlay = self._within(start, end)
         total = self._store.count(start, end, overlay)
-        keys = list(islice(self._store.keys(start, end, overlay), most))
+        keys = list(islice(self._store.keys(start, end, overlay), count_max))
         return self._delete(keys, flags, more=len(keys) < total)
 
     def _delete(self, keys: list[bytes], flags: int, *, more: bool = False) -> PartialResult:
@@ -121,7 +121,7 @@ class Draft:
             if flags & codes.PREVIOUS and (old := self.record(key)) is not None:
                 found.append(pack_pair(key, old))
             deleted += self.delete(key)
-        return self._answer((5, pack(deleted) + pack(more) + pack_pairs(found)))
+        return self._count_result((5, pack(deleted) + pack(more) + pack_pairs(found)))
 
     def _within(self, start: bytes, end: bytes) -> Overlay:
         if not self.changes:
@@ -139,13 +139,13 @@ class Draft:
         if len(lease.keys) + len(attached) > LEASE_KEYS_MAX:
             raise Refusal(LIMIT_REACHED, f"lease {id} has {LEASE_KEYS_MAX} keys, the most there may be", LEASE_KEYS_MAX)
 
-    def _answer(self, answer: PartialResult) -> PartialResult:
+    def _count_result(self, partial: PartialResult) -> PartialResult:
         """Checks that the results of a transaction still fit in one response. The first result is always accepted."""
-        size = len(answer[1])
-        if self._answered and self._answered + size > RANGE_BYTES_MAX:
+        size = len(partial[1])
+        if self._result_bytes and self._result_bytes + size > RANGE_BYTES_MAX:
             raise Refusal(TOO_LARGE, f"the answers are over {RANGE_BYTES_MAX} bytes; ask for less at once", RANGE_BYTES_MAX)
-        self._answered += size
-        return answer
+        self._result_bytes += size
+        return partial
 
 
 _STEPS: dict[tuple[object, int], Callable[..., PartialResult]] = {
@@ -176,9 +176,9 @@ def transact(store: Store, queues: Queues | None, comparisons: object, then: obj
     succeeded = all(outcomes)
     draft = Draft(store, queues)
     operations = then if succeeded else otherwise
-    answers = [(operation[0], draft.run(operation)) for operation in operations if _is_operation(operation)]
+    partials = [(operation[0], draft.run(operation)) for operation in operations if _is_operation(operation)]
     revision = store.write(draft.changes.items())
-    results = [b"\x92" + pack(kind) + result_of(answer, revision) for kind, answer in answers]
+    results = [b"\x92" + pack(kind) + result_of(partial, revision) for kind, partial in partials]
     head: bytes = pack(succeeded) + pack(revision)
     return b"\x94\x00" + head + pack_pairs(results)
 

@@ -22,9 +22,9 @@ _HEADERS = [bytes((0x90 + size, OK)) for size in range(16)]
 EMPTY_RANGE: PartialResult = 5, pack(0) + pack(False) + pack(())
 
 
-def result_of(answer: PartialResult, revision: int) -> bytes:
+def result_of(partial: PartialResult, revision: int) -> bytes:
     """Completes a partial result and returns the packed array [0, revision, ...]."""
-    size, rest = answer
+    size, rest = partial
     result: bytes = _HEADERS[size] + pack(revision) + rest
     return result
 
@@ -53,12 +53,12 @@ def range_result(store: Store, start: bytes, end: bytes, limit: int, flags: int,
         return EMPTY_RANGE
     if flags & codes.COUNT_ONLY:
         return 5, pack(total) + pack(False) + pack_pairs([])
-    most = min(limit or RANGE_ITEMS_MAX, RANGE_ITEMS_MAX)
+    count_max = min(limit or RANGE_ITEMS_MAX, RANGE_ITEMS_MAX)
     parts: list[bytes] = []
     size = 0
     shards = store.records.shards
     keys_only = bool(flags & codes.KEYS_ONLY)
-    for key in islice(store.keys(start, end, overlay, descending=bool(flags & codes.DESCENDING)), most):
+    for key in islice(store.keys(start, end, overlay, descending=bool(flags & codes.DESCENDING)), count_max):
         record = overlay[key] if overlay and key in overlay else shards[hash(key) & SHARD_MASK][key]
         assert record is not None, key
         part = _PAIR + pack(key) + (_without_value(record) if keys_only else record)

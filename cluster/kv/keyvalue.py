@@ -103,12 +103,12 @@ class KeyValueMachine:
 
     def query(self, query: bytes) -> bytes:
         try:
-            asked = decoded(query)
-            if asked[0] == _GET and len(asked) == 2:
-                key = checked_key(asked[1])
+            operation = decoded(query)
+            if operation[0] == _GET and len(operation) == 2:
+                key = checked_key(operation[1])
                 store = self.store
                 return result_of(get_result(key, store.records.shards[hash(key) & SHARD_MASK].get(key)), store.revision)
-            return self._read(asked)
+            return self._read(operation)
         except Refusal as refusal:
             return refusal.result
 
@@ -170,16 +170,16 @@ class KeyValueMachine:
         return _packed(OK, store.revision, count, False, ())
 
     def _write(self, entry: Entry, command: object) -> bytes:
-        brought, in_force = codes.version_of(entry.data), self.version
-        if brought is None or (in_force is not None and brought > in_force):
-            if in_force:
+        introduced_in, active_version = codes.version_of(entry.data), self.version
+        if introduced_in is None or (active_version is not None and introduced_in > active_version):
+            if active_version:
                 raise UnknownCommands(
-                    f"the log contains an operation that does not exist in command version {in_force}: {entry.data[:2]!r}"
+                    f"the log contains an operation that does not exist in command version {active_version}: {entry.data[:2]!r}"
                 )
             raise bad_request(INVALID_COMMAND)
         match command:
             case [codes.TXN, comparisons, then, otherwise]:
-                has_queues = in_force is None or in_force >= queues.VERSION
+                has_queues = active_version is None or active_version >= queues.VERSION
                 return transact(self.store, self._queues if has_queues else None, comparisons, then, otherwise)
             case [codes.PREPARE, id, began, reads, ranges, writes]:
                 result = prepare(self.store, id, began, reads, ranges, writes)
@@ -190,15 +190,15 @@ class KeyValueMachine:
                 return finish(self.store, id, began, commit)
             case [codes.PUT | codes.DELETE | codes.DELETE_RANGE, *_]:
                 draft = Draft(self.store)
-                answer = draft.run(command)
-                return result_of(answer, self.store.write(draft.changes.items()))
+                partial = draft.run(command)
+                return result_of(partial, self.store.write(draft.changes.items()))
             case [codes.SWAP, key, expected, value, lease]:
                 return swap(self.store, checked_key(key), expected, value, checked_number(lease, "a lease id"))
             case [codes.LEASE_GRANT, ttl_ms, id]:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"))
             # `introduced_in` is 0 for a non-canonical encoding, which hides the version. The older release rejects such a command with an
             # error result.
-            case [codes.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if brought:
+            case [codes.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if introduced_in:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"), owner)
             case [codes.LEASE_REVOKE, id]:
                 return self._end(self._lease(id))
@@ -217,11 +217,11 @@ class KeyValueMachine:
         store = self.store
         match query:
             case [codes.GET, key, revision]:
-                key, revision = checked_key(key), self._at(revision)
+                key, revision = checked_key(key), self._readable_revision(revision)
                 return result_of(get_result(key, store.record_at(key, revision)), store.revision)
             case [codes.RANGE, start, end, limit, revision, int(flags)]:
                 start, end = checked_bound(start), checked_bound(end)
-                past = store.past(start, end, self._at(revision))
+                past = store.past(start, end, self._readable_revision(revision))
                 return result_of(range_result(store, start, end, checked_number(limit, "a limit"), flags, past), store.revision)
             case [codes.LEASE, id, with_keys]:
                 lease = self._lease(id)
@@ -266,7 +266,7 @@ class KeyValueMachine:
 
     def _compact(self, revision: int) -> bytes:
         store = self.store
-        self._at(revision)
+        self._readable_revision(revision)
         store.history.compact(max(revision, store.history.compacted))
         return _packed(OK, store.revision, store.history.compacted)
 
@@ -276,7 +276,7 @@ class KeyValueMachine:
             raise Refusal(LEASE_NOT_FOUND, f"lease {id} has expired, was revoked, or was never granted")
         return lease
 
-    def _at(self, revision: object) -> int:
+    def _readable_revision(self, revision: object) -> int:
         """Validates that a revision can be read. Revision 0 means the current revision."""
         revision = checked_number(revision, "a revision")
         store = self.store

@@ -216,38 +216,38 @@ class GroupWatches:
         start, end, from_revision, previous = _parse_watch_request(request)
         if not 0 <= watch_id <= INTEGER_MAX:
             raise BadRequest(f"watch ID must be from 0 to 2**63 - 1, got {watch_id}")
-        self._check_share(connection)
+        self._check_user_limit(connection)
         client = self._clients.get(connection)
         if client is None:
             client = self._clients[connection] = _ConnectionWatches({}, {})
-            connection.at_end.append(lambda: self._gone(connection))
-        if watch_id in client.beginning or watch_id in client.sinks:
+            connection.at_end.append(lambda: self._on_disconnect(connection))
+        if watch_id in client.pending or watch_id in client.sinks:
             raise BadRequest(f"watch ID {watch_id} is already in use on this connection")
 
         def begin() -> int:
-            if client.beginning.get(watch_id) is not beginning:
+            if client.pending.get(watch_id) is not pending:
                 raise BadRequest("the watch was cancelled before it started")
-            del client.beginning[watch_id]
+            del client.pending[watch_id]
             revision = self._machine.revision
             if from_revision > revision + 1:
                 raise FutureRevision(f"revision {from_revision} does not exist yet; the current revision is {revision}", revision=revision)
             sink = _Sink(self, connection, watch_id)
             sink.watcher = self.hub.watch(start, end, from_revision, sink, previous=previous)
             client.sinks[watch_id] = sink
-            self._soon()
+            self._schedule_advance()
             return sink.watcher.cursor + 1
 
-        beginning = client.beginning[watch_id] = _PendingWatch(connection, client, watch_id)
+        pending = client.pending[watch_id] = _PendingWatch(connection, client, watch_id)
         # A watch that starts at the current revision needs a read barrier, because this node may lag behind the others. So does a watch
         # that starts at a revision that is unknown here, because that revision may exist on other nodes.
         is_known = 0 < from_revision <= self._machine.revision + 1
         try:
-            self._replica.read_for(beginning, id, begin, Consistency.LOCAL if is_known else Consistency.LINEARIZABLE)
+            self._replica.read_for(pending, id, begin, Consistency.LOCAL if is_known else Consistency.LINEARIZABLE)
         except QuorateError:
-            client.beginning.pop(watch_id, None)
+            client.pending.pop(watch_id, None)
             raise
 
-    def _check_share(self, connection: ServerConnection) -> None:
+    def _check_user_limit(self, connection: ServerConnection) -> None:
         caller = connection.caller
         if caller is None or len(self.hub) < WATCHES_PER_USER_MAX:
             return
@@ -259,7 +259,7 @@ class GroupWatches:
         """Cancels a watch, even if it has not started yet."""
         client = self._clients.get(connection)
         if client is not None:
-            client.beginning.pop(watch_id, None)
+            client.pending.pop(watch_id, None)
             sink = client.sinks.pop(watch_id, None)
             if sink is not None:
                 self._forget(sink)
@@ -271,12 +271,12 @@ class GroupWatches:
         if sink is None:
             raise BadRequest(f"watch {watch_id} does not exist on this connection")
         sink.watcher.progress()
-        self._soon()
+        self._schedule_advance()
         connection.reply(id, None)
 
-    def _gone(self, connection: ServerConnection) -> None:
+    def _on_disconnect(self, connection: ServerConnection) -> None:
         client = self._clients.pop(connection)
-        client.beginning.clear()
+        client.pending.clear()
         for sink in client.sinks.values():
             self._forget(sink)
 
@@ -284,7 +284,7 @@ class GroupWatches:
         sink.watcher.cancel()
         self._release(sink)
 
-    def _soon(self) -> None:
+    def _schedule_advance(self) -> None:
         if not self._advance_due:
             self._advance_due = True
             self._loop.call_soon(self._advance)
@@ -292,7 +292,7 @@ class GroupWatches:
     def _advance(self) -> None:
         self._advance_due = False
         if self.hub.advance():
-            self._soon()
+            self._schedule_advance()
         if len(self.hub) and self.hub.is_progress_urgent:
             self._report_progress()
 
@@ -320,7 +320,7 @@ class GroupWatches:
         for sink in [sink for sink in self._blocked if sink.connection.unsent_size < WRITE_HIGH_WATER // 2]:
             self._blocked.pop(sink, None)
             sink.watcher.resume()
-            self._soon()
+            self._schedule_advance()
         if self._blocked:
             self._loop.call_later(BLOCKED_POLL_S, self._unblock)
 
@@ -337,7 +337,7 @@ class GroupWatches:
 class _ConnectionWatches(NamedTuple):
     """The watches of one connection, keyed by watch ID."""
 
-    beginning: "dict[int, _PendingWatch]"
+    pending: "dict[int, _PendingWatch]"
     """The watches that are waiting for their read barrier."""
     sinks: "dict[int, _Sink]"
 
@@ -357,8 +357,8 @@ class _PendingWatch:
         return self._connection.takes_more
 
     def fail(self, request_id: int, error: QuorateError) -> None:
-        if self._client.beginning.get(self._watch_id) is self:
-            del self._client.beginning[self._watch_id]
+        if self._client.pending.get(self._watch_id) is self:
+            del self._client.pending[self._watch_id]
         self._connection.fail(request_id, error)
 
 

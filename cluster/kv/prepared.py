@@ -111,10 +111,10 @@ def _validate(store: Store, branch: Branch) -> None:
         record = store.records.get(key)
         if (0 if record is None else fields(record)[2]) != revision:
             raise _changed(key)
-    looked_at = 0
+    scanned_count = 0
     for start, end, revision, count in branch.ranges:
-        looked_at += count
-        if looked_at > PREPARED_KEYS_MAX:
+        scanned_count += count
+        if scanned_count > PREPARED_KEYS_MAX:
             message = f"a transaction has read ranges of more than {PREPARED_KEYS_MAX} keys; read less, or with a limit"
             raise Refusal(TOO_LARGE, message, PREPARED_KEYS_MAX)
         # If the number of keys is the same and no key has been modified since the read, the range is unchanged.

@@ -25,7 +25,7 @@ class Queues:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._kept: dict[tuple[bytes, bytes], tuple[int, Order]] = {}
+        self._cache: dict[tuple[bytes, bytes], tuple[int, Order]] = {}
         """Maps each range to a revision and the order at that revision."""
 
     def ends(self, start: bytes, end: bytes) -> PartialResult | None:
@@ -38,17 +38,17 @@ class Queues:
             return EMPTY_RANGE
         if not KEYS_MIN <= key_count <= KEYS_MAX:
             return None
-        revision, order = self._kept.pop((start, end), (-1, {}))
+        revision, order = self._cache.pop((start, end), (-1, {}))
         if revision < store.history.compacted or not self._update(order, start, end, revision, key_count):
             order = self._read(start, end)
-        if len(self._kept) >= CACHED_MAX:
-            del self._kept[next(iter(self._kept))]
-        self._kept[start, end] = store.revision, order
+        if len(self._cache) >= CACHED_MAX:
+            del self._cache[next(iter(self._cache))]
+        self._cache[start, end] = store.revision, order
         keys = [next(iter(order)), next(reversed(order))] if len(order) > 1 else order
         return 5, pack(len(order)) + pack(False) + pack_pairs([pack_pair(key, store.records[key]) for key in keys])
 
     def _read(self, start: bytes, end: bytes) -> Order:
-        found = sorted([(_joined_at(self._store.records[key]), key) for key in self._store.index.ascending(start, end)])
+        found = sorted([(_queue_revision(self._store.records[key]), key) for key in self._store.index.ascending(start, end)])
         return {key: created for created, key in found if created}
 
     def _update(self, order: Order, start: bytes, end: bytes, revision: int, changes_max: int) -> bool:
@@ -60,7 +60,7 @@ class Queues:
                 return False
             if key < start or (end and key >= end):
                 continue
-            created = _joined_at(record)
+            created = _queue_revision(record)
             if created != order.get(key):
                 order.pop(key, None)
                 if created:
@@ -71,7 +71,7 @@ class Queues:
         return True
 
 
-def _joined_at(record: bytes | None) -> int:
+def _queue_revision(record: bytes | None) -> int:
     """Returns the create revision of a record that belongs in the queue, and 0 for any other record."""
     if record is None:
         return 0

@@ -59,23 +59,23 @@ class FrozenView:
         self.count = len(store.records)
         self._chunks = store.index.freeze()
         self._store = store
-        self._kept = SavedRecords()
-        store.views.append(self._kept)
+        self._saved = SavedRecords()
+        store.views.append(self._saved)
 
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields all keys in order with their records, and can be called only once. Each index chunk is read in one step of
         about 0.2 ms.
         """
-        kept, replaced, shards = self._kept, self._kept.records.shards, self._store.records.shards
+        saved, replaced, shards = self._saved, self._saved.records.shards, self._store.records.shards
         self._chunks.reverse()
         while self._chunks:
             keys = self._chunks.pop()
             records = [replaced[at := hash(key) & SHARD_MASK].pop(key, b"") or shards[at][key] for key in keys]
-            kept.read = keys[-1]
+            saved.read = keys[-1]
             yield from zip(keys, records, strict=True)
 
     def close(self) -> None:
-        self._store.views = [view for view in self._store.views if view is not self._kept]
+        self._store.views = [view for view in self._store.views if view is not self._saved]
 
     def __del__(self) -> None:
         self.close()
@@ -90,11 +90,11 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
             yield pack(view.head)
             leases = view.leases
             for start in range(0, len(leases), SLICE_ITEMS):
-                some = leases[start : start + SLICE_ITEMS]
-                if any(lease.owner for lease in some):
-                    yield pack((OWNED_LEASES, [(lease.id, lease.ttl_ms, lease.granted, lease.owner) for lease in some]))
+                batch = leases[start : start + SLICE_ITEMS]
+                if any(lease.owner for lease in batch):
+                    yield pack((OWNED_LEASES, [(lease.id, lease.ttl_ms, lease.granted, lease.owner) for lease in batch]))
                 else:
-                    yield pack((LEASES, [field for lease in some for field in (lease.id, lease.ttl_ms, lease.granted)]))
+                    yield pack((LEASES, [field for lease in batch for field in (lease.id, lease.ttl_ms, lease.granted)]))
             for segment in view.segments:
                 yield from _segment(segment, last=segment is view.segments[-1])
             yield from _keys(view)

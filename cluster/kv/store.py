@@ -159,14 +159,14 @@ class Store:
         changed, previous = self.history.previous(key, revision)
         return previous if changed else record
 
-    def past(self, start: bytes, end: bytes, revision: int) -> "Overlay":
+    def overlay(self, start: bytes, end: bytes, revision: int) -> "Overlay":
         """Returns the overlay that restores a range to its state at `revision`."""
         return self.history.before(start, end, revision) if 0 < revision < self.revision else {}
 
-    def keys(self, start: bytes, end: bytes, past: "Overlay", *, descending: bool = False) -> Iterator[bytes]:
+    def keys(self, start: bytes, end: bytes, overlay: "Overlay", *, descending: bool = False) -> Iterator[bytes]:
         """Yields the keys in a range in order, with an overlay applied."""
         now = self.index.descending(start, end) if descending else self.index.ascending(start, end)
-        return merged(now, past, descending=descending) if past else now
+        return merged(now, overlay, descending=descending) if overlay else now
 
     def free(self) -> Iterator[None]:
         """Frees the memory of a replaced store in steps, because freeing millions of keys at once would block the node."""
@@ -182,11 +182,11 @@ class Store:
         yield from self.index.free()
         yield from self.history.free()
 
-    def count(self, start: bytes, end: bytes, past: "Overlay") -> int:
+    def count(self, start: bytes, end: bytes, overlay: "Overlay") -> int:
         """Returns the number of keys in a range, with an overlay applied."""
         count = self.index.count(start, end)
-        if past:
-            count += sum((record is not None) - (key in self.records) for key, record in past.items())
+        if overlay:
+            count += sum((record is not None) - (key in self.records) for key, record in overlay.items())
         return count
 
     def _account(self, key: bytes, record: bytes | None, old: bytes | None) -> None:
@@ -218,11 +218,11 @@ unchanged.
 """
 
 
-def merged(now: Iterable[bytes], past: Overlay, *, descending: bool = False) -> Iterator[bytes]:
+def merged(now: Iterable[bytes], overlay: Overlay, *, descending: bool = False) -> Iterator[bytes]:
     """Merges sorted keys with an overlay. Keys that the overlay marks as missing are omitted, and keys that exist only in the overlay are
     added.
     """
-    gone = sorted((key for key, record in past.items() if record is not None), reverse=descending)
+    gone = sorted((key for key, record in overlay.items() if record is not None), reverse=descending)
     position = 0
     for key in now:
         while position < len(gone) and (gone[position] > key if descending else gone[position] < key):
@@ -230,6 +230,6 @@ def merged(now: Iterable[bytes], past: Overlay, *, descending: bool = False) -> 
             position += 1
         if position < len(gone) and gone[position] == key:
             position += 1
-        if key not in past or past[key] is not None:
+        if key not in overlay or overlay[key] is not None:
             yield key
     yield from gone[position:]

@@ -82,7 +82,7 @@ class Watcher:
 
     def progress(self) -> None:
         """Requests a batch, which may be empty, once the watcher has caught up. The caller must call `advance` soon afterwards."""
-        self._hub._ask(self)
+        self._hub._request_progress(self)
 
     def cancel(self) -> None:
         """Stops all deliveries without calling the sink's `end`."""
@@ -98,10 +98,10 @@ class WatchHub:
         """Synced watchers have received all changes up to this revision."""
         self._watchers: dict[Watcher, None] = {}
         """An ordered set, so that a simulation sends batches in the same order in every run."""
-        self._tables = _WatcherIndex()
+        self._index = _WatcherIndex()
         self._behind: deque[Watcher] = deque()
         """The watchers that can catch up from the history. Each appears at most once."""
-        self._asking: dict[Watcher, None] = {}
+        self._progress_requests: dict[Watcher, None] = {}
         self._progress_revision = 0
         """Every synced watcher has been sent this revision or a later one, or is in `_idle`."""
         self._idle: dict[Watcher, None] = {}
@@ -138,7 +138,7 @@ class WatchHub:
         if self._machine.revision != self._seen:
             self._fan_out()
         self._catch_up()
-        self._answer()
+        self._send_requested_progress()
         if self._idle:
             self._report_to_idle()
         return bool(self._behind or self._idle)
@@ -171,11 +171,11 @@ class WatchHub:
         history, revision = self._machine.history, self._machine.revision
         seen, self._seen = self._seen, revision
         if revision < seen:
-            self._give_up(revision)
+            self._end_after_rollback(revision)
         if revision < seen or seen < history.compacted:
             # The state was replaced by a snapshot, or more changes were applied at once than the history retains. Every watcher has to
             # catch up from the history.
-            for watcher in self._tables.clear():
+            for watcher in self._index.clear():
                 watcher.cursor = max(watcher.cursor, seen)
                 self._fall_behind(watcher)
             return
@@ -183,15 +183,15 @@ class WatchHub:
         for event in history.since(seen):
             self._unreported_count += 1
             self._unreported_bytes += event_size(event)
-            for watcher in self._tables.matching(event[1]):
+            for watcher in self._index.matching(event[1]):
                 if event[0] > watcher.cursor:
                     batches.setdefault(watcher, []).append(event)
         for watcher, events in batches.items():
             if not self._deliver(watcher, events, revision):
-                self._tables.remove(watcher)
+                self._index.remove(watcher)
                 self._fall_behind(watcher)
 
-    def _give_up(self, revision: int) -> None:
+    def _end_after_rollback(self, revision: int) -> None:
         """Ends the watchers that are ahead of the state after a log shipping rollback, because their revisions will be reused for other
         changes.
         """
@@ -220,7 +220,7 @@ class WatchHub:
                 self._fall_behind(watcher)
             elif watcher.cursor >= self._seen:
                 watcher.synced = True
-                self._tables.add(watcher)
+                self._index.add(watcher)
                 if watcher.reported < self._progress_revision:
                     self._idle[watcher] = None
             else:
@@ -256,10 +256,10 @@ class WatchHub:
         watcher.cursor, watcher.skip = max(upto, watcher.cursor), 0
         return True
 
-    def _answer(self) -> None:
+    def _send_requested_progress(self) -> None:
         """Sends a progress batch to each watcher that requested one and has caught up."""
-        for watcher in [watcher for watcher in self._asking if watcher.synced]:
-            del self._asking[watcher]
+        for watcher in [watcher for watcher in self._progress_requests if watcher.synced]:
+            del self._progress_requests[watcher]
             self._deliver_progress(watcher)
 
     def _report_to_idle(self) -> None:
@@ -273,7 +273,7 @@ class WatchHub:
         watcher.reported = watcher.cursor = max(watcher.cursor, self._seen)
         if not watcher.sink.deliver(_empty_batch(watcher.cursor)):
             watcher.blocked = True
-            self._tables.remove(watcher)
+            self._index.remove(watcher)
             self._fall_behind(watcher)
 
     def _fall_behind(self, watcher: Watcher) -> None:
@@ -286,16 +286,16 @@ class WatchHub:
             watcher.blocked = False
             self._behind.append(watcher)
 
-    def _ask(self, watcher: Watcher) -> None:
+    def _request_progress(self, watcher: Watcher) -> None:
         if watcher in self._watchers:
-            self._asking[watcher] = None
+            self._progress_requests[watcher] = None
 
     def _cancel(self, watcher: Watcher) -> None:
         self._watchers.pop(watcher, None)
-        self._asking.pop(watcher, None)
+        self._progress_requests.pop(watcher, None)
         self._idle.pop(watcher, None)
         if watcher.synced:
-            self._tables.remove(watcher)
+            self._index.remove(watcher)
             watcher.synced = False
 
 
@@ -318,15 +318,15 @@ class _WatcherIndex:
         return found
 
     def add(self, watcher: Watcher) -> None:
-        self._place(watcher)[watcher] = None
+        self._bucket(watcher)[watcher] = None
 
     def remove(self, watcher: Watcher) -> None:
-        place = self._place(watcher)
-        del place[watcher]
+        bucket = self._bucket(watcher)
+        del bucket[watcher]
         start = watcher.start
-        if place or place is self._ranges:
+        if bucket or bucket is self._ranges:
             return
-        if place is self._keys.get(start):
+        if bucket is self._keys.get(start):
             del self._keys[start]
         else:
             del self._prefixes[len(start)][start]
@@ -335,13 +335,13 @@ class _WatcherIndex:
 
     def clear(self) -> list[Watcher]:
         """Removes and returns all watchers."""
-        exact = [watcher for place in self._keys.values() for watcher in place]
-        prefixed = [watcher for prefixes in self._prefixes.values() for place in prefixes.values() for watcher in place]
+        exact = [watcher for bucket in self._keys.values() for watcher in bucket]
+        prefixed = [watcher for prefixes in self._prefixes.values() for bucket in prefixes.values() for watcher in bucket]
         found = [*exact, *prefixed, *self._ranges]
         self._keys, self._prefixes, self._ranges = {}, {}, {}
         return found
 
-    def _place(self, watcher: Watcher) -> dict[Watcher, None]:
+    def _bucket(self, watcher: Watcher) -> dict[Watcher, None]:
         start, end = watcher.start, watcher.end
         if (start, end) == single(start):
             return self._keys.setdefault(start, {})

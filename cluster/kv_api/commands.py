@@ -48,12 +48,12 @@ def to_bytes(text: Text) -> bytes:
         raise unencodable(error) from None
 
 
-def prefix(beginning: bytes) -> tuple[bytes, bytes]:
+def prefix(key_prefix: bytes) -> tuple[bytes, bytes]:
     """Returns the (start, end) range of all keys with the given prefix."""
-    stem = beginning.rstrip(b"\xff")
+    stem = key_prefix.rstrip(b"\xff")
     if not stem:
-        return beginning, b""  # Every later key has this prefix, so there is no upper bound.
-    return beginning, stem[:-1] + bytes((stem[-1] + 1,))
+        return key_prefix, b""  # Every later key has this prefix, so there is no upper bound.
+    return key_prefix, stem[:-1] + bytes((stem[-1] + 1,))
 
 
 def single(key: bytes) -> tuple[bytes, bytes]:
@@ -61,13 +61,13 @@ def single(key: bytes) -> tuple[bytes, bytes]:
     return key, key + b"\0"
 
 
-def bounds(start: Text, end: Text, beginning: Text | None) -> tuple[bytes, bytes]:
+def bounds(start: Text, end: Text, key_prefix: Text | None) -> tuple[bytes, bytes]:
     """Returns the (start, end) range for either explicit bounds or a prefix."""
-    if beginning is None:
+    if key_prefix is None:
         return to_bytes(start), to_bytes(end)
     if start or end:
         raise BadRequest("pass either a range (start, end) or a prefix, not both")
-    return prefix(to_bytes(beginning))
+    return prefix(to_bytes(key_prefix))
 
 
 # Keys

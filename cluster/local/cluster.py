@@ -95,10 +95,10 @@ class LocalCluster:
         self._children: dict[str, subprocess.Popen[bytes]] = {}
         self.proxy = LocalProxy(directory, attached=attached)
         self.endings = ExitMonitor(directory.log_path)
-        self._wanted: set[str] = set()
+        self._expected_running: set[str] = set()
         """The nodes that this object started and has not stopped or killed. If one of them is not running, it has failed."""
         self._command = command or (lambda config: node_command(config, attached=attached))
-        self._ends_with_block = True
+        self._kills_on_exit = True
         call_in_forked_child(self)
 
     @classmethod
@@ -134,16 +134,16 @@ class LocalCluster:
         """
         if not 1 <= nodes <= NODES_MAX:
             raise LocalError(f"nodes must be from 1 to {NODES_MAX} for a local cluster, got {nodes}")
-        place = Directory(expand_path(directory, marker="cluster.json"))
+        files = Directory(expand_path(directory, marker="cluster.json"))
 
         def make() -> ClusterRecord:
-            ports = iter(free_ports(3 * nodes + (ports_needed(nodes) if proxied else 0), place.lock_path))
+            ports = iter(free_ports(3 * nodes + (ports_needed(nodes) if proxied else 0), files.lock_path))
             records = {f"n{number}": new_node(number, ports, join=False) for number in range(1, nodes + 1)}
             proxy = new_proxy(tuple(records), ports) if proxied else None
             return ClusterRecord(f"local-{secrets.token_hex(4)}", engine, records, dict(settings or {}), proxy)
 
-        place.create(make)
-        return cls(place, attached=attached, command=command)
+        files.create(make)
+        return cls(files, attached=attached, command=command)
 
     @classmethod
     def open(cls, directory: Path | str, *, attached: bool = True, command: Callable[[Path], list[str]] | None = None) -> "LocalCluster":
@@ -160,15 +160,15 @@ class LocalCluster:
         Raises:
             NoLocalCluster: The directory does not contain a cluster.
         """
-        place = Directory(expand_path(directory, marker="cluster.json"))
-        place.read()
-        return cls(place, attached=attached, command=command)
+        files = Directory(expand_path(directory, marker="cluster.json"))
+        files.read()
+        return cls(files, attached=attached, command=command)
 
     def _on_forked(self) -> None:
         """Detaches from the nodes in a forked child. They belong to the parent, so exiting the `with` block in the child must not kill
         them.
         """
-        self._ends_with_block = False
+        self._kills_on_exit = False
         self.proxy.leave_to_parent()
         for child in self._children.values():
             leave_to_parent(child)
@@ -327,11 +327,11 @@ class LocalCluster:
                 node.started_at = utc_now().isoformat(timespec="seconds")
                 self.endings.began(name, identity)
                 self._children[name] = child
-                self._wanted.add(name)
+                self._expected_running.add(name)
                 started.append(name)
         return tuple(started)
 
-    def bring_back(self, *names: str, silent_s: float = HUNG_S) -> tuple[str, ...]:
+    def ensure_running(self, *names: str, silent_s: float = HUNG_S) -> tuple[str, ...]:
         """Starts stopped nodes, resumes paused nodes, and restarts nodes that are hung or have a failed replica.
 
         It does not wait for the nodes to become ready.
@@ -348,13 +348,13 @@ class LocalCluster:
         for name in paused:
             self.resume(name)
         with ThreadPoolExecutor(max_workers=len(chosen)) as pool:
-            broken = [name for name, works in zip(chosen, pool.map(lambda name: self._is_working(name, silent_s), chosen)) if not works]
+            broken = [name for name, works in zip(chosen, pool.map(lambda name: self._is_healthy(name, silent_s), chosen)) if not works]
         if broken:
             self.stop(*broken)
         started = self.start(*chosen)
         return tuple(name for name in chosen if name in paused or name in started)
 
-    def _is_working(self, name: str, silent_s: float) -> bool:
+    def _is_healthy(self, name: str, silent_s: float) -> bool:
         """Returns False if the node's process must be restarted. A node that is not listening yet may still be replaying a long log."""
         try:
             return not self.is_running(name) or not has_stopped(self.status(name, timeout_s=silent_s))
@@ -380,7 +380,7 @@ class LocalCluster:
             timeout_s: The time in seconds after which any remaining nodes are killed.
         """
         chosen = self._chosen(names)
-        self._wanted.difference_update(chosen)
+        self._expected_running.difference_update(chosen)
         for name in chosen:
             identity = self.endings.expected(name, self._node(name).identity)
             send(identity, signal.SIGTERM)
@@ -404,7 +404,7 @@ class LocalCluster:
             LocalError: A process did not exit within 5 seconds.
         """
         chosen = self._chosen(names)
-        self._wanted.difference_update(chosen)
+        self._expected_running.difference_update(chosen)
         for name in chosen:
             send(self.endings.expected(name, self._node(name).identity), signal.SIGKILL)
         deadline = monotonic() + KILL_S
@@ -579,12 +579,12 @@ class LocalCluster:
         """
         found: str | None = None
 
-        def there_is_one() -> bool:
+        def has_leader() -> bool:
             nonlocal found
             found = self.leader()
             return found is not None and found != other_than
 
-        self._wait(there_is_one, "no leader", self.names, timeout_s)
+        self._wait(has_leader, "no leader", self.names, timeout_s)
         assert found is not None
         return found
 
@@ -598,7 +598,7 @@ class LocalCluster:
         Raises:
             NotReady: A node exited or did not become ready in time. The message includes the reason or the end of the node's log.
         """
-        chosen = names or tuple(name for name in self.record.remaining if name in self._wanted or self.is_running(name))
+        chosen = names or tuple(name for name in self.record.remaining if name in self._expected_running or self.is_running(name))
         for name in chosen:
             self._wait(lambda name=name: self._is_ready(name), "is not ready", (name,), timeout_s)  # type: ignore[misc]
 
@@ -637,7 +637,7 @@ class LocalCluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if self._ends_with_block and self._directory.record_path.exists():
+        if self._kills_on_exit and self._directory.record_path.exists():
             self.kill()
             self.proxy.stop()
 

@@ -265,7 +265,7 @@ class Directory:
         finally:
             os.close(handle)
 
-    def hold_up(self) -> None:
+    def acquire_up_lock(self) -> None:
         """Acquires the `quorate up` lock for this directory. It is held until `release_up_lock` is called or this process exits."""
         handle = os.open(self.path / "up.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
@@ -273,26 +273,26 @@ class Directory:
         except BlockingIOError:
             os.close(handle)
             raise LocalError(
-                f"another `quorate up` (pid {self.up_holder() or 'unknown'}) is already running the cluster in {self.path}; "
+                f"another `quorate up` (pid {self.up_lock_holder() or 'unknown'}) is already running the cluster in {self.path}; "
                 "inspect it with `quorate status`, stop it with `quorate down`, or choose another directory with --data"
             ) from None
         os.ftruncate(handle, 0)
         os.write(handle, f"{os.getpid()}\n".encode())
         self._up_lock = handle
 
-    def release_up(self) -> None:
+    def release_up_lock(self) -> None:
         if self._up_lock is not None:
             os.close(self._up_lock)
             self._up_lock = None
 
-    def up_holder(self) -> int:
+    def up_lock_holder(self) -> int:
         """Returns the process ID of the lock's last holder, or 0 if there was none. The value is valid only while the lock is held."""
         try:
             return int((self.path / "up.lock").read_text("ascii"))
         except (OSError, ValueError):
             return 0
 
-    def up_is_held(self) -> bool:
+    def is_up_lock_held(self) -> bool:
         """Returns whether a foreground `quorate up`, in this or another process, is running this cluster."""
         try:
             handle = os.open(self.path / "up.lock", os.O_RDWR | os.O_CLOEXEC)
@@ -307,10 +307,10 @@ class Directory:
         return False
 
 
-def _find_process(one: NodeRecord | ProxyRecord, config: Path) -> None:
+def _find_process(record: NodeRecord | ProxyRecord, config: Path) -> None:
     """Finds the process of a node or proxy whose start was interrupted."""
-    if one.spawning and (found := process_of(config)) is not None:
-        (one.pid, one.started), one.spawning = found, False
+    if record.spawning and (found := process_of(config)) is not None:
+        (record.pid, record.started), record.spawning = found, False
 
 
 def checked_settings(values: Mapping[str, object]) -> dict[str, Setting]:
@@ -334,7 +334,7 @@ def new_node(number: int, ports: Iterator[int], *, join: bool) -> NodeRecord:
 def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
     """Returns the complete configuration of one node."""
     node = record.nodes[name]
-    founders: Settings = {
+    initial_members: Settings = {
         other: {"number": each.number, "peer": each.peer, "client": each.client} for other, each in record.nodes.items() if not each.join
     }
     base: Settings = {
@@ -347,7 +347,7 @@ def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
         "client": {"listen": node.client},
         "http": {"listen": node.http},
         "logging": {"format": "json"},
-        "members": founders,
+        "members": initial_members,
     }
     if record.proxy is not None:
         base = {**base, "routes": {other: record.proxy.ports[f"{name}>{other}"] for other in record.nodes if other != name}}

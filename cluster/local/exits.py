@@ -61,22 +61,22 @@ class ExitMonitor:
         for name, node in nodes.items():
             self.check(name, node.identity)
 
-    def began(self, name: str, identity: Identity | None) -> None:
+    def started(self, name: str, identity: Identity | None) -> None:
         """Records that a node's process has just been started."""
         if identity is not None:
             self._running[name] = identity
 
-    def expected(self, name: str, identity: Identity | None) -> Identity | None:
+    def expect_exit(self, name: str, identity: Identity | None) -> Identity | None:
         """Records that a process is about to be stopped on purpose, and returns its identity."""
         self.check(name, identity)
         if identity is not None:
             self._expected.add(identity)
         return identity
 
-    def stopped(self, name: str, identity: Identity | None, why: str) -> None:
+    def stopped(self, name: str, identity: Identity | None, reason: str) -> None:
         """Records that a running process has reported a stopped replica."""
         if identity is not None and identity not in self._expected and identity not in self._found:
-            self._add(name, identity, f"its replica stopped: {why.strip('.')}")
+            self._add(name, identity, f"its replica stopped: {reason.strip('.')}")
 
     def _add(self, name: str, identity: Identity, what: str) -> None:
         lines = tail(self._log_path(name), LINES)

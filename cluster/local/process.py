@@ -50,10 +50,10 @@ def identity_of(pid: int) -> Identity | None:
 def process_of(config: Path) -> Identity | None:
     """Finds the running process that was started with this configuration file. This works only on Linux."""
     wanted = str(config).encode()
-    for place in Path("/proc").glob("[0-9]*"):
+    for path in Path("/proc").glob("[0-9]*"):
         try:
             # A node is a session leader, unlike a process that merely reads or edits the file.
-            if wanted in (place / "cmdline").read_bytes().split(b"\0") and os.getsid(pid := int(place.name)) == pid:
+            if wanted in (path / "cmdline").read_bytes().split(b"\0") and os.getsid(pid := int(path.name)) == pid:
                 return identity_of(pid)
         except OSError:
             continue  # The process has exited.

@@ -47,7 +47,7 @@ class LocalProxy:
     def __init__(self, directory: Directory, *, attached: bool) -> None:
         self._directory = directory
         self._attached = attached
-        self._place = directory.path / "proxy"
+        self._path = directory.path / "proxy"
         self._child: subprocess.Popen[bytes] | None = None
 
     @property
@@ -63,7 +63,7 @@ class LocalProxy:
         """
         if self._directory.read().proxy is None or self.pid:
             return ""
-        log = self._place / "proxy.log"
+        log = self._path / "proxy.log"
         return f"the fault proxy between the nodes has exited; last line of its log ({log}): {' '.join(tail(log, 1))}"
 
     def start(self, record: ClusterRecord) -> None:
@@ -72,8 +72,8 @@ class LocalProxy:
         if proxy is None or is_running(proxy.identity):
             return
         self._close()
-        place = self._place
-        place.mkdir(parents=True, exist_ok=True)
+        path = self._path
+        path.mkdir(parents=True, exist_ok=True)
         config = self._directory.proxy_config_path
         config.write_text("# Generated from cluster.json on every start. Do not edit.\n" + tomli_w.dumps(proxy_settings(record)), "utf-8")
         command = [sys.executable, "-m", "quorate.cluster.cli.main", "proxy", str(config), "--json"]
@@ -82,7 +82,7 @@ class LocalProxy:
         credentials = dict.fromkeys(VARIABLES.values(), "") | record.credentials.as_environment()
         proxy.spawning = True
         self._directory.write(record)
-        self._child = spawn(command, log=place / "proxy.log", directory=place, attached=self._attached, environment=credentials)
+        self._child = spawn(command, log=path / "proxy.log", directory=path, attached=self._attached, environment=credentials)
         identity = identity_of(self._child.pid)
         proxy.pid, proxy.started, proxy.spawning = self._child.pid, identity.started if identity else "", False
 
@@ -102,7 +102,7 @@ class LocalProxy:
     def destroy(self) -> None:
         """Kills the proxy and removes its files."""
         self.kill()
-        shutil.rmtree(self._place, ignore_errors=True)
+        shutil.rmtree(self._path, ignore_errors=True)
 
     def _end(self, number: signal.Signals) -> None:
         proxy = self._directory.read().proxy

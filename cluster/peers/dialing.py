@@ -7,7 +7,7 @@ from functools import partial
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Welcome, from_row, requires_older_protocol, to_row
 from quorate.cluster.wire.rpc import PEER_FRAME_MAX, REQUEST, Outbox, Stream, pack
-from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, Resolve, connect, end_if_silent, resolve, split_address
+from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, Resolve, connect, resolve, set_keepalive, split_address
 from quorate.errors import BadRequest, ProtocolError, from_wire
 from quorate.protocols.core import NodeId
 
@@ -31,7 +31,7 @@ class PeerOutbound(Stream):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        end_if_silent(transport, PEER_TIMEOUT_S)
+        set_keepalive(transport, PEER_TIMEOUT_S)
         hello = self._identity.hello_to(self._destination, self._protocol)
         self.send(pack((REQUEST, 0, "hello", to_row(hello))))
 

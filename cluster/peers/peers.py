@@ -22,7 +22,7 @@ from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen
 from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, Outbox, Stream, pack
-from quorate.cluster.wire.tcp import Resolve, descriptor, end_if_silent, hosts_to_listen_on, resolve, split_address
+from quorate.cluster.wire.tcp import Resolve, descriptor, hosts_to_listen_on, resolve, set_keepalive, split_address
 from quorate.errors import BadRequest, ProtocolError, QuorateError, to_wire
 from quorate.logs import logger
 from quorate.protocols.core import Configuration, Message, NodeId
@@ -54,7 +54,7 @@ class PeerInbound(Stream):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        end_if_silent(transport, PEER_TIMEOUT_S)
+        set_keepalive(transport, PEER_TIMEOUT_S)
         self.end_if_unfinished(FRAME_TIMEOUT_S)
         self._network.inbound[self] = None
         if refusal := self._network.refusal(descriptor(transport)):

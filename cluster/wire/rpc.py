@@ -18,7 +18,7 @@ import msgpack
 from quorate.cluster.wire.meters import RequestMeters, Timing
 from quorate.cluster.wire.permissions import RequiredPermissions
 from quorate.cluster.wire.request_limits import too_large
-from quorate.cluster.wire.tcp import descriptor, end_if_silent, join_address
+from quorate.cluster.wire.tcp import descriptor, join_address, set_keepalive
 from quorate.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, to_wire
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
@@ -98,13 +98,13 @@ class Stream(asyncio.Protocol):
 
     def __init__(self, *, frame_size_max: int, elements_max: int | None = None, outbox: Outbox | None = None) -> None:
         self._frame_size_max = frame_size_max
-        most = frame_size_max if elements_max is None else elements_max
+        count_max = frame_size_max if elements_max is None else elements_max
         self._new_unpacker = partial(
             msgpack.Unpacker,
             read_size=DECODER_BYTES,
             max_buffer_size=frame_size_max,
-            max_array_len=most,
-            max_map_len=most,
+            max_array_len=count_max,
+            max_map_len=count_max,
             use_list=True,
             raw=False,
             strict_map_key=True,
@@ -381,8 +381,8 @@ class ServerConnection(Stream):
     ) -> None:
         super().__init__(frame_size_max=frame_size_max, elements_max=CLIENT_ELEMENTS_MAX, outbox=outbox)
         self._methods = methods
-        self._opened = on_open
-        self._ended = on_closed
+        self._open_callback = on_open
+        self._closed_callback = on_closed
         self._meters = meters
         self._meter_of = (meters.by_method if meters is not None else {}).get
         self._timings: dict[int, Timing] = {}
@@ -400,15 +400,15 @@ class ServerConnection(Stream):
         :meta private:
         """
         super().connection_made(transport)
-        end_if_silent(transport, CLIENT_KEEPALIVE_S)
-        if self._opened is not None:
-            self._opened(self)
+        set_keepalive(transport, CLIENT_KEEPALIVE_S)
+        if self._open_callback is not None:
+            self._open_callback(self)
 
     def _on_closed(self, error: Exception | None) -> None:
-        if self._ended is not None:
-            self._ended(self)
-        for told in self.at_end:
-            told()
+        if self._closed_callback is not None:
+            self._closed_callback(self)
+        for callback in self.at_end:
+            callback()
         self.at_end.clear()  # The callbacks refer to this connection, and a node rarely runs the cyclic garbage collector.
 
     def _on_frame(self, frame: object) -> None:

@@ -87,31 +87,31 @@ class _Lookups:
             return running
         if len(self._unfinished) >= LOOKUPS_MAX:
             raise NotResolved(f"{LOOKUPS_MAX} other DNS lookups are already in progress")
-        answer: Future[list[Address]] = Future()
-        answer.set_running_or_notify_cancel()  # The future is shared, so one waiter must not be able to cancel it for the others.
-        self._latest[host] = answer, monotonic()
-        self._unfinished.add(answer)
+        lookup: Future[list[Address]] = Future()
+        lookup.set_running_or_notify_cancel()  # The future is shared, so one waiter must not be able to cancel it for the others.
+        self._latest[host] = lookup, monotonic()
+        self._unfinished.add(lookup)
         try:
-            threading.Thread(target=self._look_up, args=(host, answer), name=f"lookup of {host}", daemon=True).start()
+            threading.Thread(target=self._look_up, args=(host, lookup), name=f"lookup of {host}", daemon=True).start()
         except RuntimeError as error:
-            self._end(host, answer)
+            self._end(host, lookup)
             raise NotResolved(str(error)) from None
-        return answer
+        return lookup
 
-    def _end(self, host: str, answer: "Future[list[Address]]") -> None:
-        self._unfinished.discard(answer)
-        if self._latest.get(host, (None,))[0] is answer:
+    def _end(self, host: str, lookup: "Future[list[Address]]") -> None:
+        self._unfinished.discard(lookup)
+        if self._latest.get(host, (None,))[0] is lookup:
             self._latest.pop(host, None)
 
-    def _look_up(self, host: str, answer: "Future[list[Address]]") -> None:
+    def _look_up(self, host: str, lookup: "Future[list[Address]]") -> None:
         try:
             found = cast(list[Address], socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM))
         except Exception as error:
-            self._end(host, answer)
-            answer.set_exception(NotResolved(error.strerror or str(error)) if isinstance(error, OSError) else error)
+            self._end(host, lookup)
+            lookup.set_exception(NotResolved(error.strerror or str(error)) if isinstance(error, OSError) else error)
         else:
-            self._end(host, answer)
-            answer.set_result(found)
+            self._end(host, lookup)
+            lookup.set_result(found)
 
 
 _lookups = _Lookups()
@@ -198,7 +198,7 @@ def descriptor(transport: asyncio.BaseTransport) -> int:
     return -1 if connection is None else int(connection.fileno())
 
 
-def end_if_silent(transport: asyncio.BaseTransport, after_s: int) -> None:
+def set_keepalive(transport: asyncio.BaseTransport, after_s: int) -> None:
     """Makes the kernel close the connection once the peer has acknowledged nothing for about `after_s` seconds."""
     connection = transport.get_extra_info("socket")
     if connection is None:

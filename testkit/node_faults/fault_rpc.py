@@ -37,16 +37,16 @@ class _Expiry:
 
     def __init__(self) -> None:
         self._timer: asyncio.TimerHandle | None = None
-        self.by = ""
+        self.fault_id = ""
         """The ID of the most recently injected fault."""
 
-    def after(self, ttl_ms: int, end: Callable[[], None], by: str = "") -> None:
+    def after(self, ttl_ms: int, end: Callable[[], None], fault_id: str = "") -> None:
         """Schedules `end` in place of any earlier callback. A TTL of 0 means that the fault never expires."""
         if not 0 <= ttl_ms <= TTL_MS_MAX:
             raise BadRequest(f"ttl_ms must be from 0 (no expiry) to {TTL_MS_MAX}, got {ttl_ms}")
         if self._timer is not None:
             self._timer.cancel()
-        self.by = by
+        self.fault_id = fault_id
         self._timer = asyncio.get_running_loop().call_later(ttl_ms / 1000, end) if ttl_ms else None
 
     @property
@@ -86,38 +86,38 @@ class FaultService:
             raise BadRequest("disk fault injection is disabled on this node: start it with faults.files = true")
         return files
 
-    def _disk(self, connection: ServerConnection, id: int, wanted: dict[str, object], ttl_ms: int, by: str) -> None:
+    def _disk(self, connection: ServerConnection, id: int, requested: dict[str, object], ttl_ms: int, fault_id: str) -> None:
         """Replaces all disk faults. Faults that are not named are turned off. See faulty_files.Faults."""
         files = self._files
         known = {field.name for field in fields(Faults)}
-        for name, value in wanted.items():
+        for name, value in requested.items():
             if name not in known:
                 raise BadRequest(f"unknown disk fault {name!r}; known faults: {', '.join(sorted(known))}")
             if value is not None and not isinstance(value, int):
                 raise BadRequest(f"disk fault {name} must be a number, got {value!r}")
-        self._disk_expiry.after(ttl_ms, self._heal_disk, by)
-        files.faults = Faults(**wanted)  # type: ignore[arg-type]  # The names and types are checked above.
+        self._disk_expiry.after(ttl_ms, self._heal_disk, fault_id)
+        files.faults = Faults(**requested)  # type: ignore[arg-type]  # The names and types are checked above.
         connection.reply(id, None)
 
     def _heal_disk(self) -> None:
         if self._faulty_files is not None:
             self._faulty_files.faults = Faults()
 
-    def _clock(self, connection: ServerConnection, id: int, offset_ms: int, drift_ppm: int, ttl_ms: int, by: str) -> None:
+    def _clock(self, connection: ServerConnection, id: int, offset_ms: int, drift_ppm: int, ttl_ms: int, fault_id: str) -> None:
         """Sets the clock `offset_ms` ahead of the true time, and makes it run fast (positive) or slow (negative) by `drift_ppm` parts per
         million.
         """
         clock = self._skewed_clock
-        self._clock_expiry.after(ttl_ms, clock.skew, by)
+        self._clock_expiry.after(ttl_ms, clock.skew, fault_id)
         clock.skew(offset_ms=offset_ms, drift_ppm=drift_ppm)
         connection.reply(id, None)
 
-    def _heal(self, connection: ServerConnection, id: int, disk: bool, clock: bool, by: str) -> None:
+    def _heal(self, connection: ServerConnection, id: int, disk: bool, clock: bool, fault_id: str) -> None:
         """Heals the disk, the clock or both. If `fault_id` is not empty, a fault is healed only if it has that ID."""
-        if disk and by in ("", self._disk_expiry.by):
+        if disk and fault_id in ("", self._disk_expiry.fault_id):
             self._disk_expiry.after(0, self._heal_disk)
             self._heal_disk()
-        if clock and by in ("", self._clock_expiry.by):
+        if clock and fault_id in ("", self._clock_expiry.fault_id):
             self._clock_expiry.after(0, self._skewed_clock.skew)
             self._skewed_clock.skew()
         connection.reply(id, None)
@@ -132,7 +132,7 @@ class FaultService:
                 "files": files is not None,
                 "disk": disk,
                 "disk_ends_in_ms": self._disk_expiry.left_ms if disk else 0,
-                "suffered": {} if files is None else asdict(files.suffered),
+                "suffered": {} if files is None else asdict(files.fault_counts),
                 "unsynced_bytes": 0 if files is None else files.unsynced_bytes,
                 "clock_offset_ms": clock.offset_ms,
                 "clock_drift_ppm": clock.drift_ppm,

@@ -216,7 +216,7 @@ class FaultyFile(File):
             node.unsynced.append(_Write(offset, data))
             node.size = max(node.size, offset + len(data))
         if faults.fail_write is not None:
-            self._files.suffered.failed += 1
+            self._files.fault_counts.failed += 1
             raise OSError(faults.fail_write, os.strerror(faults.fail_write), self.path)
 
     def sync(self) -> None:
@@ -225,12 +225,12 @@ class FaultyFile(File):
         files.wait()
         with files.lock:
             if files.faults.fail_sync is not None:
-                files.suffered.failed += 1
+                files.fault_counts.failed += 1
                 node.lost += node.unsynced
                 node.unsynced.clear()
                 raise OSError(files.faults.fail_sync, os.strerror(files.faults.fail_sync), self.path)
             if files.faults.skip_sync:
-                files.suffered.skipped += 1
+                files.fault_counts.skipped += 1
                 return
             node.sync()
             if node.base is not None and files.sync_below:
@@ -275,7 +275,7 @@ class FaultyFiles(Files):
         self, files: Files, faults: Faults | None = None, *, sync_below: bool = True, sleep: Callable[[float], None] = sleep_blocking
     ) -> None:
         self.faults = faults or Faults()
-        self.suffered = FaultCounts()
+        self.fault_counts = FaultCounts()
         self.lock = RLock()
         self.sync_below = sync_below
         """True if a sync also syncs the underlying file. Tests that never cut the machine's power can turn this off."""
@@ -304,7 +304,7 @@ class FaultyFiles(Files):
         """Applies the configured sync delay and stall."""
         faults = self.faults
         if faults.sync_delay_ms or faults.stall:
-            self.suffered.slowed += 1
+            self.fault_counts.slowed += 1
         if faults.sync_delay_ms:
             self.sleep(faults.sync_delay_ms / 1000)
         while self.faults.stall:

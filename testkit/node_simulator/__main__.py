@@ -27,25 +27,25 @@ def main() -> int:
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--engine", choices=CONSENSUS, default="raft", help="consensus engine that the nodes run")
     parser.add_argument("--trace", action="store_true", help="print a trace of every event")
-    chosen = parser.parse_args()
-    say = sys.stdout.write
-    began, broken, undecided, calls, virtual_ns = perf_counter(), 0, 0, 0, 0
-    for seed in range(chosen.first_seed, chosen.first_seed + chosen.seeds):
-        result = run(seed, swarm(seed, chosen.engine), check=lambda history: check(history, MODEL, BUDGET), trace=chosen.trace)
+    arguments = parser.parse_args()
+    write = sys.stdout.write
+    began, failed, undecided, calls, virtual_ns = perf_counter(), 0, 0, 0, 0
+    for seed in range(arguments.first_seed, arguments.first_seed + arguments.seeds):
+        result = run(seed, swarm(seed, arguments.engine), check=lambda history: check(history, MODEL, BUDGET), trace=arguments.trace)
         for line in result.lines:
-            say(f"{line}\n")
+            write(f"{line}\n")
         if result.violation:
-            broken += 1
-            say(f"seed {seed}: {result.violation}\n  {result.replay}\n")
+            failed += 1
+            write(f"seed {seed}: {result.violation}\n  {result.replay}\n")
         elif result.verdict is not None and result.verdict.answer is Validity.UNKNOWN:
             undecided += 1
-            say(f"seed {seed}: undecided: {result.verdict.reason}\n")
+            write(f"seed {seed}: undecided: {result.verdict.reason}\n")
         calls, virtual_ns = calls + result.calls, virtual_ns + result.virtual_ns
     took = perf_counter() - began
     seconds = virtual_ns / SECOND
-    say(f"{chosen.seeds} seeds, {broken} failed, {undecided} undecided; {calls} events in {seconds:.0f} virtual seconds, ")
-    say(f"{calls / took:.0f} events and {seconds / took:.0f} virtual seconds per second\n")
-    return 1 if broken else 2 if undecided else 0
+    write(f"{arguments.seeds} seeds, {failed} failed, {undecided} undecided; {calls} events in {seconds:.0f} virtual seconds, ")
+    write(f"{calls / took:.0f} events and {seconds / took:.0f} virtual seconds per second\n")
+    return 1 if failed else 2 if undecided else 0
 
 
 if __name__ == "__main__":

@@ -69,7 +69,7 @@ class SimulatedSocket:
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
         if (level, option) == (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
-            self._end.end_if_silent(value * MILLISECOND)
+            self._end.set_keepalive(value * MILLISECOND)
 
 
 class StreamEnd(asyncio.Transport):
@@ -177,7 +177,7 @@ class StreamEnd(asyncio.Transport):
     def is_reading(self) -> bool:
         return self._is_reading
 
-    def end_if_silent(self, after_ns: int) -> None:
+    def set_keepalive(self, after_ns: int) -> None:
         """Closes the connection if data stays unacknowledged for `after_ns`, and probes a peer that is silent for that long."""
         if not self._timeout_ns:
             self._last_received_ns = self._kernel.now

@@ -116,7 +116,7 @@ class Host:
     def start(self) -> None:
         """Powers the machine on and starts the node with the disk's current contents."""
         assert not self.is_up, self
-        self._trace.say(self.name, "starts")
+        self._trace.record(self.name, "starts")
         self.disk.restart()
         self._streams.powered_off.discard(self.name)
         self.life += 1
@@ -124,10 +124,10 @@ class Host:
         self.process.work_ns = self._latency
         self.process.context.run(structlog.contextvars.bind_contextvars, node=self.name)
         self._steps = JournalSteps(self._loop, self._latency)
-        self.process.spawn(self._live(self.process))
+        self.process.spawn(self._run_node(self.process))
 
-    async def _live(self, process: Process) -> None:
-        around = Environment(
+    async def _run_node(self, process: Process) -> None:
+        environment = Environment(
             clock=self.clock,
             unix_ms=lambda: EPOCH_MS + self._loop.now_ns // MILLISECOND + self.wall_clock_offset_ms,
             work_s=WorkClock(),
@@ -142,7 +142,7 @@ class Host:
             records_activity=False,
             on_hosting=lambda: None,
         )
-        self.node = Node(self.config, around)
+        self.node = Node(self.config, environment)
         try:
             await self.node.run()
         except Crash:
@@ -152,7 +152,7 @@ class Host:
                 self._down(power_loss=False)  # A node with a failing disk is allowed to refuse to start or to exit.
             elif process.alive:
                 self.failure = f"{self.name} exited in run {self.life}: {error!r}"
-                self._trace.say(self.name, self.failure)
+                self._trace.record(self.name, self.failure)
                 self._down(power_loss=False)
 
     def crash(self, *, power_loss: bool) -> None:
@@ -167,7 +167,7 @@ class Host:
         process = self.process
         if process is None or not process.alive:
             return
-        self._trace.say(self.name, "loses its power" if power_loss else "is killed")
+        self._trace.record(self.name, "loses its power" if power_loss else "is killed")
         process.kill()
         self.node = None
         self.disk.freeze()

@@ -29,14 +29,14 @@ HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-d
 class Nemesis:
     """Injects faults at random times until `stop` is called."""
 
-    def __init__(self, cluster: SimulatedCluster, ask: Callable[[str, NodeId], None]) -> None:
+    def __init__(self, cluster: SimulatedCluster, request: Callable[[str, NodeId], None]) -> None:
         self._cluster = cluster
         self._settings = cluster.settings
         self._rng = Random(f"{cluster.seed}/nemesis")
-        self._ask = ask
+        self._request = request
         """Makes a client request a leadership "transfer" to a node, or a "snapshot" of a node."""
         self.on = True
-        self.strike_count = 0
+        self.injection_count = 0
         self.counts: dict[str, int] = {}
         """The number of times that each fault was injected."""
         self._faults: dict[str, Callable[..., bool | None]] = {name: getattr(self, "_" + re.sub("[ -]", "_", name)) for name in NODE_FAULTS}
@@ -53,17 +53,17 @@ class Nemesis:
 
     def _next(self) -> None:
         self._cluster.schedule.after(
-            Random(f"{self._cluster.seed}/pause {self.strike_count}").randrange(2 * self._settings.fault_ns) + 1, self._inject
+            Random(f"{self._cluster.seed}/pause {self.injection_count}").randrange(2 * self._settings.fault_ns) + 1, self._inject
         )
 
     def _inject(self) -> None:
         if not self.on:
             return
-        self.strike_count += 1
-        self._rng = Random(f"{self._cluster.seed}/strike {self.strike_count}")
+        self.injection_count += 1
+        self._rng = Random(f"{self._cluster.seed}/strike {self.injection_count}")
         weights = {resolve(word): weight for word, weight in self._settings.weights.items()}
         name = self._rng.choices(NODE_FAULTS, [weights.get(fault, 0) for fault in NODE_FAULTS])[0]
-        self._cluster.trace.say("--", name, hashed_as=recorded(name))
+        self._cluster.trace.record("--", name, hashed_as=recorded(name))
         if self._try_fault(name):
             self.counts[name] = self.counts.get(name, 0) + 1
         self._next()
@@ -233,7 +233,7 @@ class Nemesis:
     # Operator requests
 
     def _transfer(self) -> None:
-        self._ask("transfer", self._rng.choice(list(self._cluster.hosts)))
+        self._request("transfer", self._rng.choice(list(self._cluster.hosts)))
 
     def _snapshot(self) -> None:
-        self._ask("snapshot", self._rng.choice(list(self._cluster.hosts)))
+        self._request("snapshot", self._rng.choice(list(self._cluster.hosts)))

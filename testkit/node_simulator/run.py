@@ -82,7 +82,7 @@ def run(
     settings = settings or swarm(seed)
     with SimulatedCluster(seed, settings, core=core, trace=trace) as cluster:
         workload = Workload(cluster, behavior or ClientBehavior())
-        nemesis = Nemesis(cluster, workload.ask)
+        nemesis = Nemesis(cluster, workload.request)
         result = Result(seed, settings)
         try:
             _phases(cluster, workload, nemesis)
@@ -115,7 +115,7 @@ def _phases(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> 
     nemesis.start()
     cluster.run_until(lambda: _has_failed(cluster, nemesis), cluster.settings.faults_ns)
     _raise_failures(cluster)
-    cluster.trace.say("--", "everything is healed")
+    cluster.trace.record("--", "everything is healed")
     nemesis.stop()
     cluster.heal()
     before = workload.done("put")
@@ -146,8 +146,8 @@ def _raise_failures(cluster: SimulatedCluster) -> None:
     for host in cluster.hosts.values():
         if host.failure:
             raise _Violation(f"node: {host.failure}")
-        if host.is_up and host.disk.faults.fail_sync is None and (why := cluster.failure(host)):
-            raise _Violation(f"node: {host.name} stopped: {why}")
+        if host.is_up and host.disk.faults.fail_sync is None and (reason := cluster.failure(host)):
+            raise _Violation(f"node: {host.name} stopped: {reason}")
 
 
 def _final_reads(cluster: SimulatedCluster, workload: Workload) -> None:
@@ -171,18 +171,18 @@ def _final_reads(cluster: SimulatedCluster, workload: Workload) -> None:
 def _caught_up(workload: Workload) -> bool:
     """Returns whether all watches are at the same revision and have seen the last acknowledged write."""
     newest = max((revision for revision, _ in workload.written), default=0)
-    places = [seen[-1][0] if seen else 0 for seen in workload.seen]
-    return min(places) == max(places) >= newest
+    positions = [seen[-1][0] if seen else 0 for seen in workload.seen]
+    return min(positions) == max(positions) >= newest
 
 
 def _check_watches(workload: Workload) -> None:
     for number, seen in enumerate(workload.seen, 1):
-        places = [(revision, key) for revision, key, _ in seen]
-        if places != sorted(set(places)):
+        positions = [(revision, key) for revision, key, _ in seen]
+        if positions != sorted(set(positions)):
             raise _Violation(f"watch: client {number} saw changes twice or out of order")
         changes = {(revision, key): value for revision, key, value in seen}
-        for place, value in workload.written.items():
-            if changes.get(place) != value:
-                raise _Violation(f"watch: {place} = {value!r} was acknowledged, but client {number} saw {changes.get(place)!r}")
+        for position, value in workload.written.items():
+            if changes.get(position) != value:
+                raise _Violation(f"watch: {position} = {value!r} was acknowledged, but client {number} saw {changes.get(position)!r}")
     if any(seen != workload.seen[0] for seen in workload.seen):
         raise _Violation("watch: two clients saw different changes")

@@ -29,7 +29,7 @@ class Trace:
     def hash(self) -> str:
         return self._hash.hexdigest()
 
-    def say(self, who: str, what: str, *, hashed_as: str = "") -> None:
+    def record(self, who: str, what: str, *, hashed_as: str = "") -> None:
         start = f"{self._schedule.now / MILLISECOND:>10.3f} {who} "
         self._hash.update((start + (hashed_as or what)).encode())
         if self.on:
@@ -51,5 +51,5 @@ class Trace:
         node, what = event.pop("node", "?"), event.pop("event", "")
         event.pop("exc_info", None)
         self.events[what] = self.events.get(what, 0) + 1
-        self.say(node, " ".join([f"{level}: {what}", *(f"{name}={value}" for name, value in event.items())]))
+        self.record(node, " ".join([f"{level}: {what}", *(f"{name}={value}" for name, value in event.items())]))
         raise structlog.DropEvent

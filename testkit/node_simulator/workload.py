@@ -80,7 +80,7 @@ class Workload:
             self.running += self._settings.workers + 1
             for group, recorder in self.group_recorders.items():
                 if number == 1:
-                    process.spawn(self._visit(client, group, recorder))
+                    process.spawn(self._work_in_group(client, group, recorder))
                     self.running += 1
 
     def done(self, function: str) -> int:
@@ -93,7 +93,7 @@ class Workload:
     async def _work(self, client: Client, name: str) -> None:
         settings, rng = self._settings, Random(f"{self._cluster.seed}/{name}")
         recorded = RecordedClient(self._behavior.client(client), self.recorder)
-        acts = {"put": self._put, "cas": self._swap, "delete": self._delete, "txn": self._join}
+        acts = {"put": self._put, "cas": self._swap, "delete": self._delete, "txn": self._two_key_transaction}
         for number in count(1):
             if not self.on:
                 break
@@ -117,7 +117,7 @@ class Workload:
             await sleep(self._timing, rng.randrange(2 * settings.think_ns // MILLISECOND + 1))
         self.running -= 1
 
-    async def _visit(self, client: Client, group: str, recorder: Recorder) -> None:
+    async def _work_in_group(self, client: Client, group: str, recorder: Recorder) -> None:
         """Runs the worker of an additional group, using the first client's connections."""
         rng = Random(f"{self._cluster.seed}/{group}")
         recorded = RecordedClient(self._behavior.client(client.group(group)), recorder)
@@ -154,7 +154,7 @@ class Workload:
     async def _delete(self, recorded: RecordedClient, key: str, value: str, rng: Random) -> None:
         await recorded.delete(key)
 
-    async def _join(self, recorded: RecordedClient, key: str, value: str, rng: Random) -> None:
+    async def _two_key_transaction(self, recorded: RecordedClient, key: str, value: str, rng: Random) -> None:
         """Runs a transaction on two keys that depends on whether the first key exists."""
         other = f"k{rng.randrange(self._settings.keys)}"
         await recorded.transaction([txn.exists(key)], [txn.put(other, value), txn.get(key)], [txn.put(key, value), txn.get(other)])
@@ -191,13 +191,13 @@ class Workload:
                 await sleep(self._timing, RETRY_DELAY_MS)
         self.running -= 1
 
-    def ask(self, what: str, name: NodeId) -> None:
+    def request(self, what: str, name: NodeId) -> None:
         """Makes a client send an operator request on behalf of the nemesis."""
         client = self._cluster.clients["c1"]
         process = next(process for process in self._cluster.loop.processes if process.name == "c1")
-        process.spawn(self._asked(client, what, name))
+        process.spawn(self._run_request(client, what, name))
 
-    async def _asked(self, client: Client, what: str, name: NodeId) -> None:
+    async def _run_request(self, client: Client, what: str, name: NodeId) -> None:
         outcome = Outcome.OK
         try:
             if what == "transfer":

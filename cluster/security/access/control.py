@@ -58,16 +58,16 @@ class Principal:
         self.owner = tag_of(name)
         self.user = user
         self.grants = grants
-        self.rights = PermissionSet(grants, self.owner)
+        self.permissions = PermissionSet(grants, self.owner)
         self.connection_count = 0
         self._due_ms = dict.fromkeys(("requests", *SEPARATE_RATE_LIMITS.values()), 0.0)
 
     def update(self, user: User, grants: list[Grant]) -> bool:
         """Applies changed account data. Returns False if the user has lost a permission or now exceeds the connection limit."""
-        before, self.user = self.rights, user
+        before, self.user = self.permissions, user
         if grants != self.grants:
-            self.grants, self.rights = grants, PermissionSet(grants, self.owner)
-        return not 0 < user.connections_max < self.connection_count and (self.rights is before or self.rights.include(before))
+            self.grants, self.permissions = grants, PermissionSet(grants, self.owner)
+        return not 0 < user.connections_max < self.connection_count and (self.permissions is before or self.permissions.include(before))
 
     def count_request(self, now_ms: int, method: str = "") -> None:
         """Counts a request against the rate limit (GCRA), and raises Overloaded if the limit is exceeded. Bursts of one second's worth are
@@ -126,33 +126,33 @@ class AccessControl:
 
     # Authentication
 
-    def login_by_certificate(self, shown: Certificate | None) -> Login:
-        if shown is None:
+    def login_by_certificate(self, certificate: Certificate | None) -> Login:
+        if certificate is None:
             return Login()
-        if self._is_node(shown):
-            return Login(NODE + (shown.nodes or shown.hosts)[0])
+        if self._is_node(certificate):
+            return Login(NODE + (certificate.nodes or certificate.hosts)[0])
         # A certificate that names several users authenticates none of them.
-        return Login(shown.users[0]) if len(shown.users) == 1 and ":" not in shown.users[0] else Login()
+        return Login(certificate.users[0]) if len(certificate.users) == 1 and ":" not in certificate.users[0] else Login()
 
     async def log_in(self, request: Request, known: Login, user: str, secret: str) -> Login:
         """Authenticates a caller by a secret. `known` is the identity that the caller already has, if any. This never raises in `observe`
         mode.
         """
         try:
-            proven = await self._login_by_secret(user, secret)
+            authenticated = await self._login_by_secret(user, secret)
         except QuorateError:
             if self.is_required:
                 raise
             return known
-        if not proven.user:
+        if not authenticated.user:
             self._refuse(request, INVALID_CREDENTIALS)
-        elif known.user not in ("", proven.user):
+        elif known.user not in ("", authenticated.user):
             self._refuse(
                 request,
-                f"this connection is already authenticated as {known.user} and cannot also log in as {proven.user}: use the "
+                f"this connection is already authenticated as {known.user} and cannot also log in as {authenticated.user}: use the "
                 "credentials of only one user",
             )
-        return known if known.user else proven
+        return known if known.user else authenticated
 
     async def _login_by_secret(self, user: str, secret: str) -> Login:
         """Authenticates by password, or by token if `user` is empty. Returns an empty Login for a wrong secret. May raise Unavailable or
@@ -196,7 +196,7 @@ class AccessControl:
 
     # Authorization
 
-    def judge(self, request: Request, needs: Iterable[Permission]) -> Principal | None:
+    def authorize(self, request: Request, needs: Iterable[Permission]) -> Principal | None:
         """Authorizes a request and returns its user. Raises Forbidden if it is denied, and Unavailable if the users have not been loaded
         yet.
         """
@@ -208,7 +208,7 @@ class AccessControl:
             if is_enforced:
                 raise
             return None
-        if missing := [need for need in needs if principal is None or not principal.rights.allow(need)]:
+        if missing := [need for need in needs if principal is None or not principal.permissions.allow(need)]:
             self._refuse(request, _reason(request.user, principal, missing[0]), need=missing[0], is_enforced=is_enforced)
         if done := [need.action or str(need) for need in needs if need.action or (self.audits_writes and need.verb is Verb.WRITE)]:
             self.audit.allowed(request, "; ".join(done))
@@ -253,31 +253,31 @@ class ConnectedCaller:
 
     def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
         """Authorizes and rate-limits a request. This method runs for every request."""
-        asked = method.needs
-        assert asked is not None, name
-        if not asked:
+        required = method.needs
+        assert required is not None, name
+        if not required:
             return params
         control = self._control
-        principal = self.principal or self._enter(name)
+        principal = self.principal or self._bind_user(name)
         written = method.written_key(self.owner, *params) if method.written_key and not control.audits_writes else None
-        if not (written and principal and principal.rights.allow_writing(*written)):
-            params = self._judged(name, method, asked if isinstance(asked, tuple) else tuple(asked(*params)), params)
+        if not (written and principal and principal.permissions.allow_writing(*written)):
+            params = self._authorize_params(name, method, required if isinstance(required, tuple) else tuple(required(*params)), params)
         # ANY_USER methods are exempt, so that a client at its limit can still find the leader.
-        if principal and principal.user.rate_max and asked is not ANY_USER:
+        if principal and principal.user.rate_max and required is not ANY_USER:
             principal.count_request(control.now_ms(), name)
         return params
 
-    def _judged(self, name: str, method: Method, needs: tuple[Permission, ...], params: list[object]) -> list[object]:
+    def _authorize_params(self, name: str, method: Method, needs: tuple[Permission, ...], params: list[object]) -> list[object]:
         control, principal = self._control, self.principal
         for need in needs:
-            if principal is None or not principal.rights.allow(need) or need.action or control.audits_writes:
-                control.judge(self._request(name), needs)
+            if principal is None or not principal.permissions.allow(need) or need.action or control.audits_writes:
+                control.authorize(self._request(name), needs)
                 break
         return params if principal is None or method.claim is None else method.claim(self.owner, *params)
 
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
         need = Permission(Verb.READ, group, start, start + b"\0" if end is None else end)
-        return not self._control.is_required or (self.principal is not None and self.principal.rights.allow(need))
+        return not self._control.is_required or (self.principal is not None and self.principal.permissions.allow(need))
 
     async def log_in(self, user: str, secret: str) -> str:
         """Logs in and returns the user name. If `secret` is empty, only the certificate is used."""
@@ -291,15 +291,15 @@ class ConnectedCaller:
                 self._is_logging_in = False
             self.has_unknown_secret = not self.login.user
         if self.principal is None:
-            self._enter("login")
+            self._bind_user("login")
         return self.login.user
 
     def end(self, because: str) -> None:
         """Logs the user out and closes the connection. Requests that have already arrived are treated as anonymous."""
-        self._leave()
+        self._unbind_user()
         self._connection.close(because)
 
-    def _enter(self, method: str) -> Principal | None:
+    def _bind_user(self, method: str) -> Principal | None:
         """Binds the connection to its user. This is the first check, so an unauthenticated caller learns nothing, not even which groups
         exist.
         """
@@ -307,7 +307,7 @@ class ConnectedCaller:
             raise Unavailable(self._connection.closed_because)
         control = self._control
         if control.is_required:
-            principal = control.judge(self._request(method), ANY_USER)
+            principal = control.authorize(self._request(method), ANY_USER)
         else:
             principal = control.principal(self.login.user) if control.knows_users else None
         if principal is not None:
@@ -318,7 +318,7 @@ class ConnectedCaller:
             self.principal, self.owner = principal, principal.owner
         return principal
 
-    def _leave(self) -> None:
+    def _unbind_user(self) -> None:
         if self.principal is not None:
             self.principal.connection_count -= 1
         self.principal, self.login = None, Login()
@@ -332,7 +332,7 @@ class ConnectedCaller:
 
     def _on_closed(self) -> None:
         self._timer.cancel()
-        self._leave()
+        self._unbind_user()
 
 
 def _reason(user: str, principal: Principal | None, need: Permission) -> str:

@@ -44,7 +44,7 @@ class PasswordChecker:
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(DIGEST_BYTES)
-        self._proven: set[bytes] = set()
+        self._verified: set[bytes] = set()
         self._checks: dict[bytes, asyncio.Future[bytes]] = {}
         self._thread = ThreadPoolExecutor(1, "passwords")
 
@@ -53,7 +53,7 @@ class PasswordChecker:
         the queue is full.
         """
         keyed = digest + hmac.digest(self._key, password.encode(), "sha256")
-        if keyed in self._proven:
+        if keyed in self._verified:
             return True
         check = self._checks.get(keyed)
         if check is None:
@@ -63,9 +63,9 @@ class PasswordChecker:
             check.add_done_callback(lambda _: self._checks.pop(keyed))
         if not hmac.compare_digest(await asyncio.shield(check), digest):
             return False
-        if len(self._proven) >= VERIFIED_MAX:
-            self._proven.clear()
-        self._proven.add(keyed)
+        if len(self._verified) >= VERIFIED_MAX:
+            self._verified.clear()
+        self._verified.add(keyed)
         return True
 
 

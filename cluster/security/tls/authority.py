@@ -175,15 +175,15 @@ def _files(directory: Path, pairs: Mapping[str, _Pair]) -> dict[Path, tuple[byte
 
 def _verify(directory: Path, name: str, issuer: Issuer, *, is_node: bool) -> None:
     """Raises BadRequest if a constraint anywhere in the issuer's chain forbids the new certificate."""
-    dialling, accepting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    dialling.check_hostname = False
-    dialling.verify_mode, accepting.verify_mode = ssl.CERT_REQUIRED if is_node else ssl.CERT_NONE, ssl.CERT_REQUIRED
+    dialing, accepting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    dialing.check_hostname = False
+    dialing.verify_mode, accepting.verify_mode = ssl.CERT_REQUIRED if is_node else ssl.CERT_NONE, ssl.CERT_REQUIRED
     try:
-        for context in (dialling, accepting):
+        for context in (dialing, accepting):
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | NO_CHECK_TIME
             context.load_verify_locations(cadata=issuer.chain[-1].public_bytes(PEM).decode())
             context.load_cert_chain(directory / f"{name}.pem", directory / f"{name}.key")
-        handshake_in_memory(dialling, accepting)
+        handshake_in_memory(dialing, accepting)
     except ssl.SSLError as error:
-        why = f"{reason_of(error)}; {issuer.restrictions()}"
-        raise BadRequest(f"the CA cannot sign a certificate for {name}, because the certificate would be rejected: {why}") from None
+        reason = f"{reason_of(error)}; {issuer.restrictions()}"
+        raise BadRequest(f"the CA cannot sign a certificate for {name}, because the certificate would be rejected: {reason}") from None

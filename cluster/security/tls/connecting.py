@@ -48,7 +48,7 @@ class Connector(NamedTuple):
         checking = VerifyingProtocol(self._admit, make_protocol)
         try:
             with _translate_ssl_errors():
-                transport = await self._shake_hands(connected, checking)
+                transport = await self._handshake(connected, checking)
         except NoHandshake:
             if not self.accepts_plain:
                 raise
@@ -59,24 +59,24 @@ class Connector(NamedTuple):
         self._check(certificate_of(transport))
         self.on_connected(transport)
 
-    async def _shake_hands(self, connected: socket.socket, protocol: asyncio.Protocol) -> asyncio.Transport:
+    async def _handshake(self, connected: socket.socket, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Performs the handshake. On cancellation it shuts the socket down so that the handshake fails, because uvloop logs a traceback if
         the handshake itself is cancelled.
         """
         loop = asyncio.get_running_loop()
         with connected:
-            shaking = loop.create_task(
+            handshaking = loop.create_task(
                 loop.create_connection(lambda: protocol, sock=connected.dup(), ssl=self.context, server_hostname=self.hosts[0])
             )
             try:
-                await asyncio.wait([shaking])
+                await asyncio.wait([handshaking])
             except asyncio.CancelledError:
                 with suppress(OSError):
                     connected.shutdown(socket.SHUT_RDWR)
                 with suppress(OSError):
-                    (await shaking)[0].abort()
+                    (await handshaking)[0].abort()
                 raise
-        return shaking.result()[0]
+        return handshaking.result()[0]
 
     def connect_blocking(self, host: str, port: int, timeout_s: float) -> socket.socket:
         """The TLS equivalent of `tcp.connect_blocking`."""
@@ -94,9 +94,9 @@ class Connector(NamedTuple):
             raise
         return connected
 
-    def _check(self, shown: Certificate | None) -> None:
-        if shown is None or not shown.names_node(self.node, self.hosts):
-            raise Untrusted(f"the server presented {shown}, but one for {self.node or 'a node'} or {self.hosts[0]} is required")
+    def _check(self, presented: Certificate | None) -> None:
+        if presented is None or not presented.names_node(self.node, self.hosts):
+            raise Untrusted(f"the server presented {presented}, but one for {self.node or 'a node'} or {self.hosts[0]} is required")
 
 
 class VerifyingProtocol(asyncio.Protocol):

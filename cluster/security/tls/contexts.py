@@ -60,7 +60,7 @@ class TlsFiles(NamedTuple):
             key = self.key or self.certificate
             with _as_bad_request(f"the certificate {self.certificate} cannot be used with the key in {key}"):
                 chain, keys = PemFile.read(self.certificate, CERTIFICATE), PemFile.read(key, KEY)
-                with chain.for_openssl(chain.holder_first()) as chain_file, keys.for_openssl(keys.of_kind(KEY)) as key_file:
+                with chain.for_openssl(chain.leaf_first()) as chain_file, keys.for_openssl(keys.of_kind(KEY)) as key_file:
                     context.load_cert_chain(chain_file, key_file, password=_refuse_passphrase)
                 if key.stat().st_mode & stat.S_IROTH:
                     raise BadRequest(f"the key {key} is world-readable: run `chmod o-r {key}`")
@@ -94,10 +94,10 @@ class FileReloader(Generic[T]):
         return [_version(path) for path in self._files if path is not None]
 
 
-def handshake_in_memory(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
+def handshake_in_memory(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
     """Runs a handshake in memory and returns the server side. Raises SSLError if either side rejects the other."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = dialling.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
+    client, server = dialing.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
     for side in (client, server) * FLIGHTS:
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()

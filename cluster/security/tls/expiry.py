@@ -44,12 +44,12 @@ def _renewals(authority: Certificate, trusted: dict[Certificate, Block], accepti
 
 
 def _verifies(authority: Block, accepting: ssl.SSLContext) -> bool:
-    dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    dialling.check_hostname = False
-    dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    dialling.load_verify_locations(cadata=authority.text)
+    dialing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    dialing.check_hostname = False
+    dialing.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    dialing.load_verify_locations(cadata=authority.text)
     try:
-        handshake_in_memory(dialling, accepting)
+        handshake_in_memory(dialing, accepting)
     except ssl.SSLCertVerificationError:
         return False
     except ssl.SSLError:

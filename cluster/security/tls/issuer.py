@@ -38,8 +38,8 @@ class Issuer(NamedTuple):
             issuer = _read(directory / FILE_NAMES[key_name], directory / key_name)
             _check(issuer.chain)
         except OSError as error:
-            why = f"{error.filename}: {error.strerror}" if error.filename else reason_of(error)
-            raise BadRequest(f"the CA in {directory} cannot sign certificates: {why}") from None
+            reason = f"{error.filename}: {error.strerror}" if error.filename else reason_of(error)
+            raise BadRequest(f"the CA in {directory} cannot sign certificates: {reason}") from None
         return issuer
 
     def constrains(self, kind: type[x509.GeneralName]) -> bool:

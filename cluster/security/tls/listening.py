@@ -44,7 +44,7 @@ class Port(NamedTuple):
     make_protocol: Callable[[], asyncio.BaseProtocol]
     refusal: Callable[[int], str]
     """Returns the reason for rejecting the connection with this file descriptor, or an empty string to accept it."""
-    answer_to_plain: bytes | None = None
+    plaintext_response: bytes | None = None
     """The response to a plaintext client when TLS is required. If it is None, plaintext clients are served normally."""
     needs_certificate: bool = False
 
@@ -70,7 +70,7 @@ class TlsListener:
         self._on_connected = on_connected
         self._on_failed = on_failed
         self._loop = asyncio.get_running_loop()
-        self._places = asyncio.Semaphore(HANDSHAKES_MAX)
+        self._slots = asyncio.Semaphore(HANDSHAKES_MAX)
         self._turns = asyncio.Semaphore(HANDSHAKES_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
         self.sockets = sockets
@@ -114,7 +114,7 @@ class TlsListener:
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 first = await self._first_byte(accepted)
                 if first == TLS_RECORD[:1]:
-                    await self._shake_hands(accepted)
+                    await self._handshake(accepted)
                 elif first:  # A connection that closes without sending data is a port probe.
                     await self._serve_plain(accepted, host)
             except TimeoutError:
@@ -135,15 +135,15 @@ class TlsListener:
             self._loop.remove_reader(accepted.fileno())
         return accepted.recv(1, socket.MSG_PEEK)
 
-    async def _shake_hands(self, accepted: socket.socket) -> None:
-        await self._places.acquire()
+    async def _handshake(self, accepted: socket.socket) -> None:
+        await self._slots.acquire()
         if _has_disconnected(accepted):
-            self._places.release()
+            self._slots.release()
             return  # In a long queue, handshakes with clients that have disconnected would make the remaining clients time out too.
         taken = _detached(accepted)
-        place: asyncio.Future[None] = self._loop.create_future()
-        place.add_done_callback(lambda _: self._places.release())
-        pacing = self._loop.create_task(self._pace(taken, place))
+        slot: asyncio.Future[None] = self._loop.create_future()
+        slot.add_done_callback(lambda _: self._slots.release())
+        pacing = self._loop.create_task(self._pace(taken, slot))
         checking = VerifyingProtocol(self._on_connected, self._port.make_protocol)
         try:
             await self._loop.connect_accepted_socket(
@@ -155,41 +155,41 @@ class TlsListener:
             )
         finally:
             pacing.cancel()
-            place.cancel()
+            slot.cancel()
             _set_low_water_mark(taken, 1)
         checking.result()
 
-    async def _pace(self, shaking: socket.socket, place: asyncio.Future[None]) -> None:
+    async def _pace(self, handshaking: socket.socket, slot: asyncio.Future[None]) -> None:
         """Releases the slot of a slow handshake, and then lets it read only in turns. This task is cancelled when the handshake ends."""
         await asyncio.sleep(SLOT_S_MAX)
-        place.cancel()
+        slot.cancel()
         while True:
-            _set_low_water_mark(shaking, PAUSE_LOW_WATER_BYTES)
+            _set_low_water_mark(handshaking, PAUSE_LOW_WATER_BYTES)
             await asyncio.sleep(SLOT_S_MAX)
             async with self._turns:
-                _set_low_water_mark(shaking, 1)
+                _set_low_water_mark(handshaking, 1)
                 await asyncio.sleep(TURN_S)
 
     async def _serve_plain(self, accepted: socket.socket, host: str) -> None:
-        answer = self._port.answer_to_plain
-        if answer is None:
+        response = self._port.plaintext_response
+        if response is None:
             await self._loop.connect_accepted_socket(self._port.make_protocol, _detached(accepted))
         else:
             self._on_failed(host, "the client is not using TLS")
-            await self._loop.connect_accepted_socket(lambda: _FixedResponse(answer), _detached(accepted))
+            await self._loop.connect_accepted_socket(lambda: _FixedResponse(response), _detached(accepted))
 
 
 class _FixedResponse(asyncio.Protocol):
     """Sends a fixed response after reading the request. Closing a socket with unread data would reset it and discard the response."""
 
-    def __init__(self, answer: bytes) -> None:
-        self._answer = answer
+    def __init__(self, response: bytes) -> None:
+        self._response = response
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        self._transport.write(self._answer)
+        self._transport.write(self._response)
         self._transport.close()
 
 

@@ -34,7 +34,7 @@ Listening = asyncio.Server | TlsListener
 class Contexts(NamedTuple):
     """The SSL contexts that were built from one verified set of files."""
 
-    dialling: ssl.SSLContext
+    dialing: ssl.SSLContext
     for_peers: ssl.SSLContext
     for_clients: ssl.SSLContext
     """The server context for clients. A certificate is optional, because clients can log in with a token or a password."""
@@ -107,7 +107,7 @@ class NodeTls:
         before, self._in_use = self._in_use, newest
         if newest.authorities != before.authorities or newest.own != before.own:
             self._users_authorities.clear()
-        self._end(lambda connection: _has_lost_trust(connection.authority, before.authorities, newest.authorities))
+        self._close_connections(lambda connection: _has_lost_trust(connection.authority, before.authorities, newest.authorities))
 
     def ends_unix_s(self) -> dict[str, int]:
         """Returns the expiry time of each part of this node's chain.
@@ -123,10 +123,10 @@ class NodeTls:
 
     def listen(self, port: Port, sockets: Sequence[socket.socket]) -> TlsListener:
         return TlsListener(
-            port if self.is_required else port._replace(answer_to_plain=None),
+            port if self.is_required else port._replace(plaintext_response=None),
             sockets,
             context=lambda: self.contexts().for_peers if port.needs_certificate else self.contexts().for_clients,
-            on_connected=self._keep,
+            on_connected=self._track,
             on_failed=self._failed.note,
         )
 
@@ -135,7 +135,7 @@ class NodeTls:
     ) -> tuple[asyncio.Transport, AnyProtocol]:
         """The TLS equivalent of `tcp.connect`. Raises BadRequest if the server is not `peer`. If `peer` is empty, any node is accepted."""
         hosts = [*self._hosts_of(peer or None)] or [peer or self._node]
-        connector = Connector(self.contexts().dialling, hosts, peer or None, accepts_plain=not self.is_required, on_connected=self._keep)
+        connector = Connector(self.contexts().dialing, hosts, peer or None, accepts_plain=not self.is_required, on_connected=self._track)
         try:
             return await connector.connect(make_protocol, addresses)
         except Untrusted as error:
@@ -143,13 +143,15 @@ class NodeTls:
 
     def check_peer(self, peer: str, transport: asyncio.BaseTransport) -> None:
         """Raises BadRequest unless the remote end of this connection is allowed to identify itself as the node `peer`."""
-        shown = certificate_of(transport)
-        if self.is_required if shown is None else not shown.names_node(peer, self._hosts_of(peer)):
+        presented = certificate_of(transport)
+        if self.is_required if presented is None else not presented.names_node(peer, self._hosts_of(peer)):
             needed = f"the URI {NODE_URI}{peer}, or no URI and the host of members.{peer}.peer in the configuration of {self._node}"
-            raise BadRequest(f"the peer claiming to be {peer} presented {shown or 'no certificate'}; its certificate must have {needed}")
+            raise BadRequest(
+                f"the peer claiming to be {peer} presented {presented or 'no certificate'}; its certificate must have {needed}"
+            )
 
-    def is_node(self, shown: Certificate) -> bool:
-        return shown.names_node(None, self._hosts_of(None))
+    def is_node(self, presented: Certificate) -> bool:
+        return presented.names_node(None, self._hosts_of(None))
 
     async def keep_checking(self) -> None:
         while True:
@@ -167,14 +169,14 @@ class NodeTls:
                 "could not load the new certificates", reason=self.problem, remedy="fix the files; the previous certificates remain in use"
             )
         now_s = self._unix_s()
-        self._end(lambda connection: connection.ends_unix_s < now_s)
+        self._close_connections(lambda connection: connection.ends_unix_s < now_s)
         self._note_authorities(self._connections)
 
     def _note_authorities(self, connections: "Iterable[_Connection]") -> None:
         used = {each.authority for each in connections if each.is_user_of_other and each.authority and not each.transport.is_closing()}
         self._users_authorities.update(dict.fromkeys(used, self._unix_s()))
 
-    def _keep(self, transport: asyncio.Transport) -> None:
+    def _track(self, transport: asyncio.Transport) -> None:
         """Tracks a new connection. Raises Untrusted if the peer's CA was removed during the handshake."""
         origin, chain = self._origin_of(transport), verified_chain(transport.get_extra_info("ssl_object"))
         authority = chain[-1] if chain else None
@@ -189,15 +191,15 @@ class NodeTls:
         """Returns the certificates with which the handshake started. Newer files may have been loaded since then."""
         return self._origins[transport.get_extra_info("sslcontext")]
 
-    def _end(self, is_over: "Callable[[_Connection], bool]") -> None:
+    def _close_connections(self, should_close: "Callable[[_Connection], bool]") -> None:
         self._connections = [connection for connection in self._connections if not connection.transport.is_closing()]
-        for connection in filter(is_over, self._connections):
+        for connection in filter(should_close, self._connections):
             connection.transport.abort()
 
     def _load(self, files: TlsFiles) -> Contexts:
-        dialling, for_peers = files.context(is_server=False), files.context(is_server=True)
+        dialing, for_peers = files.context(is_server=False), files.context(is_server=True)
         try:
-            own, *issuers = _own_chain(dialling, for_peers)
+            own, *issuers = _own_chain(dialing, for_peers)
         except ssl.SSLError as error:
             raise BadRequest(
                 f"a peer that trusts {files.authority} would reject {files.certificate} as a node certificate: {reason_of(error)}"
@@ -207,9 +209,9 @@ class NodeTls:
             wildcards = "; a wildcard matches only the first label of a host name" if "*" in "".join(own.hosts) else ""
             raise BadRequest(f"{files.certificate} is {own}; {self._node} needs one with {needed}{wildcards}")
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
-        origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialling.get_ca_certs())))
-        self._origins.update(dict.fromkeys((dialling, for_peers, for_clients), origin))
-        return Contexts(dialling, for_peers, for_clients, own, origin.authorities, chain_expiries(files, origin.chain, for_peers))
+        origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialing.get_ca_certs())))
+        self._origins.update(dict.fromkeys((dialing, for_peers, for_clients), origin))
+        return Contexts(dialing, for_peers, for_clients, own, origin.authorities, chain_expiries(files, origin.chain, for_peers))
 
 
 class _Origin(NamedTuple):
@@ -240,6 +242,6 @@ def _has_lost_trust(authority: Certificate | None, before: frozenset[Certificate
     return authority in before and authority not in now
 
 
-def _own_chain(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> list[Certificate]:
+def _own_chain(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> list[Certificate]:
     """Returns this node's chain, as another node with the same files would verify it."""
-    return verified_chain(handshake_in_memory(dialling, accepting))
+    return verified_chain(handshake_in_memory(dialing, accepting))

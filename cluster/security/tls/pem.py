@@ -77,7 +77,7 @@ class PemFile(NamedTuple):
     def of_kind(self, kind: str) -> list[Block]:
         return [block for block in self.blocks if block.label.endswith(kind)]
 
-    def holder_first(self) -> list[Block]:
+    def leaf_first(self) -> list[Block]:
         """Returns the certificates, with the leaf certificate before any CA certificates."""
         certificates = self.of_kind(CERTIFICATE)
         return sorted(certificates, key=lambda block: bool(authorities_among([block]))) if certificates[1:] else certificates
@@ -98,8 +98,8 @@ class PemFile(NamedTuple):
                 return _unconverted(self.path, name, command.replace("{tool}", "pkey" if needed == KEY else "x509"))
         if self.blocks:
             return OSError(f"{self.path.name} contains a {self.blocks[0].label.lower()}, but no {needed.lower()}")
-        why = "has no matching BEGIN and END lines" if self.content.strip() else "is empty"
-        return OSError(f"{self.path.name} contains no {needed.lower() or 'certificate'} in PEM format: the file {why}")
+        reason = "has no matching BEGIN and END lines" if self.content.strip() else "is empty"
+        return OSError(f"{self.path.name} contains no {needed.lower() or 'certificate'} in PEM format: the file {reason}")
 
 
 def authorities_among(blocks: Sequence[Block]) -> list[dict[str, object]]:

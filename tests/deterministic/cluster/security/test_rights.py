@@ -74,9 +74,9 @@ def test_a_node_that_has_not_caught_up_serves_its_administrators_alone():
         is_required=True, administrators=["ada"], audit=audit, audits_writes=False, is_node=bool, now_ms=int, connections_max=1
     )
 
-    assert "ada" == control.judge(Request("ada", "", "status"), OPERATOR).name
+    assert "ada" == control.authorize(Request("ada", "", "status"), OPERATOR).name
     with pytest.raises(Unavailable, match="has not learned who the users are"):
-        control.judge(Request("shop", "", "status"), OPERATOR)
+        control.authorize(Request("shop", "", "status"), OPERATOR)
 
 
 def test_a_rate_lets_through_the_requests_of_a_second_at_once_and_then_evenly():

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from quorate.cluster.wire.tcp import end_if_silent
+from quorate.cluster.wire.tcp import set_keepalive
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule
 from quorate.testkit.node_simulator.connection import RTO_NS_MIN, StreamEnd
@@ -163,7 +163,7 @@ def test_a_machine_that_lost_its_power_is_heard_of_when_it_is_back_and_written_t
 def test_a_silent_partition_ends_a_connection_after_the_time_that_its_socket_allows() -> None:
     world = World()
     ours, theirs = world.connected()
-    end_if_silent(ours.end, 5)
+    set_keepalive(ours.end, 5)
     world.streams.network.cut(BOTH)
     ours.end.write(b"lost")
     world.wait(4)
@@ -178,7 +178,7 @@ def test_an_idle_end_notices_by_probes_and_a_paused_process_is_not_gone() -> Non
     """The kernel answers for a stopped process."""
     world = World()
     ours, _ = world.connected()
-    end_if_silent(ours.end, 5)
+    set_keepalive(ours.end, 5)
     world.b.pause()
     world.wait(60)
     assert [] == ours.lost
@@ -191,7 +191,7 @@ def test_an_idle_end_notices_by_probes_and_a_paused_process_is_not_gone() -> Non
 def test_a_one_way_cut_stalls_both_ways_because_nothing_is_acknowledged() -> None:
     world = World()
     ours, theirs = world.connected()
-    end_if_silent(theirs.end, 5)
+    set_keepalive(theirs.end, 5)
     world.streams.network.cut([("a", "b")])
     theirs.end.write(b"heard")
     ours.end.write(b"not heard")

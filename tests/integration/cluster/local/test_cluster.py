@@ -89,10 +89,10 @@ def test_every_node_that_does_not_work_is_brought_back(cluster: LocalCluster) ->
     cluster.configure("n3", {"script": {"failed": False}})
 
     assert () == cluster.start("n1", "n3"), "their processes run"
-    assert ("n2", "n3") == cluster.bring_back()
+    assert ("n2", "n3") == cluster.ensure_running()
     cluster.wait_ready()
     assert {"n1"} == {name for name in cluster.names if cluster.pid(name) == first[name]}
-    assert () == cluster.bring_back()
+    assert () == cluster.ensure_running()
 
 
 def test_a_node_that_was_taken_out_starts_only_where_it_is_named(cluster: LocalCluster) -> None:
@@ -100,8 +100,8 @@ def test_a_node_that_was_taken_out_starts_only_where_it_is_named(cluster: LocalC
 
     assert ("n1", "n2") == cluster.start()
     cluster.wait_ready()
-    assert () == cluster.bring_back()
-    assert ("n3",) == cluster.bring_back("n3")
+    assert () == cluster.ensure_running()
+    assert ("n3",) == cluster.ensure_running("n3")
     assert cluster.client_address("n3") not in cluster.endpoints
     cluster.stop()
     assert not cluster.is_running("n3")
@@ -118,7 +118,7 @@ def test_a_node_that_accepts_connections_and_answers_nothing_is_brought_back(clu
         return raised.type is Silent
 
     wait_until(is_silent, "n2 accepts connections")
-    assert ("n2",) == cluster.bring_back("n2", silent_s=0.05)
+    assert ("n2",) == cluster.ensure_running("n2", silent_s=0.05)
     assert hanging != cluster.pid("n2")
 
 
@@ -128,7 +128,7 @@ def test_a_paused_node_goes_on_when_it_is_brought_back(cluster: LocalCluster) ->
     first = cluster.pid("n2")
     cluster.pause("n2")
 
-    assert ("n2",) == cluster.bring_back("n2")
+    assert ("n2",) == cluster.ensure_running("n2")
     cluster.wait_ready("n2")
     assert first == cluster.pid("n2")
 
@@ -383,10 +383,10 @@ def test_an_unknown_node_is_named_with_those_that_exist(cluster: LocalCluster) -
 
 def test_only_one_up_holds_a_directory(cluster: LocalCluster) -> None:
     other = LocalCluster.open(cluster.directory.path)
-    cluster.directory.hold_up()
+    cluster.directory.acquire_up_lock()
 
     with pytest.raises(LocalError, match=rf"another `quorate up` \(pid {os.getpid()}\)"):
-        other.directory.hold_up()
-    assert other.directory.up_is_held()
-    cluster.directory.release_up()
-    assert not other.directory.up_is_held()
+        other.directory.acquire_up_lock()
+    assert other.directory.is_up_lock_held()
+    cluster.directory.release_up_lock()
+    assert not other.directory.is_up_lock_held()

@@ -49,7 +49,7 @@ def make_certificate_optional(context):
 
 
 def listen_to_plain(tls, port, sockets):
-    return _listen(tls, port._replace(answer_to_plain=None), sockets)
+    return _listen(tls, port._replace(plaintext_response=None), sockets)
 
 
 def always_accepting_plain(*fields, accepts_plain, **more):
