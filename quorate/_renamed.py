@@ -58,6 +58,7 @@ EXPORTS = {
 
 MEMBERS: dict[str, dict[str, str]] = {
     # cluster/
+    "LocalCluster": {"bring_back": "ensure_running"},
     # primitives/
     "Backend": {"enter": "acquire", "promise": "caveat"},
     "Barrier": {"place": "backend"},

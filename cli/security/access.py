@@ -432,7 +432,7 @@ def refused(invocation: Invocation) -> None:
 
     answers = query_all_nodes(invocation, "access_refused")
     found = [
-        (node, Refusals(*row[: len(Refusals._fields)])) for node, rows in answers.given.items() if isinstance(rows, list) for row in rows
+        (node, Refusals(*row[: len(Refusals._fields)])) for node, rows in answers.results.items() if isinstance(rows, list) for row in rows
     ]
     if invocation.json:
         output.document([{"node": node, **each._asdict()} for node, each in found])
@@ -465,15 +465,15 @@ def query_all_nodes(invocation: Invocation, method: str) -> "NodeResponses":
     from quorate.cluster.client.access import call_all_nodes
 
     answers = invocation.with_client(lambda client: call_all_nodes(client, method))
-    if not answers.given:
-        raise next(iter(answers.missing.values()))
+    if not answers.results:
+        raise next(iter(answers.errors.values()))
     return answers
 
 
 def exit_if_incomplete(answers: "NodeResponses") -> None:
-    for node, error in answers.missing.items():
+    for node, error in answers.errors.items():
         output.error_line(f"uncertain: {node} is missing from the result: {error.message}")
-    if answers.missing:
+    if answers.errors:
         raise ExitWith(Exit.UNCERTAIN)
 
 

@@ -121,7 +121,7 @@ def show(
         _show(_in_files(paths), [], json=invocation.json)
         return
     answers = query_all_nodes(invocation, "security")
-    nodes = {node: SecurityStatus.decode(reply) for node, reply in answers.given.items()}
+    nodes = {node: SecurityStatus.decode(reply) for node, reply in answers.results.items()}
     expiries = [
         _Expiry(node, what, datetime.fromtimestamp(ends, UTC))
         for node, status in nodes.items()

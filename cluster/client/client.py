@@ -937,7 +937,7 @@ class Client(AwaitableClient):
         self._reopen_if_loop_closed()
         if repeatable:
             return await self._requests.to_leader(method, params, self._deadline_ms(timeout))
-        return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), first="check whether it took effect")
+        return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), advice="check whether it took effect")
 
     def notify(self, method: str, *params: object) -> None:
         """Calls an RPC method of a service on the leader of this group without waiting for a response.

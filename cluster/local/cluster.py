@@ -15,6 +15,7 @@ from types import TracebackType
 
 import tomli_w
 
+from quorate._renamed import RenamedMembers
 from quorate.clock import monotonic, sleep_blocking, utc_now
 from quorate.cluster.client.probe import TIMEOUT_S, Silent, has_stopped
 from quorate.cluster.client.probe import call as call
@@ -63,7 +64,7 @@ LOG_TAIL_LINES = 5
 """The number of log lines to include in the error when a node fails to start."""
 
 
-class LocalCluster:
+class LocalCluster(RenamedMembers):
     """A cluster of real node processes on this machine, with all of its files in one directory.
 
     Use `create` or `open` to get an instance. The nodes are named `n1`, `n2` and so on. Methods that take `*names` apply to all nodes if no
@@ -94,7 +95,15 @@ class LocalCluster:
         self._attached = attached
         self._children: dict[str, subprocess.Popen[bytes]] = {}
         self.proxy = LocalProxy(directory, attached=attached)
+        """The handle of the fault proxy process.
+
+        :meta private:
+        """
         self.endings = ExitMonitor(directory.log_path)
+        """The monitor that records unexpected node exits for chaos runs.
+
+        :meta private:
+        """
         self._expected_running: set[str] = set()
         """The nodes that this object started and has not stopped or killed. If one of them is not running, it has failed."""
         self._command = command or (lambda config: node_command(config, attached=attached))
@@ -325,7 +334,7 @@ class LocalCluster:
                 identity = identity_of(child.pid)
                 node.pid, node.started, node.spawning = child.pid, identity.started if identity else "", False
                 node.started_at = utc_now().isoformat(timespec="seconds")
-                self.endings.began(name, identity)
+                self.endings.started(name, identity)
                 self._children[name] = child
                 self._expected_running.add(name)
                 started.append(name)
@@ -382,7 +391,7 @@ class LocalCluster:
         chosen = self._chosen(names)
         self._expected_running.difference_update(chosen)
         for name in chosen:
-            identity = self.endings.expected(name, self._node(name).identity)
+            identity = self.endings.expect_exit(name, self._node(name).identity)
             send(identity, signal.SIGTERM)
             send(identity, signal.SIGCONT)
         deadline = monotonic() + timeout_s
@@ -406,7 +415,7 @@ class LocalCluster:
         chosen = self._chosen(names)
         self._expected_running.difference_update(chosen)
         for name in chosen:
-            send(self.endings.expected(name, self._node(name).identity), signal.SIGKILL)
+            send(self.endings.expect_exit(name, self._node(name).identity), signal.SIGKILL)
         deadline = monotonic() + KILL_S
         for name in chosen:
             identity = self._node(name).identity

@@ -67,7 +67,7 @@ class ProcessInjector(Injector):
     async def _crash(self, injection: Injection, *, torn: bool) -> None:
         names = injection.nodes
         for name in names:
-            self._cluster.endings.expected(name, self._cluster.record.nodes[name].identity)
+            self._cluster.endings.expect_exit(name, self._cluster.record.nodes[name].identity)
         lost = await _all(_unless_unavailable(self._node_faults.crash(name, torn=torn, seed=injection.seed, stall_ms=0)) for name in names)
         # A node exits right after its response, but only once it has torn its last write.
         await finish_in_thread(self._wait_exit, [name for name, count in zip(names, lost, strict=True) if count is not None])

@@ -191,7 +191,7 @@ async def test_a_discovered_member_that_left_is_forgotten_and_a_given_one_kept(c
     client = await cluster.connected(endpoints=f"{cluster['n1'].address},{cluster['n2'].address}")
     await until(lambda: len(client._network.endpoints) == 3)
     cluster.member_names = {"n1"}
-    client._leader._ask_status(client._network.endpoints[0])
+    client._leader._request_status(client._network.endpoints[0])
     await spin(100)
 
     assert {"n1", "n2"} == {endpoint.name for endpoint in client._network.endpoints}
@@ -215,7 +215,7 @@ async def test_an_old_leader_that_still_believes_in_itself_is_not_followed_back(
     await cluster.finish(client.put("x", "1"))
     stale = {"node": "n1", "cluster": "c1", "groups": {"default": {"role": "leader", "term": 1}}}
     cluster["n1"].handlers["status"] = lambda connection, id: connection.reply(id, stale)
-    client._leader._ask_status(client._network.endpoints[0])
+    client._leader._request_status(client._network.endpoints[0])
     await spin(100)
     await cluster.finish(client.put("x", "2"))
 
