@@ -1,4 +1,4 @@
-"""How every primitive decorates a function, whatever kind of function it is.
+"""The decorator support that all primitives share, for every kind of function.
 
 Invariant: a decorated function is either protected while it does its work, or refused with BadRequest. The work of a generator is its
 iteration, and the work of a context manager is its `with` block. The result has the kind and the signature of the original, because

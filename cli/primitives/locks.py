@@ -149,7 +149,7 @@ def elect(
 
         return Election(name, on=backend, ttl=ttl).campaign()
 
-    async def look(client: "Client") -> None:
+    async def watch_leader(client: "Client") -> None:
         from quorate.primitives.coordination.election import Election
 
         async for leader in Election(name, on=client).observe():
@@ -163,7 +163,7 @@ def elect(
     if command:
         _run(invocation, campaign, command, ttl, repeats=True)
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
-        invocation.with_client(look)
+        invocation.with_client(watch_leader)
 
 
 @common_options()

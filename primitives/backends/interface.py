@@ -108,10 +108,13 @@ class LockHandle(RenamedMembers, ABC):
 
     def __init__(self, token: int) -> None:
         self.token = token
+        """The fencing token of this acquisition."""
         self.lost = asyncio.Event()
+        """An event that is set when the lock may have been lost."""
         self.loss_reason = ""
         """The reason why the lock was lost, or an empty string."""
         self.on_lost: list[Callable[[], None]] = []
+        """The callbacks that are called when the lock is lost."""
 
     def lose(self, why: str) -> None:
         """Marks the lock as lost, sets `lost` and calls the `on_lost` callbacks. Further calls have no effect.

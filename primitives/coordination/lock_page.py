@@ -117,10 +117,10 @@ def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> StatusLine:
     found = decoding.decode_range(machine.query(commands.encode(commands.range(start, end, limit=OVERVIEW_KEYS_MAX))))
     wait_queues = wait_queues_of(found.items)
     or_more = " or more" if found.more else ""
-    how = f"{len(wait_queues):,}{or_more} held" if wait_queues else "none held"
+    summary = f"{len(wait_queues):,}{or_more} held" if wait_queues else "none held"
     if waiting_count := sum(len(wait_queue.waiting) for wait_queue in wait_queues):
-        how += f", {waiting_count:,}{or_more} waiting"
+        summary += f", {waiting_count:,}{or_more} waiting"
         if not found.more and caller is not None and caller.may(Permission(Verb.READ, DEFAULT_GROUP, start, end)):
             longest = max(wait_queues, key=lambda wait_queue: len(wait_queue.waiting))
-            how += visible(f"; the most contended is {longest.name:.200}, held by {longest.holders[0].who:.200}")
-    return StatusLine("Locks", how, path=layout.LOCKS)
+            summary += visible(f"; the most contended is {longest.name:.200}, held by {longest.holders[0].who:.200}")
+    return StatusLine("Locks", summary, path=layout.LOCKS)

@@ -35,9 +35,13 @@ class Grant:
 
     def __init__(self, wanted: LockRequest, hold: LockHandle) -> None:
         self.name = wanted.name
+        """The name of the lock."""
         self.hold = hold
+        """The backend's `LockHandle`. Its `is_valid` checks the lock without raising an exception."""
         self.wanted = wanted
+        """The `LockRequest` with which the lock was acquired."""
         self.is_released = False
+        """True once `release` has been called."""
 
     def __repr__(self) -> str:
         return f"<Grant {self.wanted} token={self.hold.token}{' lost' if not self.hold.is_valid else ''}>"

@@ -135,7 +135,7 @@ class KeyDirectory(Directory):
         self._records: dict[bytes, Record] = {}
         """The decoded items, in the order in which they were last written."""
         self._by_address: dict[str, dict[bytes, Record]] = {}
-        """The same records by address. An address has several until the old key of a restarted process expires."""
+        """The decoded records, grouped by address. An address has several until the old key of a restarted process expires."""
         self._version = 0
         self._changes: deque[list[str]] = deque(maxlen=CHANGES_MAX)
         """The addresses that each of the latest versions has changed."""

@@ -201,19 +201,19 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
             raise BadRequest(f"check must be a function or a URL that starts with http:// or https://, got {check!r}")
         url = check
 
-        async def ask() -> object:
+        async def request_url() -> object:
             import aiohttp
 
             async with aiohttp.ClientSession() as session, session.get(url, allow_redirects=False) as response:
                 return 200 <= response.status < 300
 
-        check = ask
+        check = request_url
 
     async def succeeds() -> bool:
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S):
-                answer = check()
-                return (await answer if isawaitable(answer) else answer) is not False
+                result = check()
+                return (await result if isawaitable(result) else result) is not False
         except Exception as error:
             application_logger().debug("health check failed", reason=repr(error))
             return False

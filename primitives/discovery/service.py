@@ -98,6 +98,7 @@ class ServiceClient:
             raise BadRequest(f"on must be a client or a list of addresses, got a single string; write [{on!r}]")
         self.name = check_service(name)
         self.balancer = balancer or Balancer(name=name, clock=clock, rng=rng)
+        """The `Balancer` that chooses the instance for each attempt."""
         self._directory: Directory = directory_of(on, name) if isinstance(on, Client | Backend | Gossip) else StaticDirectory(name, on)
         self._version: int | None = None
         """The version of the directory that was last applied to the balancer."""

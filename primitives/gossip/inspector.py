@@ -59,11 +59,11 @@ class GossipInspector:
             self._stream = await asyncio.open_connection(host, port)
             self.responder = address
         reader, writer = self._stream
-        question = encode(Packet((Look(),)))
-        writer.write(frame(self._keyring.encrypt(question) if self._keyring else question))
+        request = encode(Packet((Look(),)))
+        writer.write(frame(self._keyring.encrypt(request) if self._keyring else request))
         length = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
         if length > FRAME_BYTES_MAX:
             raise ValueError(f"a frame of {length:,} bytes is too large")
-        answer = await reader.readexactly(length)
-        packet = decode(self._keyring.decrypt(answer) if self._keyring else answer)
+        response = await reader.readexactly(length)
+        packet = decode(self._keyring.decrypt(response) if self._keyring else response)
         return next((message.claims for message in packet.messages if isinstance(message, Sync)), ())

@@ -83,8 +83,8 @@ class RateLimitMiddleware:
         key = self._key(scope) if scope["type"] in ("http", "websocket") else None
         if key is None:
             return await self._app(scope, receive, send)
-        asked = self._limiter.take(key)
-        decision = await asked if isawaitable(asked) else asked
+        result = self._limiter.take(key)
+        decision = await result if isawaitable(result) else result
         headers = self._headers(decision) if self._draft_headers else []
         if not decision.allowed:
             return await self._refuse(scope, receive, send, decision, headers)

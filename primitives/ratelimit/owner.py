@@ -114,10 +114,10 @@ def _permissions(group: str, name: str, *_: object) -> tuple[Permission, ...]:
 
 async def request_decision(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> RateLimitDecision:
     """Requests a decision from the current leader."""
-    answer = await client.call(
+    response = await client.call(
         METHOD, client.group_name, name, rate.count, rate.period_s, burst, key, cost, repeatable=True
     )  # At worst, a retried request is counted twice.
-    match answer:
+    match response:
         case [bool(allowed), int(remaining), int() | float() | None as retry_after, int() | float() as reset]:
             return RateLimitDecision(allowed, remaining, retry_after, reset)
-    raise ProtocolError(f"a rate limit response must be [allowed, remaining, retry_after, reset], got {answer!r:.100}")
+    raise ProtocolError(f"a rate limit response must be [allowed, remaining, retry_after, reset], got {response!r:.100}")

@@ -44,8 +44,8 @@ class Rate:
     def __post_init__(self) -> None:
         is_whole = isinstance(self.count, int) and isinstance(self.period_s, int)
         if not (is_whole and 0 < self.count <= COUNT_MAX and 0 < self.period_s <= PERIOD_S_MAX):
-            most = f"1 to {COUNT_MAX:,} and a period of 1 s to {PERIOD_S_MAX // 86_400} days"
-            raise BadRequest(f"a rate must have a count of {most}, both as integers, got {self.count} in {self.period_s} s")
+            bounds = f"1 to {COUNT_MAX:,} and a period of 1 s to {PERIOD_S_MAX // 86_400} days"
+            raise BadRequest(f"a rate must have a count of {bounds}, both as integers, got {self.count} in {self.period_s} s")
 
     def __str__(self) -> str:
         number, unit = self._period()

@@ -69,7 +69,7 @@ class UsageLog:
         self._crowded_until_ms: int | None = None
         """The time at which to count the keys again. It is set only while the limit has USES_MAX keys."""
 
-    async def add(self, key: str, number: int, most: int) -> int | None:
+    async def add(self, key: str, number: int, count_max: int) -> int | None:
         """Records `number` uses if the key then has at most `most`. Returns how many more fit, or None if these did not.
 
         Raises Overloaded if the cluster cannot store them."""
@@ -80,13 +80,13 @@ class UsageLog:
         if prefix in self._full:
             if self._timing.now_ms() < self._full[prefix]:
                 return None
-            if await self._count(prefix) + number > most:
+            if await self._count(prefix) + number > count_max:
                 self._recheck_later(prefix)
                 return None
             self._full.pop(prefix, None)
         await self._require_room()
         for _ in range(WRITES_MAX):
-            left = await self._write(prefix, number, most)
+            left = await self._write(prefix, number, count_max)
             if left is not None and left < 0:
                 self._recheck_later(prefix)
                 return None
@@ -111,7 +111,7 @@ class UsageLog:
     def _note_total(self, total: int) -> None:
         self._crowded_until_ms = self._timing.now_ms() + self.batch_ms // RECHECKS_PER_BATCH if total >= USES_MAX else None
 
-    async def _write(self, prefix: bytes, number: int, most: int) -> int | None:
+    async def _write(self, prefix: bytes, number: int, count_max: int) -> int | None:
         """Records the uses. Returns how many more fit, which is negative if these did not, or None if the write has to be retried."""
         batch = await self._open_batch(number)
         own = [prefix + f"{batch.lease.id:x}/{next(self._numbers)}".encode() for _ in range(number)]
@@ -133,7 +133,7 @@ class UsageLog:
             self._note_total(final_range(result).total)
         before = result.results[0]
         assert isinstance(before, RangeResult), before
-        left = most - before.total - number
+        left = count_max - before.total - number
         if left < 0:
             self._store.background.start(self._delete_uses(own))
         elif batch.lease.left_ms < self._period_ms:  # If this process died now, the use would expire too early.

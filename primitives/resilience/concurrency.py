@@ -96,6 +96,7 @@ class LimitedRequest:
 
     def __init__(self) -> None:
         self.is_dropped = False
+        """True once the request has been marked as dropped."""
 
     def drop(self) -> None:
         """Marks the request as dropped, which lowers the limit. Call it when the response indicates overload, such as HTTP 429 or 503."""

@@ -68,8 +68,8 @@ class SharedPoolState:
             if self._is_cluster
             else Pipeline(self._source.make_connection, timing, background)
         )
-        news = Notifications(requests.new_connection, timing, background, self.warn_about_channels, has_list=not self._is_cluster)
-        return LoopConnections(requests, news, background, WeakSet())
+        notifications = Notifications(requests.new_connection, timing, background, self.warn_about_channels, has_list=not self._is_cluster)
+        return LoopConnections(requests, notifications, background, WeakSet())
 
     def warn_about_channels(self, reason: str) -> None:
         if not self._has_warned:
@@ -356,20 +356,20 @@ class RedisWaiter(Waiter):
         return status
 
     async def _join(self) -> EntryStatus:
-        news = self.backend._notifications
-        woken = news.register(self.entry.id, self.wanted)
+        notifications = self.backend._notifications
+        woken = notifications.register(self.entry.id, self.wanted)
         try:
             status = await self._join_or_renew("join")
             while status.state != "in":
-                news.listen()
+                notifications.listen()
                 delay_ms = min(self.entry.ttl_ms // RENEWALS_PER_TTL, status.next_ms + 1)
-                if news.is_refused:
+                if notifications.is_refused:
                     delay_ms = min(delay_ms, POLL_MS * (status.number // self.wanted.permits))
                 status = await self._renew_after(delay_ms, woken)
                 self.entered_ms = unix_ms() if status.state == "in" else 0
             return status
         finally:
-            news.forget(self.entry.id)
+            notifications.forget(self.entry.id)
 
     async def _renew_after(self, delay_ms: int, woken: asyncio.Event) -> EntryStatus:
         timer = self.backend.timing.call_later(delay_ms, woken.set)

@@ -55,9 +55,9 @@ class Claim:
     async def end(self, writes: list[Operation]) -> bool:
         """Deletes the claim and applies `writes`. Returns False if another worker may have taken the job instead."""
         deletes = [commands.delete(self.key), commands.delete(self._layout.held + self.job)]
-        look = commands.range(*single(self._layout.jobs + self.job), keys_only=True)
+        read_job = commands.range(*single(self._layout.jobs + self.job), keys_only=True)
         try:
-            result = await self._session.write([value(self.key).equals(self.value)], deletes + writes, [look])
+            result = await self._session.write([value(self.key).equals(self.value)], deletes + writes, [read_job])
         finally:
             self.forget()
         if result is None or result.succeeded:

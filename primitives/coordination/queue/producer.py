@@ -167,7 +167,7 @@ class Producer:
                 assert self._latest is not None, self
                 await wait_for_change(self._store, *single(self._layout.done), self._latest.revision, lambda event: True)
 
-    async def _write_batch(self, most: int, turn: KeyHandle | None = None) -> int | None:
+    async def _write_batch(self, count_max: int, turn: KeyHandle | None = None) -> int | None:
         """Writes the first waiting jobs and returns their number. If the queue is full, fails the non-waiting puts and returns None."""
         layout, previous = self._layout, self._latest
         self._covered_count = self._call_count
@@ -176,13 +176,13 @@ class Producer:
         while before.size < self._maxsize:
             period = before.put_count // IDS_KEPT
             end = before.put_count - before.size + self._maxsize
-            batch = self._next_batch(min(most, end - before.put_count, (period + 1) * IDS_KEPT - before.put_count))
+            batch = self._next_batch(min(count_max, end - before.put_count, (period + 1) * IDS_KEPT - before.put_count))
             if not batch:
                 return 0
             id_keys = [(put, self._id_key(put.id, each)) for put in batch if put.id for each in (period, max(0, period - 1))]
             if id_keys:
                 end = min(end, (period + 1) * IDS_KEPT)
-            leaving = turn if len(batch) >= min(most, len(self._waiting)) else None
+            leaving = turn if len(batch) >= min(count_max, len(self._waiting)) else None
             self._covered_count = self._call_count
             for put in batch:
                 put.is_sent = True
@@ -203,7 +203,7 @@ class Producer:
                 if after.indexed_count - after.size >= REPAIRED_MAX:
                     with suppress(QuorateError):
                         await sweep(self._store, layout)
-                return most if leaving else len(batch)
+                return count_max if leaving else len(batch)
             for put in batch:
                 put.is_sent = False
             for (put, _), found in zip(id_keys, result.results):
@@ -215,12 +215,12 @@ class Producer:
             self._resolve(put, self._full())
         return None
 
-    def _next_batch(self, most: int) -> list[Put]:
+    def _next_batch(self, count_max: int) -> list[Put]:
         """Returns the next batch. A duplicate ID closes the batch, so that the following batch finds the ID stored."""
         batch: list[Put] = []
         ids: set[str] = set()
         size = 0
-        for put in islice(self._waiting, most):
+        for put in islice(self._waiting, count_max):
             size += len(put.value)
             if put.number >= self._covered_count or (put.id and put.id in ids) or (batch and size > BATCH_BYTES_MAX):
                 break

@@ -63,7 +63,7 @@ async def test_a_timeout_in_the_queue_of_a_bulkhead_says_nothing_about_the_calle
         with pytest.raises(TimeoutError, match="x timed out after 1 s"):
             await Guard("x", timeout=1, breaker=breaker, concurrency=bulkhead)(hang)()
 
-    assert "<Breaker x closed, 0 of 0 calls failed>" == repr(breaker)
+    assert "<CircuitBreaker x closed, 0 of 0 calls failed>" == repr(breaker)
 
 
 @pytest.mark.parametrize(("ran_s", "counted"), [(1, "0 of 0 calls failed>"), (3, "0 of 1 calls failed, 1 slow>")])

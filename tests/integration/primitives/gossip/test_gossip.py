@@ -193,7 +193,7 @@ async def test_maps_sets_and_counters_behave_as_pythons() -> None:
 
 async def test_what_cannot_be_sent_is_refused_with_the_reason() -> None:
     async with gossip("one") as one:
-        with pytest.raises(BadRequest, match="not list"):
+        with pytest.raises(BadRequest, match="got list"):
             one.map("flags")["dark"] = ["on"]  # type: ignore[assignment]
         with pytest.raises(BadRequest, match="cannot encode"):
             one.map("flags")["dark"] = 1 << 64
@@ -220,7 +220,7 @@ async def test_mistakes_at_the_start_are_explained() -> None:
         Gossip("one", listen="127.0.0.1:0", tags={"port": 80})  # type: ignore[dict-item]
     with pytest.raises(BadRequest, match="async with"):
         _ = Gossip("one", listen="127.0.0.1:0").members
-    with pytest.raises(BadRequest, match="advertise="):
+    with pytest.raises(BadRequest, match="set advertise to"):
         async with Gossip("one", listen="0.0.0.0:0"):
             pass
     async with Gossip("one", listen="0.0.0.0:0", advertise="127.0.0.1:7946", rng=Random(1)) as one:

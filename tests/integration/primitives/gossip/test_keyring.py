@@ -39,7 +39,7 @@ def test_a_packet_is_never_taken_twice(tmp_path: Path, ahead_ms: int) -> None:
     receiver.decrypt(packet)
 
     for _ in range(16):
-        with pytest.raises(ValueError, match=r"arrived before|a replay"):
+        with pytest.raises(ValueError, match=r"is a duplicate|a replay"):
             receiver.decrypt(packet)
         now_ms += AGE_MS_MAX // 4
 
