@@ -68,6 +68,8 @@ MEMBERS: dict[str, dict[str, str]] = {
     "LockHandle": {"is_certain": "is_valid", "why": "loss_reason"},
     "Registration": {"cut_off": "on_session_lost"},
     # testkit/
+    "ClientTasks": {"patience_s": "stop_grace_s"},
+    "Workload": {"disturb": "inject_faults"},
     # transactions/
 }
 """For each subclass of `RenamedMembers`, the old names of its methods and attributes, with the current name of each."""

@@ -98,7 +98,7 @@ def heal(
 async def _heal(cluster: "LocalCluster", *, json: bool) -> bool:
     from dataclasses import asdict
 
-    from quorate.testkit.chaos.faults.healing import sentences
+    from quorate.testkit.chaos.faults.healing import describe_result
     from quorate.testkit.chaos.faults.injector import FaultInjector
 
     async with FaultInjector(cluster) as injector:
@@ -106,7 +106,7 @@ async def _heal(cluster: "LocalCluster", *, json: bool) -> bool:
     if json:
         output.document(asdict(healed))
     else:
-        for sentence in sentences(healed):
+        for sentence in describe_result(healed):
             output.line(sentence)
     return healed.healed
 

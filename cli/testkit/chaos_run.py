@@ -199,7 +199,7 @@ def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord
 
 
 def _show(record: "RunRecord", directory: Path) -> None:
-    from quorate.testkit.chaos.checks.resource_growth import figures, growths, sentence
+    from quorate.testkit.chaos.checks.resource_growth import format_growth, growth_summary, growths
 
     output.line(f"{record.verdict.value.upper()}  {record.name} ({record.engine}, seed {record.seed})")
     for reason in record.reasons:
@@ -210,7 +210,7 @@ def _show(record: "RunRecord", directory: Path) -> None:
         f"{counts.operations:,} operations: {counts.acknowledged:,} acknowledged, {counts.failed:,} failed, {counts.unknown:,} unknown; "
         f"{len(record.faults)} faults"
     )
-    output.line(" ".join(filter(None, (sentence(record.held), figures(growths(record.held))))))
+    output.line(" ".join(filter(None, (growth_summary(record.held), format_growth(growths(record.held))))))
     bands = {band.id: band for band in record.faults}
     rows = []
     for gap in record.gaps:

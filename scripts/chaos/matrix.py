@@ -28,7 +28,7 @@ from quorate.testkit.chaos.checks import liveness
 from quorate.testkit.chaos.execution import execute
 from quorate.testkit.chaos.faults.units import long_duration_ms
 from quorate.testkit.chaos.record import RunRecord
-from quorate.testkit.chaos.recording import away
+from quorate.testkit.chaos.recording import unavailability
 from quorate.testkit.chaos.run import HISTORY, INTERRUPTED, STATES_MAX, RunOptions
 from quorate.testkit.chaos.schedule import schedule
 from quorate.testkit.checkers.verdict import Budget
@@ -75,8 +75,8 @@ def play(engine: str, name: str, seed: int, duration_s: float, place: Path) -> R
 
 def longest_away(record: RunRecord) -> float | None:
     faults = next(((phase.start_ms, phase.end_ms) for phase in record.phases if phase.name == "faults"), (0.0, 0.0))
-    alone = liveness.single(record.nodes, record.faults, record.gaps, faults)
-    times = away(record.gaps, alone, record.election_timeout_ms)
+    alone = liveness.isolated_faults(record.nodes, record.faults, record.gaps, faults)
+    times = unavailability(record.gaps, alone, record.election_timeout_ms)
     return round(times[-1], 2) if times else None
 
 

@@ -20,7 +20,7 @@ from laboratory import Laboratory, run
 
 from quorate import QuorateError, connect
 from quorate.testkit.chaos.faults.vocabulary import parse
-from quorate.testkit.chaos.source_facts import held
+from quorate.testkit.chaos.source_facts import sample_resources
 from quorate.testkit.checkers.verdict import Validity, Verdict
 
 FAULTS = (
@@ -105,7 +105,7 @@ async def forget(lab: Laboratory) -> None:
 
 def largest_mib(lab: Laboratory) -> int:
     """Resident memory of the largest node that runs."""
-    return round(max((each.memory_mib for name, each in held(lab.cluster).items() if name in lab.cluster.names), default=0))
+    return round(max((each.memory_mib for name, each in sample_resources(lab.cluster).items() if name in lab.cluster.names), default=0))
 
 
 if __name__ == "__main__":

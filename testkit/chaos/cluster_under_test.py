@@ -20,8 +20,8 @@ from quorate.errors import QuorateError
 from quorate.inputs.values import merged
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.links import ProxyClient
-from quorate.testkit.chaos.observe import Observer
-from quorate.testkit.chaos.record import CLIENT, Fact, Fate, Flight, Replica
+from quorate.testkit.chaos.observe import ClusterMonitor
+from quorate.testkit.chaos.record import CLIENT, Fact, Fate, FrameTrace, ReplicaDigest
 from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.proxy.tap import KEEP_MAX
 
@@ -42,7 +42,7 @@ LOAD_S = 60.0
 """The time allowed for the load phases before and after the faults."""
 BEFORE_MS, AFTER_MS = 400.0, 200.0
 """The window of frames around a violation. The cause is either a few heartbeats old at most or too old for a diagram."""
-FLIGHTS_MAX = 3_000
+FRAMES_MAX = 3_000
 FATES: tuple[Fate, ...] = get_args(Fate)
 DIGEST_MS_MAX = 10_000
 DIGEST_ATTEMPTS = 20
@@ -72,7 +72,7 @@ class ClusterUnderTest:
     def running(cls, scenario: Scenario, engine: str, directory: Path) -> "ClusterUnderTest":
         """Attaches to a cluster started with `quorate up --proxy`. Raises UnsuitableCluster if it does not suit the scenario."""
         cluster = LocalCluster.open(directory, attached=False)
-        if lacking := list(_lacking(cluster.record, scenario, engine)):
+        if lacking := list(_mismatches(cluster.record, scenario, engine)):
             suitable = _command(scenario, engine or cluster.record.engine)
             raise UnsuitableCluster(
                 f"the cluster in {directory} {', '.join(lacking)}; start a cluster for {scenario.name} in a separate directory "
@@ -127,7 +127,7 @@ class ClusterUnderTest:
             with suppress(UnsuitableCluster):  # If the proxy is gone, so are its captured frames.
                 await self._control("DELETE", "/frames")
 
-    async def check_sound(self) -> None:
+    async def check_healthy(self) -> None:
         """Raises UnsuitableCluster if any fault is active or any link fails a probe."""
         if active := [*await self._faulty_links(), *await self._faulty_nodes()]:
             # The faults are not healed here, because the user may still want them.
@@ -163,14 +163,14 @@ class ClusterUnderTest:
         wanted = round(FRAMES_PER_S * (len(self.names) - 1 or 1) * (duration_s + LOAD_S))
         await self._control("PUT", "/frames", {"keep": min(wanted, KEEP_MAX), "links": ["*"]})
 
-    async def frames(self, around_ms: float, began_ns: int) -> tuple[tuple[Flight, ...], str]:
+    async def frames(self, around_ms: float, began_ns: int) -> tuple[tuple[FrameTrace, ...], str]:
         """Returns the frames sent around the given time, and a note if some of them are missing."""
         low, high = (began_ns + round((around_ms + by) * NS_PER_MS) for by in (-BEFORE_MS, AFTER_MS))
         reply = await self._control("GET", f"/frames?from_ns={low}&until_ns={high}")
         rows = reply.get("frames") if isinstance(reply, dict) else None
         if not isinstance(rows, list) or not rows:
             return (), "The proxy no longer has the frames around the violation."
-        kept = tuple(_flight(row, began_ns) for row in rows[:FLIGHTS_MAX])
+        kept = tuple(_frame_trace(row, began_ns) for row in rows[:FRAMES_MAX])
         left = len(rows) - len(kept)
         return kept, f"{left:,} more frames around the violation are not shown." if left else ""
 
@@ -179,16 +179,16 @@ class ClusterUnderTest:
         try:
             async with (
                 aiohttp.ClientSession(timeout=timeout) as http,
-                http.request(verb, f"http://{self.control}{path}", json=body) as answer,
+                http.request(verb, f"http://{self.control}{path}", json=body) as response,
             ):
-                answered: object = await answer.json()
+                answered: object = await response.json()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise UnsuitableCluster(f"the fault proxy at {self.control} is not responding: {error or 'timed out'}") from None
-        if answer.status >= 400:
+        if response.status >= 400:
             raise UnsuitableCluster(f"the fault proxy rejected the request for {path}: {answered!r:.300}")
         return answered
 
-    async def converge(self, observer: Observer, within_s: float) -> str:
+    async def converge(self, observer: ClusterMonitor, within_s: float) -> str:
         """Waits until all nodes follow one leader and have applied all committed entries. Returns the reason on timeout, or else ""."""
         try:
             async with asyncio.timeout(within_s):
@@ -201,7 +201,7 @@ class ClusterUnderTest:
         except TimeoutError:
             return f"after {within_s:g} s, {problem}"
 
-    async def replicas(self, observer: Observer) -> dict[str, Replica]:
+    async def replicas(self, observer: ClusterMonitor) -> dict[str, ReplicaDigest]:
         """Returns every node's digest at the same index. Raises QuorateError if a node does not respond or the indexes never match."""
         for _ in range(DIGEST_ATTEMPTS):
             replies = await asyncio.gather(*(observer.ask(name, "digest", "default", within_ms=DIGEST_MS_MAX) for name in self.names))
@@ -213,7 +213,7 @@ class ClusterUnderTest:
         raise UnsuitableCluster(f"the nodes never reached the same index: {indexes}")
 
 
-def _lacking(record: ClusterRecord, scenario: Scenario, engine: str) -> Iterator[str]:
+def _mismatches(record: ClusterRecord, scenario: Scenario, engine: str) -> Iterator[str]:
     """Yields the ways in which a cluster does not suit the scenario."""
     if record.proxy is None:
         yield "has no fault proxy"
@@ -221,24 +221,24 @@ def _lacking(record: ClusterRecord, scenario: Scenario, engine: str) -> Iterator
         yield f"runs {record.engine} instead of {engine}"
     if len(record.nodes) != scenario.nodes:
         yield f"has {len(record.nodes)} nodes instead of {scenario.nodes}"
-    has = dict(flat(record.settings))
-    if not all(has.get(name) for name, _ in flat(FAULTS_ON)):
+    has = dict(flatten(record.settings))
+    if not all(has.get(name) for name, _ in flatten(FAULTS_ON)):
         yield "does not allow disk and clock faults"
-    if other := [f"{name}={value}" for name, value in flat(scenario.settings) if has.get(name) != value]:
+    if other := [f"{name}={value}" for name, value in flatten(scenario.settings) if has.get(name) != value]:
         yield f"lacks the settings {', '.join(other)}"
 
 
 def _command(scenario: Scenario, engine: str) -> str:
     """Returns the command that starts a suitable cluster."""
-    settings = [f"--set {name}={value}" for name, value in flat(scenario.settings)]
+    settings = [f"--set {name}={value}" for name, value in flatten(scenario.settings)]
     return " ".join(["quorate up --proxy --faults", f"--nodes {scenario.nodes} --engine {engine}", *settings])
 
 
-def flat(settings: Settings, above: str = "") -> Iterator[tuple[str, object]]:
+def flatten(settings: Settings, above: str = "") -> Iterator[tuple[str, object]]:
     """Flattens nested settings into the (name, value) pairs that `--set` takes, such as ("log.keep_mib", 1)."""
     for name, value in settings.items():
         if isinstance(value, Mapping):
-            yield from flat(value, f"{above}{name}.")
+            yield from flatten(value, f"{above}{name}.")
         else:
             yield f"{above}{name}", value
 
@@ -263,17 +263,17 @@ def unconverged(groups: Mapping[str, GroupStatus | None]) -> str:
     return ""
 
 
-def _flight(row: object, began_ns: int) -> Flight:
+def _frame_trace(row: object, began_ns: int) -> FrameTrace:
     match row:
         case [str(link), str(kind), int(term), int(number), int(sent_ns), int() | None as arrived_ns, str(fate)]:
             arrived_ms = None if arrived_ns is None else (arrived_ns - began_ns) / NS_PER_MS
             known: Fate = next((each for each in FATES if each == fate), "held")  # A frame that is still in flight counts as held.
-            return Flight(link, kind, term, number, (sent_ns - began_ns) / NS_PER_MS, arrived_ms, known)
+            return FrameTrace(link, kind, term, number, (sent_ns - began_ns) / NS_PER_MS, arrived_ms, known)
     raise UnsuitableCluster(f"the fault proxy returned an invalid frame: {row!r:.100}")
 
 
-def _replica(reply: object) -> Replica:
+def _replica(reply: object) -> ReplicaDigest:
     match reply:
         case {"index": int(index), "digest": str(digest)}:
-            return Replica(index, digest)
+            return ReplicaDigest(index, digest)
     raise UnsuitableCluster(f"a node returned an invalid digest: {reply!r:.100}")

@@ -19,7 +19,7 @@ from quorate.testkit.chaos.report.page import write_report
 from quorate.testkit.chaos.run import RECORD, REPORT, ChaosRun, RunOptions
 from quorate.testkit.chaos.workloads import named
 
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def execute(options: RunOptions, report_progress: Callable[[str], None], *, data: Path | None = None) -> RunRecord:
@@ -38,7 +38,7 @@ def execute(options: RunOptions, report_progress: Callable[[str], None], *, data
 
     async def running() -> RunRecord:
         run = ChaosRun(options, cluster, report_progress)
-        for number in ENDING:
+        for number in STOP_SIGNALS:
             if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # Under nohup, SIGHUP stays ignored.
                 asyncio.get_running_loop().add_signal_handler(number, run.interrupt)
         return await run.run()

@@ -17,20 +17,20 @@ from quorate.testkit.chaos.faults.kinds import Fault, blocks_links
 from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.schedule import PlannedFault
 
-TTL_SPARE_S = 60.0
+TTL_MARGIN_S = 60.0
 """The time added to each fault's TTL. If the run dies, the proxy and the nodes end its faults after this extra time."""
-END_S = 30.0
+END_TIMEOUT_S = 30.0
 """How long to retry ending a fault. A lost disk is replaced only while the other nodes form a quorum, which another fault may prevent."""
 RETRY_S = 0.5
-READY_S = 20.0
+READY_TIMEOUT_S = 20.0
 """How long to wait for a node to start on a busy machine and read its log. No node becomes ready while another fault leaves no majority."""
 
 
-EXACT_S = 0.002
+TOLERANCE_S = 0.002
 """The tolerance for comparing times, because plans are rounded to milliseconds."""
 
 
-class Acting(Protocol):
+class PlanInjector(Protocol):
     """The part of FaultInjector that a plan uses."""
 
     async def begin(self, fault: Fault, *, ttl_s: float, seed: int) -> Injection: ...
@@ -40,7 +40,7 @@ class Acting(Protocol):
     async def take_over(self, injection: Injection) -> None: ...
 
 
-class Watching(Protocol):
+class PlanMonitor(Protocol):
     """The part of ClusterMonitor that a plan uses."""
 
     async def wait_ready(self, name: str, within_s: float) -> None: ...
@@ -51,8 +51,8 @@ class FaultPlan:
 
     def __init__(
         self,
-        injector: Acting,
-        observer: Watching,
+        injector: PlanInjector,
+        observer: PlanMonitor,
         names: tuple[str, ...],
         now_ms: Callable[[], float],
         report_progress: Callable[[str], None],
@@ -93,7 +93,7 @@ class FaultPlan:
         await _until(began_s + planned.at_s)
         for other in before:
             await other.wait()
-        is_last = began_s + planned.until_s > until_s - EXACT_S
+        is_last = began_s + planned.until_s > until_s - TOLERANCE_S
         has_time = asyncio.get_running_loop().time() < until_s
         if not (planned.is_needed or is_last or has_time):
             self.left_out.append(f"`{planned.text}` was planned for {planned.at_s:g} s, but earlier faults used up the remaining time.")
@@ -106,7 +106,7 @@ class FaultPlan:
     async def _begin(self, planned: PlannedFault) -> bool:
         start_ms = self._now_ms()
         try:
-            injection = await self._injector.begin(planned.fault, ttl_s=planned.for_s + TTL_SPARE_S, seed=planned.seed)
+            injection = await self._injector.begin(planned.fault, ttl_s=planned.for_s + TTL_MARGIN_S, seed=planned.seed)
         except QuorateError as error:
             self._report_progress(f"{planned.text}: {error.message}")
             if not error.definite:
@@ -129,7 +129,7 @@ class FaultPlan:
     async def _end(self, number: int) -> None:
         planned, injection, _ = self._begun[number]
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + END_S
+        until_s = loop.time() + END_TIMEOUT_S
         while True:
             try:
                 await self._injector.end(injection)
@@ -141,7 +141,7 @@ class FaultPlan:
             await asyncio.sleep(RETRY_S)
             await self._injector.take_over(injection)
         for name in injection.nodes:
-            await self._observer.wait_ready(name, READY_S)
+            await self._observer.wait_ready(name, READY_TIMEOUT_S)
         self._close(number)
 
     def _close(self, number: int) -> None:

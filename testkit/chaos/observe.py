@@ -19,26 +19,26 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.wire.tcp import connect, resolve, split_address
 from quorate.errors import QuorateError, Unavailable
-from quorate.testkit.chaos.record import Held, LinkState, Progress, Reachability, Role, Span
-from quorate.testkit.chaos.source_facts import held
+from quorate.testkit.chaos.record import LinkState, Progress, Reachability, ResourceSample, Role, RoleSpan
+from quorate.testkit.chaos.source_facts import sample_resources
 
 POLL_S = 0.1
 """The interval between status requests to a node, which is a tenth of the default election timeout."""
-ANSWER_MS = 300
+RESPONSE_TIMEOUT_MS = 300
 """The response timeout. A local node that takes longer counts as unreachable."""
 NO_DEADLINE_MS = 1 << 62
 """The deadline passed to the connection. It never expires, because callers apply their own timeouts."""
 READY_POLL_S = 0.02
 LINKS_POLL_S = 0.2
 """The interval between polls of the links. The report states it next to the reachability matrix."""
-HELD_POLL_S = 1.0
+RESOURCE_POLL_S = 1.0
 PROXY_S = 2.0
 """The timeout for requests to the proxy. It is generous because the proxy is a busy process."""
 COUNTERS = ("delivered", "dropped", "duplicated", "inverted", "corrupted", "torn", "carried_over", "resets")
 ROLES: Mapping[str, Role] = {"leader": "leader", "follower": "follower", "learner": "learner", "observer": "learner", "failed": "down"}
-CUTS = ("cut", "black_hole", "half_open", "refuse")
-SLOWS = {"delay_ns", "jitter_ns", "jitter", "bytes_per_s", "slicer", "slow_close_ns"}
-NO_EFFECTS = {"mode", "only", "first"}
+CUTTING_FIELDS = ("cut", "black_hole", "half_open", "refuse")
+SLOWING_FIELDS = {"delay_ns", "jitter_ns", "jitter", "bytes_per_s", "slicer", "slow_close_ns"}
+NEUTRAL_FIELDS = {"mode", "only", "first"}
 
 
 class NodeConnection:
@@ -53,7 +53,7 @@ class NodeConnection:
         self._connection: Connection | None = None
         self._opening = asyncio.Lock()
 
-    async def ask(self, method: str, *params: object, within_ms: int = ANSWER_MS) -> object:
+    async def ask(self, method: str, *params: object, within_ms: int = RESPONSE_TIMEOUT_MS) -> object:
         """Calls a method and returns the response. Raises QuorateError if the call fails or times out."""
         try:
             async with asyncio.timeout(within_ms / 1_000):
@@ -80,7 +80,7 @@ class NodeConnection:
 class NodeTimeline:
     """The roles and progress of one node over time."""
 
-    spans: list[Span] = field(default_factory=list)
+    spans: list[RoleSpan] = field(default_factory=list)
     progress: list[Progress] = field(default_factory=list)
 
     @property
@@ -92,14 +92,14 @@ class NodeTimeline:
         last = self.spans[-1] if self.spans else None
         term = term or (last.term if last is not None else 0)
         if last is None:
-            self.spans.append(Span(at_ms, at_ms, state, term))
+            self.spans.append(RoleSpan(at_ms, at_ms, state, term))
         else:
             self.spans[-1] = replace(last, end_ms=at_ms)
             if (last.state, last.term) != (state, term):
-                self.spans.append(Span(at_ms, at_ms, state, term))
+                self.spans.append(RoleSpan(at_ms, at_ms, state, term))
 
 
-class Observer:
+class ClusterMonitor:
     """Monitors the cluster between calls to `start` and `stop`."""
 
     def __init__(self, cluster: LocalCluster, now_ms: Callable[[], float]) -> None:
@@ -109,7 +109,7 @@ class Observer:
         self._connections = {name: NodeConnection(node.client, record.credentials) for name, node in record.nodes.items()}
         self._control = record.proxy.control if record.proxy is not None else ""
         self.timelines = {name: NodeTimeline() for name in record.nodes}
-        self.held: dict[str, list[Held]] = {}
+        self.held: dict[str, list[ResourceSample]] = {}
         """The resource samples of each process, including the proxy and the clients."""
         self.reachability: list[Reachability] = []
         self.links: dict[str, Mapping[str, object]] = {}
@@ -208,25 +208,25 @@ class Observer:
 
     async def _sample_resources(self) -> None:
         while True:
-            for name, each in held(self._cluster, self._now_ms()).items():
+            for name, each in sample_resources(self._cluster, self._now_ms()).items():
                 if name in self.timelines and not self.timelines[name].answers:
                     continue  # A process that is still starting is not representative.
                 self.held.setdefault(name, []).append(each)
-            await asyncio.sleep(HELD_POLL_S)
+            await asyncio.sleep(RESOURCE_POLL_S)
 
     async def _watch_links(self) -> None:
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(PROXY_S)) as http:
             while True:
                 try:
-                    async with http.get(f"http://{self._control}/links") as answer:
-                        self._take((await answer.json())["links"])
+                    async with http.get(f"http://{self._control}/links") as response:
+                        self._record_links((await response.json())["links"])
                 except (aiohttp.ClientError, TimeoutError, OSError):
                     if not self._cluster.proxy.pid:
                         self.proxy_died_ms = self._now_ms()
                         return
                 await asyncio.sleep(LINKS_POLL_S)
 
-    def _take(self, links: Sequence[Mapping[str, object]]) -> None:
+    def _record_links(self, links: Sequence[Mapping[str, object]]) -> None:
         self.links = {str(link["link"]): link for link in links}
         self.modes = {"clients" if "client" in name else "peers": str(link["mode"]) for name, link in self.links.items()}
         states = {name: link_state(link) for name, link in self.links.items()}
@@ -245,10 +245,10 @@ def link_state(link: Mapping[str, object]) -> LinkState:
     fault = link.get("fault")
     if link.get("state") != "faulty" or not isinstance(fault, Mapping):
         return "open"
-    if any(fault.get(name) for name in CUTS) and not fault.get("only") and not fault.get("first"):
+    if any(fault.get(name) for name in CUTTING_FIELDS) and not fault.get("only") and not fault.get("first"):
         return "cut"
-    effects = set(fault) - NO_EFFECTS
-    return "slow" if effects and effects <= SLOWS else "lossy"
+    effects = set(fault) - NEUTRAL_FIELDS
+    return "slow" if effects and effects <= SLOWING_FIELDS else "lossy"
 
 
 def number(value: object) -> int:

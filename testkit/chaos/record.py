@@ -104,7 +104,7 @@ class Bucket:
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class RoleSpan:
     """A period in which a node's observed role and term did not change."""
 
     start_ms: Ms
@@ -123,7 +123,7 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class ResourceSample:
     """The resident memory and the number of open files of a process at one time."""
 
     at_ms: Ms
@@ -142,7 +142,7 @@ class Reachability:
 
 
 @dataclass(frozen=True, slots=True)
-class Gap:
+class FaultImpact:
     """The unavailability caused by one fault. A value is None if the event did not happen or could not be observed."""
 
     fault: str
@@ -172,7 +172,7 @@ class Counts:
 
 
 @dataclass(frozen=True, slots=True)
-class Replica:
+class ReplicaDigest:
     """A node's final state. Nodes at the same index must have the same digest."""
 
     index: int
@@ -180,7 +180,7 @@ class Replica:
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class NodeExit:
     """A node that stopped although the run did not stop it."""
 
     node: str
@@ -194,7 +194,7 @@ class Ending:
 
 
 @dataclass(frozen=True, slots=True)
-class Flight:
+class FrameTrace:
     """One transmitted copy of a frame. Additional copies have the same number and the fate "duplicated"."""
 
     link: str
@@ -245,22 +245,22 @@ class RunRecord:
     """Sentences that state which planned faults were skipped and why."""
     buckets: tuple[Bucket, ...] = ()
     """The time buckets in order. Buckets without operations may be omitted."""
-    roles: Mapping[str, tuple[Span, ...]] = field(default_factory=dict)
+    roles: Mapping[str, tuple[RoleSpan, ...]] = field(default_factory=dict)
     progress: Mapping[str, tuple[Progress, ...]] = field(default_factory=dict)
-    held: Mapping[str, tuple[Held, ...]] = field(default_factory=dict)
+    held: Mapping[str, tuple[ResourceSample, ...]] = field(default_factory=dict)
     """The resource samples of the nodes, the proxy and the clients. There are no samples while a node is not responding."""
     reachability: tuple[Reachability, ...] = ()
-    gaps: tuple[Gap, ...] = ()
+    gaps: tuple[FaultImpact, ...] = ()
     counts: Counts
-    endings: tuple[Ending, ...] = ()
-    convergence: Mapping[str, Replica] = field(default_factory=dict)
+    endings: tuple[NodeExit, ...] = ()
+    convergence: Mapping[str, ReplicaDigest] = field(default_factory=dict)
     checks: tuple[CheckVerdict, ...] = ()
     """The verdict of each checker. Operation times are in ns since the start of the run."""
     names: Mapping[int, str] = field(default_factory=dict)
     """The names (T1, T2, ...) that findings use for transactions, keyed by invocation position. See `reports.formatting`."""
     violation_ms: Ms | None = None
     """The time of the first violation, if there was one. The frame diagram is centred on it."""
-    frames: tuple[Flight, ...] = ()
+    frames: tuple[FrameTrace, ...] = ()
     """The frames around the first violation."""
     facts: Mapping[str, Fact] = field(default_factory=dict)
     """Other facts about the run, such as the parameters of the load."""
@@ -280,7 +280,7 @@ class RunRecord:
             raise BadRecord(source, _explain(problem)) from None
         problems = list(_contradictions(record))
         if problems:
-            raise BadRecord(source, _first(problems))
+            raise BadRecord(source, _summarize(problems))
         return record
 
 
@@ -325,10 +325,10 @@ def _explain(problem: ValidationError) -> str:
         message = "unknown field" if error["type"] == "unexpected_keyword_argument" else error["msg"].removeprefix("Value error, ")
         came = "" if error["type"] in ("missing", "value_error", "unexpected_keyword_argument") else f" (got {error['input']!r:.60})"
         problems.append(f"{'.'.join(map(str, error['loc']))}: {message}{came}")
-    return _first(problems)
+    return _summarize(problems)
 
 
-def _first(problems: list[str]) -> str:
+def _summarize(problems: list[str]) -> str:
     more = len(problems) - PROBLEMS_MAX
     return "; ".join(problems[:PROBLEMS_MAX]) + (f"; and {more:,} more" if more > 0 else "")
 
@@ -354,7 +354,7 @@ def _contradictions(record: RunRecord) -> Iterator[str]:
     for where, link in _named_links(record):
         if link not in links:
             yield f"{where}: {link!r:.60} is not a link between nodes of this run"
-    yield from _reversed(record)
+    yield from _ordering_problems(record)
     bands = {band.id for band in record.faults}
     if len(bands) < len(record.faults):
         yield "faults: two faults have the same id"
@@ -371,15 +371,15 @@ def _named_links(record: RunRecord) -> Iterator[tuple[str, str]]:
     yield from ((f"frames.{at}.link", flight.link) for at, flight in enumerate(record.frames))
 
 
-def _reversed(record: RunRecord) -> Iterator[str]:
+def _ordering_problems(record: RunRecord) -> Iterator[str]:
     """Yields a problem for each interval that ends before it begins and each series entry that goes back in time."""
-    stretches: list[tuple[str, Ms, Ms | None]] = []
-    stretches += [(f"phases.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.phases)]
-    stretches += [(f"faults.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.faults)]
-    stretches += [(f"frames.{at}", each.sent_ms, each.arrived_ms) for at, each in enumerate(record.frames)]
+    intervals: list[tuple[str, Ms, Ms | None]] = []
+    intervals += [(f"phases.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.phases)]
+    intervals += [(f"faults.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.faults)]
+    intervals += [(f"frames.{at}", each.sent_ms, each.arrived_ms) for at, each in enumerate(record.frames)]
     for name, spans in record.roles.items():
-        stretches += [(f"roles.{name}.{at}", each.start_ms, each.end_ms) for at, each in enumerate(spans)]
-    for where, start_ms, end_ms in stretches:
+        intervals += [(f"roles.{name}.{at}", each.start_ms, each.end_ms) for at, each in enumerate(spans)]
+    for where, start_ms, end_ms in intervals:
         if end_ms is not None and end_ms < start_ms:
             yield f"{where}: ends at {end_ms} ms, before it begins at {start_ms} ms"
     series = [("buckets", [each.at_ms for each in record.buckets]), ("reachability", [each.at_ms for each in record.reachability])]

@@ -7,43 +7,43 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 
 from quorate.cluster.local import exits as local
-from quorate.testkit.chaos.checks.liveness import gaps
-from quorate.testkit.chaos.checks.node_failures import explained
+from quorate.testkit.chaos.checks.liveness import fault_impacts
+from quorate.testkit.chaos.checks.node_failures import explain_exit
 from quorate.testkit.chaos.faults.injection import Injection
-from quorate.testkit.chaos.observe import Observer
-from quorate.testkit.chaos.record import Counts, Ending, Fact, FaultBand, Gap, Held, Progress, Span
-from quorate.testkit.chaos.workloads.meter import Meter
+from quorate.testkit.chaos.observe import ClusterMonitor
+from quorate.testkit.chaos.record import Counts, Fact, FaultBand, FaultImpact, NodeExit, Progress, ResourceSample, RoleSpan
+from quorate.testkit.chaos.workloads.meter import OperationMeter
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.verdict import Verdict
 
 PROGRESS_MAX = 600
 """The maximum number of points in a node's progress curve. This is more than a screen can show."""
-HELD_MAX = 3_600
+RESOURCE_SAMPLES_MAX = 3_600
 """The maximum number of resource samples per process, which covers one hour."""
 
 
-def counts(meter: Meter, bands: Sequence[FaultBand], observer: Observer) -> Counts:
+def counts(meter: OperationMeter, bands: Sequence[FaultBand], observer: ClusterMonitor) -> Counts:
     kinds = dict(Counter(band.kind for band in bands))
     answered, failed, unknown = (meter.count(outcome) for outcome in (Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN))
     return Counts(len(meter), answered, failed, unknown, kinds, observer.frames)
 
 
-def costs(meter: Meter, bands: Sequence[FaultBand], observer: Observer, end_ms: float) -> tuple[Gap, ...]:
-    return gaps(bands, list(meter), {name: timeline.spans for name, timeline in observer.timelines.items()}, end_ms)
+def impacts(meter: OperationMeter, bands: Sequence[FaultBand], observer: ClusterMonitor, end_ms: float) -> tuple[FaultImpact, ...]:
+    return fault_impacts(bands, list(meter), {name: timeline.spans for name, timeline in observer.timelines.items()}, end_ms)
 
 
-def endings(unexpected: Sequence[local.UnexpectedExit], tried: Sequence[Injection], began_ns: int) -> tuple[Ending, ...]:
+def node_exits(unexpected: Sequence[local.UnexpectedExit], tried: Sequence[Injection], began_ns: int) -> tuple[NodeExit, ...]:
     """Returns the nodes that stopped unexpectedly, each with the fault that explains it, if any."""
     return tuple(
-        Ending(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explained(each, tried), each.log) for each in unexpected
+        NodeExit(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explain_exit(each, tried), each.log) for each in unexpected
     )
 
 
-def roles(observer: Observer) -> dict[str, tuple[Span, ...]]:
+def roles(observer: ClusterMonitor) -> dict[str, tuple[RoleSpan, ...]]:
     return {name: tuple(timeline.spans) for name, timeline in observer.timelines.items()}
 
 
-def progress(observer: Observer) -> tuple[dict[str, tuple[Progress, ...]], tuple[str, ...]]:
+def progress(observer: ClusterMonitor) -> tuple[dict[str, tuple[Progress, ...]], tuple[str, ...]]:
     """Returns the progress curves, downsampled if they are long, and a note if points were dropped."""
     found: dict[str, tuple[Progress, ...]] = {}
     longest = 1
@@ -54,9 +54,9 @@ def progress(observer: Observer) -> tuple[dict[str, tuple[Progress, ...]], tuple
     return found, (f"Node progress was downsampled to one point in {longest}.",) if longest > 1 else ()
 
 
-def held(observer: Observer) -> tuple[dict[str, tuple[Held, ...]], tuple[str, ...]]:
+def resource_samples(observer: ClusterMonitor) -> tuple[dict[str, tuple[ResourceSample, ...]], tuple[str, ...]]:
     """Returns the resource samples of each process, downsampled if there are many, and a note if samples were dropped."""
-    step = -(-max(map(len, observer.held.values()), default=0) // HELD_MAX) or 1
+    step = -(-max(map(len, observer.held.values()), default=0) // RESOURCE_SAMPLES_MAX) or 1
     found = {name: tuple(series[::step]) for name, series in observer.held.items()}
     return found, (f"Resource usage was downsampled to one sample in {step}.",) if step > 1 else ()
 
@@ -71,7 +71,7 @@ def violation_ms(checks: Sequence[Verdict]) -> float | None:
     return None
 
 
-def away(costs: Sequence[Gap], single: Collection[str], election_timeout_ms: float) -> list[float]:
+def unavailability(costs: Sequence[FaultImpact], single: Collection[str], election_timeout_ms: float) -> list[float]:
     """Returns the sorted unavailability, in election timeouts, of each isolated fault from which the service recovered under load.
 
     The last faults of a run are healed without load, so they do not count.
@@ -80,9 +80,9 @@ def away(costs: Sequence[Gap], single: Collection[str], election_timeout_ms: flo
     return sorted(gap.unavailable_ms / election_timeout_ms for gap in known if gap.unavailable_ms is not None)
 
 
-def recoveries(costs: Sequence[Gap], single: Collection[str], election_timeout_ms: float) -> dict[str, Fact]:
+def recoveries(costs: Sequence[FaultImpact], single: Collection[str], election_timeout_ms: float) -> dict[str, Fact]:
     """Returns the median, 90th percentile and maximum of the unavailability, in election timeouts."""
-    values = away(costs, single, election_timeout_ms)
+    values = unavailability(costs, single, election_timeout_ms)
     if not values:
         return {}
     shown = (values[len(values) // 2], values[len(values) * 9 // 10], values[-1])

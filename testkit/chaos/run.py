@@ -16,14 +16,14 @@ from quorate.clock import BootClock, utc_now
 from quorate.errors import QuorateError
 from quorate.testkit.chaos import recording
 from quorate.testkit.chaos.checks import resource_growth, snapshot_checks
-from quorate.testkit.chaos.checks.checking import checked
-from quorate.testkit.chaos.checks.liveness import asserted, single, stalls, trying
+from quorate.testkit.chaos.checks.checking import run_checkers
+from quorate.testkit.chaos.checks.liveness import isolated_faults, required_intervals, responsive_fault_intervals, stalls
 from quorate.testkit.chaos.checks.verdict import Evidence, judge
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from quorate.testkit.chaos.fault_plan import FaultPlan
 from quorate.testkit.chaos.faults.injector import FaultInjector
-from quorate.testkit.chaos.observe import Observer
-from quorate.testkit.chaos.record import Ending, Fact, FaultBand, Flight, Phase, Replica, RunRecord
+from quorate.testkit.chaos.observe import ClusterMonitor
+from quorate.testkit.chaos.record import Fact, FaultBand, FrameTrace, NodeExit, Phase, ReplicaDigest, RunRecord
 from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.chaos.schedule import schedule
 from quorate.testkit.chaos.source_facts import command, source
@@ -67,7 +67,7 @@ class Broken(QuorateError):
 
 
 @dataclass(slots=True)
-class _Found:
+class _Observations:
     """The observations of the run so far."""
 
     phases: list[Phase] = field(default_factory=list)
@@ -75,12 +75,12 @@ class _Found:
     calibration: Mapping[str, Fact] = field(default_factory=dict)
     unhealed: str = ""
     unconverged: str = ""
-    converged: Mapping[str, Replica] = field(default_factory=dict)
+    converged: Mapping[str, ReplicaDigest] = field(default_factory=dict)
     facts: dict[str, Fact] = field(default_factory=dict)
     checks: tuple[Verdict, ...] = ()
-    endings: tuple[Ending, ...] = ()
+    endings: tuple[NodeExit, ...] = ()
     violation_ms: float | None = None
-    frames: tuple[Flight, ...] = ()
+    frames: tuple[FrameTrace, ...] = ()
     missing: str = ""
     """The reason why some frames around the violation are missing."""
 
@@ -96,13 +96,13 @@ class ChaosRun:
         self._clock = BootClock()
         self._began_ns = self._clock.now_ns()
         self._started = utc_now()
-        self._found = _Found()
+        self._observed = _Observations()
         self._is_healed = False
         self._task: asyncio.Task[object] | None = None
         self._is_ending = False
         """True while the run is healing or writing its record after finishing or being interrupted. Further interruptions are ignored."""
         self._end_ms = 0.0
-        self._observer: Observer
+        self._observer: ClusterMonitor
         self._kind = named(options.workload)
         self._workload: Workload
         self._fault_plan: FaultPlan
@@ -133,8 +133,8 @@ class ChaosRun:
         self._task = asyncio.current_task()
         try:
             await self._phase("start", cluster.begin())
-            self._observer = Observer(cluster.cluster, self.now_ms)
-            self._found.calibration = await self._phase("preconditions", self._preconditions())
+            self._observer = ClusterMonitor(cluster.cluster, self.now_ms)
+            self._observed.calibration = await self._phase("preconditions", self._preconditions())
             facts = {"replay": self._command, **self._kind.facts()}
             with Recorder(
                 options.directory / HISTORY, now_ns=self.now_ns, model=self._kind.models[0], seed=options.seed, facts=facts
@@ -148,7 +148,9 @@ class ChaosRun:
                         await self._run_workload()
                     finally:
                         await asyncio.shield(self._observer.stop())
-                        self._found.endings = recording.endings(cluster.cluster.endings.unexpected, injector.attempted, self._began_ns)
+                        self._observed.endings = recording.node_exits(
+                            cluster.cluster.endings.unexpected, injector.attempted, self._began_ns
+                        )
             self._end_ms = self.now_ms()
             await self._judge()
         finally:
@@ -156,7 +158,7 @@ class ChaosRun:
         return self._record()
 
     async def _preconditions(self) -> Mapping[str, Fact]:
-        await self._cluster.check_sound()
+        await self._cluster.check_healthy()
         problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
         if problem:
             raise Broken(f"the cluster is not healthy: {problem}; nothing was injected")
@@ -171,7 +173,7 @@ class ChaosRun:
             except asyncio.CancelledError:
                 self._interrupted()
             except QuorateError as error:
-                self._found.troubles.append(f"{error.message.strip('.')}.")
+                self._observed.troubles.append(f"{error.message.strip('.')}.")
             finally:
                 self._is_ending = True
                 if not self._is_healed:
@@ -180,14 +182,14 @@ class ChaosRun:
 
     def _interrupted(self) -> None:
         """Records the interruption and clears the cancellation, so that the run can still write its record."""
-        if INTERRUPTED not in self._found.troubles:
-            self._found.troubles.append(INTERRUPTED)
+        if INTERRUPTED not in self._observed.troubles:
+            self._observed.troubles.append(INTERRUPTED)
         task = asyncio.current_task()
         assert task is not None, self
         task.uncancel()
 
     async def _run_phases(self) -> None:
-        options, found, cluster = self._options, self._found, self._cluster
+        options, found, cluster = self._options, self._observed, self._cluster
         expect = options.scenario.expect
         workload = self._workload
         workload.start()
@@ -205,7 +207,7 @@ class ChaosRun:
 
     async def _carry_out_faults(self) -> None:
         """Injects the scenario's faults and the workload's own faults concurrently."""
-        others = asyncio.create_task(self._workload.disturb(self._options.duration_s, self._report_progress))
+        others = asyncio.create_task(self._workload.inject_faults(self._options.duration_s, self._report_progress))
         try:
             await self._fault_plan.carry_out(self._plan, self._options.duration_s)
             await others
@@ -219,7 +221,7 @@ class ChaosRun:
             problems = (await self._injector.heal()).problems
         except QuorateError as error:
             problems = [error.message]
-        self._found.unhealed = "; ".join(problems)
+        self._observed.unhealed = "; ".join(problems)
         self._is_healed = not problems
         self._fault_plan.close()
 
@@ -239,9 +241,9 @@ class ChaosRun:
             raise Broken(f"A final read failed: {error.message}") from None
         problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
         if problem:
-            self._found.unconverged = problem
+            self._observed.unconverged = problem
             return
-        self._found.converged = await self._cluster.replicas(self._observer)
+        self._observed.converged = await self._cluster.replicas(self._observer)
 
     async def _phase(self, name: str, work: Coroutine[object, object, T]) -> T:
         self._report_progress(name)
@@ -249,7 +251,7 @@ class ChaosRun:
         try:
             return await work
         finally:
-            self._found.phases.append(Phase(name, start_ms, self.now_ms()))
+            self._observed.phases.append(Phase(name, start_ms, self.now_ms()))
 
     async def _guarded(self, work: Coroutine[object, object, None]) -> None:
         """Awaits `work`, but cancels it if the proxy dies or a background task fails."""
@@ -278,11 +280,11 @@ class ChaosRun:
 
     async def _judge(self) -> None:
         """Runs the checkers while the proxy still has the frames around a violation."""
-        found = self._found
+        found = self._observed
         self._is_ending = False  # The checkers may be interrupted.
         self._report_progress("checking")
         try:
-            found.checks = await checked(self._options.directory / HISTORY, self._kind.models, self._options.budget)
+            found.checks = await run_checkers(self._options.directory / HISTORY, self._kind.models, self._options.budget)
             found.violation_ms = recording.violation_ms(found.checks)
             if found.violation_ms is not None:
                 found.frames, found.missing = await self._cluster.frames(found.violation_ms, self._began_ns)
@@ -310,13 +312,13 @@ class ChaosRun:
         others = self._workload.bands
         return tuple(sorted((*self._fault_plan.bands, *others), key=lambda band: band.start_ms)) if others else self._fault_plan.bands
 
-    def _stretch(self, name: str) -> tuple[float, float]:
-        return next(((phase.start_ms, phase.end_ms) for phase in self._found.phases if phase.name == name), (0.0, 0.0))
+    def _phase_interval(self, name: str) -> tuple[float, float]:
+        return next(((phase.start_ms, phase.end_ms) for phase in self._observed.phases if phase.name == name), (0.0, 0.0))
 
     def _evidence(self) -> Evidence:
-        found, meter, names, bands = self._found, self._workload.meter, self._cluster.names, self._bands
+        found, meter, names, bands = self._observed, self._workload.meter, self._cluster.names, self._bands
         phases = {phase.name: (phase.start_ms, phase.end_ms) for phase in found.phases}
-        during = trying(names, bands, self._fault_plan.severing, self._stretch("faults"))
+        during = responsive_fault_intervals(names, bands, self._fault_plan.severing, self._phase_interval("faults"))
         deadline_ms = self._options.scenario.expect.recover_within * self._cluster.election_timeout_ms
         writes = [seen for seen in meter if seen.is_write]
         asked, answered = sorted(seen.called_ms for seen in writes), [seen.returned_ms for seen in writes if seen.outcome is Outcome.OK]
@@ -326,12 +328,12 @@ class ChaosRun:
             drawn=frozenset(self._fault_plan.drawn),
             idle=frozenset(self._fault_plan.idle),
             acknowledged_min=self._kind.acknowledged_min,
-            acknowledged_before=meter.acknowledged_within([self._stretch("before")]),
+            acknowledged_before=meter.acknowledged_within([self._phase_interval("before")]),
             acknowledged_during=meter.acknowledged_within(during),
             majority_ms=sum(end - start for start, end in during),
-            acknowledged_after=meter.acknowledged_within([self._stretch("after")]),
+            acknowledged_after=meter.acknowledged_within([self._phase_interval("after")]),
             hot_key=self._options.scenario.load.hot > 0,
-            stalls=tuple(stalls(asked, answered, asserted(names, bands, phases), deadline_ms)),
+            stalls=tuple(stalls(asked, answered, required_intervals(names, bands, phases), deadline_ms)),
             deadline_ms=deadline_ms,
             endings=found.endings,
             converged=found.converged,
@@ -340,7 +342,7 @@ class ChaosRun:
             troubles=(*found.troubles, *self._fault_plan.troubles, *self._without_snapshot()),
             left_out=len(self._fault_plan.left_out),
             planned=len(self._plan),
-            growth=resource_growth.complaint(self._observer.held),
+            growth=resource_growth.growth_warning(self._observer.held),
         )
 
     def _without_snapshot(self) -> Iterator[str]:
@@ -351,15 +353,15 @@ class ChaosRun:
             yield from snapshot_checks.missing(self._fault_plan.bands, restored)
 
     def _record(self) -> RunRecord:
-        options, found, observer, meter = self._options, self._found, self._observer, self._workload.meter
+        options, found, observer, meter = self._options, self._observed, self._observer, self._workload.meter
         verdict, reasons = judge(self._evidence())
         bands = self._bands
-        costs = recording.costs(meter, bands, observer, self._stretch("faults")[1])
+        costs = recording.impacts(meter, bands, observer, self._phase_interval("faults")[1])
         progress, truncations = recording.progress(observer)
-        held, left_out = recording.held(observer)
+        held, left_out = recording.resource_samples(observer)
         load = options.scenario.load
         found.facts |= {"clients": load.clients, "keys": load.keys, "rate, operations/s": load.rate, "hot share": load.hot}
-        alone = single(self._cluster.names, bands, costs, self._stretch("faults"))
+        alone = isolated_faults(self._cluster.names, bands, costs, self._phase_interval("faults"))
         found.facts |= recording.recoveries(costs, alone, self._cluster.election_timeout_ms)
         return RunRecord(
             name=options.scenario.name,

@@ -62,7 +62,7 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Random:
+class RandomFaults:
     """The faults from which the seed chooses, and their timing."""
 
     faults: tuple[tuple[str, Fault], ...]
@@ -97,7 +97,7 @@ class Scenario:
     duration_s: float = DURATION_S_DEFAULT
     load: Load = Load()
     schedule: tuple[Step, ...] = ()
-    random: Random | None = None
+    random: RandomFaults | None = None
     expect: Expectations = Expectations()
 
     @property

@@ -30,12 +30,12 @@ from quorate.testkit.chaos.scenario import (
     TOGETHER_DEFAULT,
     Expectations,
     Load,
-    Random,
+    RandomFaults,
     Scenario,
     Step,
 )
 from quorate.testkit.chaos.schedule import ends_s
-from quorate.testkit.chaos.yaml_tree import BadScenario, Place, parsed
+from quorate.testkit.chaos.yaml_tree import BadScenario, YamlValue, parse_yaml
 from quorate.testkit.proxy.api.payloads import FaultPayload, explain
 from quorate.testkit.proxy.planning import default_modes, plan_faults
 from quorate.testkit.proxy.selectors import Selection
@@ -90,10 +90,10 @@ def find(word: str) -> Scenario:
 
 def from_text(text: str, source: str) -> Scenario:
     """Parses a scenario. Raises BadScenario with the file, line and field of the first mistake."""
-    top = parsed(text, source)
+    top = parse_yaml(text, source)
     given = top.fields(*FIELDS, needed=("name", "doc"))
     if "schedule" not in given and "random" not in given:
-        raise top.wrong("the scenario has no faults; add schedule, random, or both")
+        raise top.error("the scenario has no faults; add schedule, random, or both")
     duration_s = given["duration"].read(units.long_duration_ms) / 1_000 if "duration" in given else DURATION_S_DEFAULT
     nodes, settings = _cluster(given["cluster"]) if "cluster" in given else (NODES_DEFAULT, {})
     cluster = tuple(f"n{number}" for number in range(1, nodes + 1))
@@ -111,88 +111,88 @@ def from_text(text: str, source: str) -> Scenario:
     )
     faults = [step.fault for step in made.schedule] + ([fault for _, fault in made.random.faults] if made.random is not None else [])
     if not made.expect.control and any(map(forges_frames, faults)):
-        raise top.wrong("forged frames require expect: {control: true}, because no engine tolerates a malicious node")
+        raise top.error("forged frames require expect: {control: true}, because no engine tolerates a malicious node")
     return made
 
 
-def _cluster(place: Place) -> tuple[int, Settings]:
-    given = place.fields("nodes", "settings")
-    nodes = given["nodes"].whole(1, NODES_MAX) if "nodes" in given else NODES_DEFAULT
+def _cluster(node: YamlValue) -> tuple[int, Settings]:
+    given = node.fields("nodes", "settings")
+    nodes = given["nodes"].integer(1, NODES_MAX) if "nodes" in given else NODES_DEFAULT
     settings: Settings = {}
     if "settings" in given:
         plain = given["settings"].plain()
         try:
             settings = checked_settings(Converter().convert(NodeConfig, plain)) if isinstance(plain, dict) else {}
-            _try(settings)
+            _validate_settings(settings)
         except (QuorateError, ConfigError) as error:
-            raise given["settings"].wrong(error.message) from None
+            raise given["settings"].error(error.message) from None
         if not isinstance(plain, dict):
-            raise given["settings"].wrong(
+            raise given["settings"].error(
                 "expected node settings, nested as in the configuration file, for example timing: {lease_ms: 200}"
             )
     return nodes, settings
 
 
-def _try(settings: Settings) -> None:
+def _validate_settings(settings: Settings) -> None:
     """Validates the settings now, so that a typo causes an error here instead of making every node fail to start."""
     sample = ClusterRecord("chaos", "raft", {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
     load(None, node_settings(sample, "n1", Path("data")), settings_of_services())
 
 
-def _seconds(place: Place) -> float:
-    return place.read(units.positive_duration_ms) / 1_000
+def _seconds(node: YamlValue) -> float:
+    return node.read(units.positive_duration_ms) / 1_000
 
 
-def _load(place: Place) -> Load:
-    given = place.fields(*LOAD_FIELDS)
-    readers: dict[str, Callable[[Place], float | bool]] = {
-        "clients": lambda at: at.whole(1, CLIENTS_MAX),
-        "rate": lambda at: at.whole(1, RATE_MAX),
-        "keys": lambda at: at.whole(1, KEYS_MAX),
+def _load(node: YamlValue) -> Load:
+    given = node.fields(*LOAD_FIELDS)
+    readers: dict[str, Callable[[YamlValue], float | bool]] = {
+        "clients": lambda at: at.integer(1, CLIENTS_MAX),
+        "rate": lambda at: at.integer(1, RATE_MAX),
+        "keys": lambda at: at.integer(1, KEYS_MAX),
         "hot": lambda at: at.read(units.positive_share),
         "reads": lambda at: at.read(units.share),
         "swaps": lambda at: at.read(units.share),
         "lease_reads": lambda at: at.read(units.share),
-        "value_bytes": lambda at: at.whole(16, VALUE_BYTES_MAX),
+        "value_bytes": lambda at: at.integer(16, VALUE_BYTES_MAX),
         "timeout": _seconds,
-        "exactly_once": Place.flag,
+        "exactly_once": YamlValue.flag,
     }
     values = {name: readers[name](at) for name, at in given.items()}
     if "timeout" in values:
         values["timeout_s"] = values.pop("timeout")
     made = Load(**values)  # type: ignore[arg-type]  # Each value was parsed by the reader for its field.
     if made.reads + made.swaps > 0.95:
-        raise place.wrong("reads and swaps must add up to at most 95%, to leave room for writes")
+        raise node.error("reads and swaps must add up to at most 95%, to leave room for writes")
     return made
 
 
-def _schedule(place: Place, nodes: tuple[str, ...], duration_s: float) -> tuple[Step, ...]:
-    steps = [_step(each, nodes, first=at == 0) for at, each in enumerate(place.items())]
+def _schedule(node: YamlValue, nodes: tuple[str, ...], duration_s: float) -> tuple[Step, ...]:
+    steps = [_step(each, nodes, first=at == 0) for at, each in enumerate(node.items())]
     if not steps:
-        raise place.wrong("expected at least one step, such as `- {at: 2s, for: 3s, fault: isolate leader}`")
-    for each, end_s in zip(place.items(), ends_s(steps)):
+        raise node.error("expected at least one step, such as `- {at: 2s, for: 3s, fault: isolate leader}`")
+    for each, end_s in zip(node.items(), ends_s(steps)):
         if end_s == inf:
-            raise each.wrong(
+            raise each.error(
                 "this step is never reached because the previous step uses `every` and repeats until the end; use `at` instead"
             )
         if end_s > duration_s:
-            raise each.wrong(f"this step ends {end_s:g}s into the fault phase, but duration is only {duration_s:g}s; increase duration")
+            raise each.error(f"this step ends {end_s:g}s into the fault phase, but duration is only {duration_s:g}s; increase duration")
     return tuple(steps)
 
 
-def _step(place: Place, nodes: tuple[str, ...], *, first: bool) -> Step:
-    given = place.fields(*STEP_FIELDS, needed=("fault",))
+def _step(node: YamlValue, nodes: tuple[str, ...], *, first: bool) -> Step:
+    given = node.fields(*STEP_FIELDS, needed=("fault",))
     when = [name for name in ("at", "after", "every") if name in given]
     if len(when) != 1:
-        raise place.wrong(f"expected exactly one of at, after and every, got {', '.join(when) or 'none'}")
+        raise node.error(f"expected exactly one of at, after and every, got {', '.join(when) or 'none'}")
     if first and "after" in given:
-        raise given["after"].wrong("the first step has no previous step; use `at` instead")
+        raise given["after"].error("the first step has no previous step; use `at` instead")
     for_s = _seconds(given["for"]) if "for" in given else FOR_S_DEFAULT
     moment: dict[str, float] = {name: given[name].read(units.duration_ms) / 1_000 for name in ("at", "after") if name in given}
     if "every" in given:
         moment["every"] = _seconds(given["every"])
         if moment["every"] < for_s:
-            raise given["every"].wrong(f"the interval must be at least the fault's duration of {for_s:g}s, or repetitions would overlap")
+            raise given["every"].error(f"the interval must be at least the fault's duration of {for_s:g}s, or repetitions would overlap")
     return Step(
         _fault(given["fault"], nodes),
         given["fault"].text(),
@@ -203,9 +203,9 @@ def _step(place: Place, nodes: tuple[str, ...], *, first: bool) -> Step:
     )
 
 
-def _fault(place: Place, nodes: tuple[str, ...]) -> Fault:
-    fault = place.read(lambda _, text: parse(text))
-    place.read(lambda *_: _check_possible(fault, nodes))
+def _fault(node: YamlValue, nodes: tuple[str, ...]) -> Fault:
+    fault = node.read(lambda _, text: parse(text))
+    node.read(lambda *_: _check_possible(fault, nodes))
     return fault
 
 
@@ -229,35 +229,35 @@ def _check_possible(fault: Fault, nodes: Sequence[str]) -> None:
         raise NotAFault(f"{fault.verb}: {', '.join(fault.nodes)} matches no node in a {len(nodes)}-node cluster")
 
 
-def _random(place: Place, nodes: tuple[str, ...], duration_s: float) -> Random:
-    given = place.fields(*RANDOM_FIELDS, needed=("faults",))
+def _random(node: YamlValue, nodes: tuple[str, ...], duration_s: float) -> RandomFaults:
+    given = node.fields(*RANDOM_FIELDS, needed=("faults",))
     faults = tuple((each.text(), _fault(each, nodes)) for each in given["faults"].items())
     if not faults:
-        raise given["faults"].wrong("expected at least one fault")
+        raise given["faults"].error("expected at least one fault")
     for_s = _range(given["for"]) if "for" in given else BETWEEN_S_DEFAULT
     if for_s[1] > duration_s:
-        raise given.get("for", place).wrong(f"a fault of {for_s[1]:g}s does not fit in the duration of {duration_s:g}s; increase duration")
-    return Random(
+        raise given.get("for", node).error(f"a fault of {for_s[1]:g}s does not fit in the duration of {duration_s:g}s; increase duration")
+    return RandomFaults(
         faults,
         every_s=_range(given["every"]) if "every" in given else BETWEEN_S_DEFAULT,
         for_s=for_s,
         stable_s=given["stable"].read(units.duration_ms) / 1_000 if "stable" in given else STABLE_S_DEFAULT,
-        together=given["together"].whole(1, 10) if "together" in given else TOGETHER_DEFAULT,
+        together=given["together"].integer(1, 10) if "together" in given else TOGETHER_DEFAULT,
     )
 
 
-def _range(place: Place) -> tuple[float, float]:
+def _range(node: YamlValue) -> tuple[float, float]:
     """Parses a duration such as "2s" or a range such as "1s..4s"."""
-    low, dots, high = place.text().partition("..")
-    first = place.read(lambda field, _: units.positive_duration_ms(field, low)) / 1_000
-    last = place.read(lambda field, _: units.positive_duration_ms(field, high)) / 1_000 if dots else first
+    low, dots, high = node.text().partition("..")
+    first = node.read(lambda field, _: units.positive_duration_ms(field, low)) / 1_000
+    last = node.read(lambda field, _: units.positive_duration_ms(field, high)) / 1_000 if dots else first
     if last < first:
-        raise place.wrong(f"a range must start with the shorter duration, got {place.text()!r}")
+        raise node.error(f"a range must start with the shorter duration, got {node.text()!r}")
     return first, last
 
 
-def _expectations(place: Place) -> Expectations:
-    given = place.fields(*EXPECT_FIELDS)
+def _expectations(node: YamlValue) -> Expectations:
+    given = node.fields(*EXPECT_FIELDS)
     default = Expectations()
     return Expectations(
         recover_within=given["recover_within"].number(1, 1_000) if "recover_within" in given else default.recover_within,

@@ -13,12 +13,12 @@ from random import Random as Dice
 
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.faults.kinds import Fault
-from quorate.testkit.chaos.scenario import Random, Scenario, Step
+from quorate.testkit.chaos.scenario import RandomFaults, Scenario, Step
 from quorate.units import format_duration
 
 FAULTS_MAX = 5_000
 """The maximum number of faults in one run, which is more than an hour at one fault per second."""
-REST_S = 2.0
+ROUND_PAUSE_S = 2.0
 """The pause between two rounds of a schedule."""
 SEED_BITS = 32
 """The size of each fault's own seed."""
@@ -58,16 +58,16 @@ def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFa
     if duration_s < least_s:
         least, given = format_duration(least_s * 1_000, "parseable"), format_duration(duration_s * 1_000, "parseable")
         raise Unplannable(f"the duration of {scenario.name} must be at least {least} to run all of its faults, got {given}")
-    strikes = _told(scenario.schedule, duration_s)
+    faults = _plan_steps(scenario.schedule, duration_s)
     if scenario.random is not None:
-        strikes += _drawn(scenario.random, Dice(f"{seed}/schedule"), duration_s)
-    if len(strikes) > FAULTS_MAX:
+        faults += _plan_random(scenario.random, Dice(f"{seed}/schedule"), duration_s)
+    if len(faults) > FAULTS_MAX:
         given = format_duration(duration_s * 1_000, "parseable")
         raise Unplannable(f"{scenario.name} would have more than {FAULTS_MAX:,} faults in {given}; use several shorter runs")
-    dice = Dice(f"{seed}/faults")
-    strikes.sort(key=lambda each: each.at_s)
-    plan = [replace(each, number=number, seed=dice.getrandbits(SEED_BITS)) for number, each in enumerate(strikes, 1)]
-    return _to_the_end(plan, duration_s)
+    rng = Dice(f"{seed}/faults")
+    faults.sort(key=lambda each: each.at_s)
+    plan = [replace(each, number=number, seed=rng.getrandbits(SEED_BITS)) for number, each in enumerate(faults, 1)]
+    return _align_with_end(plan, duration_s)
 
 
 def ends_s(steps: Sequence[Step]) -> list[float]:
@@ -84,7 +84,7 @@ def ends_s(steps: Sequence[Step]) -> list[float]:
     return found
 
 
-def _to_the_end(plan: list[PlannedFault], duration_s: float) -> list[PlannedFault]:
+def _align_with_end(plan: list[PlannedFault], duration_s: float) -> list[PlannedFault]:
     """Delays the last fault so that it ends with the plan. Faults that overlap or adjoin it move too, preserving their relative times."""
     first, until_s = 0, 0.0
     for at, planned in enumerate(plan):
@@ -95,36 +95,38 @@ def _to_the_end(plan: list[PlannedFault], duration_s: float) -> list[PlannedFaul
     return plan[:first] + [replace(planned, at_s=round(planned.at_s + later_s, 3)) for planned in plan[first:]]
 
 
-def _told(steps: Sequence[Step], duration_s: float) -> list[PlannedFault]:
+def _plan_steps(steps: Sequence[Step], duration_s: float) -> list[PlannedFault]:
     """Plans the scenario's steps. Steps with `every` repeat independently, and the others repeat in rounds while a whole round fits."""
     found: list[PlannedFault] = []
     ends = ends_s(steps)
     length_s = max((end_s for step, end_s in zip(steps, ends) if step.every_s is None), default=0.0)
     for step, end_s in zip(steps, ends):
-        every_s, whole_s = (length_s + REST_S, length_s) if step.every_s is None else (step.every_s, step.for_s)
+        every_s, whole_s = (length_s + ROUND_PAUSE_S, length_s) if step.every_s is None else (step.every_s, step.for_s)
         # The count is capped, but at a value that still fails the FAULTS_MAX check.
         count = min(int((duration_s - whole_s) / every_s) + 1, FAULTS_MAX + 1)
-        found += [_strike(end_s - step.for_s + at * every_s, step.for_s, step.text, step.fault, repeats=at > 0) for at in range(count)]
+        found += [
+            _planned_fault(end_s - step.for_s + at * every_s, step.for_s, step.text, step.fault, repeats=at > 0) for at in range(count)
+        ]
     return found
 
 
-def _strike(at_s: float, for_s: float, text: str, fault: Fault, *, drawn: bool = False, repeats: bool = False) -> PlannedFault:
+def _planned_fault(at_s: float, for_s: float, text: str, fault: Fault, *, drawn: bool = False, repeats: bool = False) -> PlannedFault:
     """Creates a planned fault. Its number and seed are assigned later, once all faults are known."""
     return PlannedFault(0, text, fault, round(at_s, 3), round(for_s, 3), 0, drawn, repeats)
 
 
-def _drawn(random: Random, dice: Dice, duration_s: float) -> list[PlannedFault]:
+def _plan_random(random: RandomFaults, rng: Dice, duration_s: float) -> list[PlannedFault]:
     """Plans the random faults. Up to `together` of them overlap, followed by a fault-free period."""
     found: list[PlannedFault] = []
     now_s = 0.0
     running: list[float] = []
     while len(found) <= FAULTS_MAX:
-        for_s = dice.uniform(*random.for_s)
-        text, fault = random.faults[dice.randrange(len(random.faults))]
-        pause_s = dice.uniform(*random.every_s)
+        for_s = rng.uniform(*random.for_s)
+        text, fault = random.faults[rng.randrange(len(random.faults))]
+        pause_s = rng.uniform(*random.every_s)
         if now_s + for_s > duration_s:
             return found
-        found.append(_strike(now_s, for_s, text, fault, drawn=True))
+        found.append(_planned_fault(now_s, for_s, text, fault, drawn=True))
         running.append(now_s + for_s)
         now_s += pause_s
         still = [end_s for end_s in running if end_s > now_s]

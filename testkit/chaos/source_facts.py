@@ -6,7 +6,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from quorate.cluster.local import LocalCluster
-from quorate.testkit.chaos.record import CLIENTS, PROXY, Held, Ms
+from quorate.testkit.chaos.record import CLIENTS, PROXY, Ms, ResourceSample
 from quorate.testkit.machine import commit
 
 KIB_PER_MIB = 1024
@@ -27,18 +27,18 @@ def command(scenario: str, engine: str, seed: int, duration_s: float, data: Path
     return shlex.join(arguments + ([] if data is None else ["--data", str(data)]))
 
 
-def held(cluster: LocalCluster, now_ms: Ms = 0.0) -> dict[str, Held]:
+def sample_resources(cluster: LocalCluster, now_ms: Ms = 0.0) -> dict[str, ResourceSample]:
     """Samples the resource usage of every running node, the proxy and this process."""
     pids = {name: cluster.pid(name) for name in cluster.names} | {PROXY: cluster.proxy.pid, CLIENTS: os.getpid()}
-    found = {name: _held(pid, now_ms) for name, pid in pids.items() if pid}
+    found = {name: _sample_process(pid, now_ms) for name, pid in pids.items() if pid}
     return {name: each for name, each in found.items() if each is not None}
 
 
-def _held(pid: int, now_ms: Ms) -> Held | None:
+def _sample_process(pid: int, now_ms: Ms) -> ResourceSample | None:
     try:
         status = Path(f"/proc/{pid}/status").read_text("utf-8")
         count = len(os.listdir(f"/proc/{pid}/fd"))
     except OSError:
         return None
     kib = next((int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS:")), 0)
-    return Held(now_ms, round(kib / KIB_PER_MIB, 1), count, pid) if kib else None  # A process that has just exited has no memory.
+    return ResourceSample(now_ms, round(kib / KIB_PER_MIB, 1), count, pid) if kib else None  # A process that has just exited has no memory.

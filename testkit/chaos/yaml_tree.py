@@ -23,7 +23,7 @@ class BadScenario(QuorateError):
     """The file is not a valid scenario. Nothing was started."""
 
 
-class Place:
+class YamlValue:
     """One value in the document, with its field name and line number."""
 
     def __init__(self, node: yaml.Node, source: str, field: str = "", name: yaml.Node | None = None) -> None:
@@ -33,44 +33,44 @@ class Place:
         self.line = int((name or node).start_mark.line) + 1
         """The line of the value's key or, if it has no key, of the value itself."""
 
-    def wrong(self, problem: str) -> BadScenario:
+    def error(self, problem: str) -> BadScenario:
         where = f" {self.field}:" if self.field else ""
         return BadScenario(f"{self._source}:{self.line}:{where} {problem}")
 
-    def fields(self, *known: str, needed: tuple[str, ...] = ()) -> dict[str, "Place"]:
+    def fields(self, *known: str, needed: tuple[str, ...] = ()) -> dict[str, "YamlValue"]:
         """Returns the fields of a mapping. All of its keys must be in `known`, and all keys in `needed` must be present."""
-        found: dict[str, Place] = {}
+        found: dict[str, YamlValue] = {}
         names = {values.folded(name): name for name in known}
-        for written, place in self._pairs():
+        for written, child in self._pairs():
             if (key := names.get(values.folded(written))) is None:
-                raise place.wrong(f"unknown field; the accepted fields are {', '.join(known)}")
+                raise child.error(f"unknown field; the accepted fields are {', '.join(known)}")
             if key in found:
-                raise place.wrong("this field is given more than once")
-            found[key] = place
+                raise child.error("this field is given more than once")
+            found[key] = child
         for name in needed:
             if name not in found:
-                raise self.wrong(f"{name} is missing; the accepted fields are {', '.join(known)}")
+                raise self.error(f"{name} is missing; the accepted fields are {', '.join(known)}")
         return found
 
-    def _pairs(self) -> Iterator[tuple[str, "Place"]]:
+    def _pairs(self) -> Iterator[tuple[str, "YamlValue"]]:
         if not isinstance(self._node, yaml.MappingNode):
-            raise self.wrong(f"expected a mapping of `name: value` fields, got {self._shown}")
+            raise self.error(f"expected a mapping of `name: value` fields, got {self._shown}")
         for key, value in self._node.value:
             name = key.value if isinstance(key, yaml.ScalarNode) else ""
-            place = Place(value, self._source, f"{self.field}.{name}" if self.field else name, key)
+            child = YamlValue(value, self._source, f"{self.field}.{name}" if self.field else name, key)
             if not isinstance(key, yaml.ScalarNode):
-                raise place.wrong("a field name must be a string")
-            yield name, place
+                raise child.error("a field name must be a string")
+            yield name, child
 
-    def items(self) -> list["Place"]:
+    def items(self) -> list["YamlValue"]:
         """Returns the items of a list."""
         if not isinstance(self._node, yaml.SequenceNode):
-            raise self.wrong(f"expected a list with one `- ...` line per item, got {self._shown}")
-        return [Place(each, self._source, f"{self.field}[{at}]") for at, each in enumerate(self._node.value)]
+            raise self.error(f"expected a list with one `- ...` line per item, got {self._shown}")
+        return [YamlValue(each, self._source, f"{self.field}[{at}]") for at, each in enumerate(self._node.value)]
 
     def text(self) -> str:
         if not isinstance(self._node, yaml.ScalarNode):
-            raise self.wrong(f"expected a single value, got {self._shown}")
+            raise self.error(f"expected a single value, got {self._shown}")
         return str(self._node.value)
 
     def read(self, reader: Callable[[str, str], T]) -> T:
@@ -79,49 +79,49 @@ class Place:
         try:
             return reader("", text)
         except QuorateError as error:
-            raise self.wrong(error.message.removeprefix(": ")) from None
+            raise self.error(error.message.removeprefix(": ")) from None
 
     def number(self, low: float, high: float) -> float:
         try:
             if low <= (found := parse_number(self.plain())) <= high:
                 return found
         except AmbiguousValue as error:
-            raise self.wrong(str(error)) from None
+            raise self.error(str(error)) from None
         except ValueError:
             pass
-        raise self.wrong(f"expected a number from {low:g} to {high:g}, got {self._shown}")
+        raise self.error(f"expected a number from {low:g} to {high:g}, got {self._shown}")
 
-    def whole(self, low: int, high: int) -> int:
+    def integer(self, low: int, high: int) -> int:
         self.number(low, high)
         try:
             return parse_whole_number(self.plain())
         except AmbiguousValue as error:
-            raise self.wrong(str(error)) from None
+            raise self.error(str(error)) from None
         except ValueError:
-            raise self.wrong(f"expected an integer from {low} to {high}, got {self._shown}") from None
+            raise self.error(f"expected an integer from {low} to {high}, got {self._shown}") from None
 
     def flag(self) -> bool:
         try:
             return values.boolean(self.plain())
         except ValueError:
-            raise self.wrong(f"expected true or false, got {self._shown}") from None
+            raise self.error(f"expected true or false, got {self._shown}") from None
 
     def one_of(self, *words: str) -> str:
         try:
             return values.choice(self.text(), words)
         except ValueError:
-            raise self.wrong(f"expected one of {', '.join(words)}, got {self._shown}") from None
+            raise self.error(f"expected one of {', '.join(words)}, got {self._shown}") from None
 
     def plain(self) -> object:
         """Converts the value to plain Python objects, recursing into mappings and lists."""
         if isinstance(self._node, yaml.MappingNode):
-            return {name: place.plain() for name, place in self._pairs()}
+            return {name: child.plain() for name, child in self._pairs()}
         if isinstance(self._node, yaml.SequenceNode):
-            return [place.plain() for place in self.items()]
+            return [child.plain() for child in self.items()]
         try:
             value = yaml.SafeLoader("").construct_object(self._node, deep=True)
         except (ValueError, yaml.YAMLError):
-            raise self.wrong(f"cannot parse {self._shown}; put it in quotes if it is a string") from None
+            raise self.error(f"cannot parse {self._shown}; put it in quotes if it is a string") from None
         # The number parsers need the original text, because `1.000` may have been meant as one thousand.
         return WrittenFloat(self.text()) if isinstance(value, float) and re.fullmatch(r"[0-9]+\.[0-9]+", self.text()) else value
 
@@ -132,7 +132,7 @@ class Place:
         return "a list" if isinstance(self._node, yaml.SequenceNode) else repr(self._node.value)[:80]
 
 
-def parsed(text: str, source: str) -> Place:
+def parse_yaml(text: str, source: str) -> YamlValue:
     """Parses a document. Raises BadScenario if it is not valid YAML."""
     if len(text) > SIZE_MAX:
         raise BadScenario(f"{source}: a scenario must have at most {SIZE_MAX} characters, got {len(text)}")
@@ -140,7 +140,7 @@ def parsed(text: str, source: str) -> Place:
     # YAML forbids tabs only in indentation, but PyYAML also rejects them between and after values.
     text = re.sub(r"(?<=\S)[ \t]+", lambda spaces: " " * len(spaces[0]), text)
     try:
-        _refuse_aliases(text, source)
+        _reject_aliases(text, source)
         node = yaml.compose(text, Loader=yaml.SafeLoader)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
@@ -149,10 +149,10 @@ def parsed(text: str, source: str) -> Place:
         raise BadScenario(f"{source}: not valid YAML: {error}") from None
     if node is None:
         raise BadScenario(f"{source}: the file is empty; a scenario needs `name:`, `doc:`, and either `schedule:` or `random:`")
-    return Place(node, source)
+    return YamlValue(node, source)
 
 
-def _refuse_aliases(text: str, source: str) -> None:
+def _reject_aliases(text: str, source: str) -> None:
     """Rejects aliases, because an aliased value has only one line number for several locations and can contain itself."""
     for token in yaml.scan(text, Loader=yaml.SafeLoader):
         if isinstance(token, yaml.AliasToken):

@@ -81,15 +81,15 @@ def _no_order_finding(bank: "BankModel", search: OrderSearch) -> Finding:
     )
     choice = search.transfers_at(search.pending_transfers(search.stuck, read.returned))
     since = f"the previous read by process {last.operation.process}" if last else "the opening balances"
-    why = f"process {read.operation.process} read balances that no subset of the {len(choice)} candidate transfers explains"
-    why += (
+    message = f"process {read.operation.process} read balances that no subset of the {len(choice)} candidate transfers explains"
+    message += (
         f": compared with {since}, the read differs in {differs}."
         if differs
         else f": the read matches {since}, but there were transfers in between."
     )
     before = (last.operation,) if last else ()
     involved = (*before, *choice[-TRANSFERS_LISTED_MAX:], read.operation)
-    return Finding("not linearizable", why, operations=involved, omitted=max(0, len(choice) - TRANSFERS_LISTED_MAX))
+    return Finding("not linearizable", message, operations=involved, omitted=max(0, len(choice) - TRANSFERS_LISTED_MAX))
 
 
 class BankModel(Model):

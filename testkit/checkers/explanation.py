@@ -48,12 +48,12 @@ def explain(model: Model, key: Key, operations: Sequence[Operation], search: Sea
     called = {operation.called for operation in (*core, *best)}
     if len(called) > COUNTEREXAMPLE_OPERATIONS_MAX:
         counted = f"no order explains more than {len(order)} of {len(search.known) + len(search.unknown)} operations"
-        why = f"{counted}:\n{_first_failure(model, key, stuck, _states(model, initial, order)[-1])}"
-        return _finding(model, key, operations, context, order, stuck, initial, why)
+        message = f"{counted}:\n{_first_failure(model, key, stuck, _states(model, initial, order)[-1])}"
+        return _finding(model, key, operations, context, order, stuck, initial, message)
     shown = [operation for operation in operations if operation.called in called]
     stuck = _stuck_operations(model, core, best, initial)
-    why = _explain_conflict(model, key, shown, stuck, _states(model, initial, best)[-1])
-    return _finding(model, key, operations, shown, best, stuck, initial, why)
+    message = _explain_conflict(model, key, shown, stuck, _states(model, initial, best)[-1])
+    return _finding(model, key, operations, shown, best, stuck, initial, message)
 
 
 def _finding(
@@ -64,7 +64,7 @@ def _finding(
     order: Sequence[Operation],
     stuck: Sequence[Operation],
     initial: Hashable,
-    why: str,
+    message: str,
 ) -> Finding:
     """Builds a finding that refers to operations by position and includes the states for the displayed part of the order."""
     called = {operation.called for operation in shown}
@@ -74,7 +74,7 @@ def _finding(
     part = [(positions[operation.called], model.describe_state(state)) for operation, state in steps if operation.called in positions]
     return Finding(
         name=NAME,
-        why=why,
+        why=message,
         key=key,
         operations=tuple(listed),
         order=tuple(position for position, _ in part),

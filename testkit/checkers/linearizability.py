@@ -120,8 +120,8 @@ class _LinearizabilityCheck:
         sentence, operations = contradiction
         last = operations[-1]
         line = f" (line {last.line})" if last.line else ""
-        why = f"process {last.process} {self._model.describe_operation(last)}{line}:\n{sentence}."
-        finding = Finding(NAME, why, last.key, operations, omitted=len(self._history.operations) - len(operations))
+        message = f"process {last.process} {self._model.describe_operation(last)}{line}:\n{sentence}."
+        finding = Finding(NAME, message, last.key, operations, omitted=len(self._history.operations) - len(operations))
         return self._verdict(Validity.INVALID, f"{self._counted(count)}: two operations contradict each other", count, (finding,))
 
     def _invalid(self, partition: _Partition, count: int) -> Verdict:

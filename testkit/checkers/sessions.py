@@ -107,12 +107,12 @@ def _check_responses(history: History, found: list[Access]) -> Iterator[Finding]
             continue
         before = answered.setdefault(command, access)
         if before.revision != access.revision:
-            why = f"{_describe(access)} returned revision {before.revision}, but its retry returned {access.revision}."
-            yield Finding("retry answered differently", why, operation.key, (before.operation, operation))
+            message = f"{_describe(access)} returned revision {before.revision}, but its retry returned {access.revision}."
+            yield Finding("retry answered differently", message, operation.key, (before.operation, operation))
         other = made.setdefault(access.revision, access)
         if other.command != command:
-            why = f"{_describe(other)} and {_describe(access)} both returned revision {access.revision}."
-            yield Finding("one revision, two writes", why, operation.key, (other.operation, operation))
+            message = f"{_describe(other)} and {_describe(access)} both returned revision {access.revision}."
+            yield Finding("one revision, two writes", message, operation.key, (other.operation, operation))
 
 
 def _check_effects(history: History, found: list[Access], before: set[Change]) -> Iterator[Finding]:
@@ -146,8 +146,8 @@ def _check_effects(history: History, found: list[Access], before: set[Change]) -
             f"{change.key!r} was set to {change.value!r} at revision{'s' * (len(revisions) > 1)} {', '.join(map(str, sorted(revisions)))}"
         )
         if authors and len(revisions) > len(authors):
-            why = f"{what}, but only {len(authors)} command{'s' * (len(authors) > 1)} may have done so."
-            yield Finding("applied twice", why, change.key, tuple({operation.called: operation for operation in operations}.values()))
+            message = f"{what}, but only {len(authors)} command{'s' * (len(authors) > 1)} may have done so."
+            yield Finding("applied twice", message, change.key, tuple({operation.called: operation for operation in operations}.values()))
         elif not authors and change in failed:
             yield Finding("failed write applied", f"{what}, but the write had failed.", change.key, (failed[change], *operations))
         elif not authors:
@@ -185,8 +185,10 @@ class _LostWrites:
         if shown == 0 and (author.may_delete(key) or self._deleters.may_have_deleted(key, revision, access)):
             return
         what = f"at revision {shown}" if shown else "absent"
-        why = f"process {access.operation.process} read revision {access.revision} of the store and found {key!r} {what}"
-        yield Finding("lost write", f"{why}, but {_describe(author)} had revision {revision}.", key, (author.operation, access.operation))
+        message = f"process {access.operation.process} read revision {access.revision} of the store and found {key!r} {what}"
+        yield Finding(
+            "lost write", f"{message}, but {_describe(author)} had revision {revision}.", key, (author.operation, access.operation)
+        )
 
 
 # Session ordering

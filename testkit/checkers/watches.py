@@ -140,8 +140,8 @@ class _WatchCheck:
         for subscription in watcher.subscriptions:
             if previous is not None and previous.compacted is None and subscription.first > previous.upto + 1:
                 before = f"had received everything up to revision {previous.upto}"
-                why = f"watcher {watcher.name!r} {before} and resumed at {subscription.first}, but no gap was reported."
-                yield Finding("gap", why, operations=(previous.operation, subscription.operation))
+                message = f"watcher {watcher.name!r} {before} and resumed at {subscription.first}, but no gap was reported."
+                yield Finding("gap", message, operations=(previous.operation, subscription.operation))
             for received in subscription.events:
                 revision, change, operation = received
                 what = f"watcher {watcher.name!r} received {_describe(received)}"
@@ -227,12 +227,12 @@ class _WatchCheck:
                 if received is None:
                     known = "which another watcher received" if operation.function == "watch" else "which was acknowledged"
                     what = f"{_describe(WatchEvent(revision, change, operation))}, {known}"
-                    why = f"watcher {watcher.name!r} was up to date at revision {subscription.upto}, but missed {what}."
-                    yield Finding("missing event", why, change.key, (operation, subscription.operation))
+                    message = f"watcher {watcher.name!r} was up to date at revision {subscription.upto}, but missed {what}."
+                    yield Finding("missing event", message, change.key, (operation, subscription.operation))
                 elif received.change != change and operation.function == "watch":
                     other = _describe(WatchEvent(revision, change, operation))
-                    why = f"watcher {watcher.name!r} received {_describe(received)}, but another watcher received {other}."
-                    yield Finding("disagreement", why, change.key, (operation, received.operation))
+                    message = f"watcher {watcher.name!r} received {_describe(received)}, but another watcher received {other}."
+                    yield Finding("disagreement", message, change.key, (operation, received.operation))
         yield from self._sequences(watcher)
 
     def _sequences(self, watcher: Watcher) -> Iterator[Finding]:
@@ -247,11 +247,11 @@ class _WatchCheck:
             first, other = self._sequence.setdefault(revision, (keys, operation))
             one, two = [key for key in first if key in keys], [key for key in keys if key in first]
             if one != two:
-                why = (
+                message = (
                     f"watcher {watcher.name!r} received the changes of revision {revision} in the order {two}, but another watcher "
                     f"received {one}."
                 )
-                yield Finding("out of order", why, None, (other, operation))
+                yield Finding("out of order", message, None, (other, operation))
 
 
 def _is_after(author: Operation, witness: Operation) -> bool:

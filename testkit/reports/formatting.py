@@ -70,37 +70,37 @@ def fact(thing: object) -> str:
 # Operations
 
 
-def operation(each: Operation, *, with_key: bool = False) -> str:
+def operation(op: Operation, *, with_key: bool = False) -> str:
     """Formats a request and its result, such as "write 3", "read → 3" or "read y → [1] · append x 1". A "?" marks an unknown outcome."""
-    if _is_list_append(each):
-        return " · ".join(operation_lines(each)) + OUTCOME_MARKS[each.outcome]
-    request = [visible(each.function)]
-    if with_key and each.key is not None:
-        request.append(key(each.key))
-    argument = _argument(each)
+    if _is_list_append(op):
+        return " · ".join(operation_lines(op)) + OUTCOME_MARKS[op.outcome]
+    request = [visible(op.function)]
+    if with_key and op.key is not None:
+        request.append(key(op.key))
+    argument = _argument(op)
     if argument is not None:
         request.append(argument)
-    return " ".join(request) + (_result(each) if each.outcome is Outcome.OK else OUTCOME_MARKS[each.outcome])
+    return " ".join(request) + (_result(op) if op.outcome is Outcome.OK else OUTCOME_MARKS[op.outcome])
 
 
-def operation_lines(each: Operation, *, with_key: bool = True) -> list[str]:
+def operation_lines(op: Operation, *, with_key: bool = True) -> list[str]:
     """Returns one line for each step of a list-append transaction, or a single line for any other operation."""
-    if not _is_list_append(each):
-        return [operation(each, with_key=with_key)]
-    is_known = each.outcome is Outcome.OK and _are_steps(each.result)
-    steps = each.result if is_known else each.argument
-    assert isinstance(steps, tuple), each
+    if not _is_list_append(op):
+        return [operation(op, with_key=with_key)]
+    is_known = op.outcome is Outcome.OK and _are_steps(op.result)
+    steps = op.result if is_known else op.argument
+    assert isinstance(steps, tuple), op
     return [_step(step, is_known=is_known) for step in steps]
 
 
 def transaction_names(history: History) -> dict[int, str]:
     """Maps the invocation position of each list-append transaction to its name (T1, T2, ...), as used in the checker's messages."""
-    return {each.called: f"T{number}" for number, each in enumerate(history.operations, 1) if _is_list_append(each)}
+    return {op.called: f"T{number}" for number, op in enumerate(history.operations, 1) if _is_list_append(op)}
 
 
-def _is_list_append(each: Operation) -> bool:
+def _is_list_append(op: Operation) -> bool:
     """Returns True for a transaction with steps such as ("append", key, value). Key-value transactions have a different form."""
-    return each.function == "txn" and _are_steps(each.argument)
+    return op.function == "txn" and _are_steps(op.argument)
 
 
 def _are_steps(argument: object) -> bool:
@@ -118,9 +118,9 @@ def _step(step: Sequence[object], *, is_known: bool) -> str:
     return " ".join([visible(function), *map(value, rest)])
 
 
-def _argument(each: Operation) -> str | None:
+def _argument(op: Operation) -> str | None:
     """Formats the argument, or returns None if there is no argument."""
-    match each.function, each.argument:
+    match op.function, op.argument:
         case _, None:
             return None
         case "cas", (expected, new):
@@ -141,12 +141,12 @@ def _argument(each: Operation) -> str | None:
             condition = f"if {_joined(comparisons, ' and ')} then " if comparisons else ""
             alternative = f" else {_joined(otherwise, '; ')}" if otherwise else ""
             return condition + (_joined(then, "; ") or "nothing") + alternative
-    return value(each.argument)
+    return value(op.argument)
 
 
-def _result(each: Operation) -> str:
+def _result(op: Operation) -> str:
     """Formats the result, or returns an empty string if an operation other than a read returned None."""
-    match each.function, each.result:
+    match op.function, op.result:
         case (("put" | "write"), int(revision)):
             return f" → rev {revision}"
         case (("delete" | "delete_range"), (int(count), int(revision))):
@@ -162,7 +162,7 @@ def _result(each: Operation) -> str:
         case "watch", (first, upto, tuple(events), compacted):
             lost = "" if compacted is None else f", compacted up to {value(compacted)}"
             return f" → rev {value(first)}-{value(upto)}: {', '.join(map(_event, events)) or 'nothing'}{lost}"
-    return "" if each.result is None and each.function not in READS else f" → {value(each.result)}"
+    return "" if op.result is None and op.function not in READS else f" → {value(op.result)}"
 
 
 def _interval(start: object, end: object) -> str:

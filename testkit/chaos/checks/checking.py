@@ -18,7 +18,7 @@ GRACE_S = 20.0
 """The time allowed, in addition to the search budget, to start the process, read the history and print the verdict."""
 
 
-async def checked(history: Path, models: Iterable[str], budget: Budget) -> tuple[Verdict, ...]:
+async def run_checkers(history: Path, models: Iterable[str], budget: Budget) -> tuple[Verdict, ...]:
     """Returns the verdict of each checker. They run sequentially, because in parallel they would slow down each other and the cluster."""
     return tuple([await _check(history, model, budget) for model in models])
 

@@ -24,7 +24,7 @@ PERIOD_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class Checkpoint:
     """The value of one key at a given revision."""
 
     revision: int
@@ -38,7 +38,7 @@ class Compactor:
     def __init__(self, client: Client, key: Callable[[], str]) -> None:
         self._client = client
         self._key = key
-        self._mark: Mark | None = None
+        self._mark: Checkpoint | None = None
         self._findings: list[Finding] = []
         self._counts: Counter[str] = Counter()
 
@@ -58,9 +58,9 @@ class Compactor:
         with suppress(QuorateError):
             now = await self._client.range(key, f"{key}\0")
             if now.revision:  # A read at revision 0 would return the current state.
-                self._mark = Mark(now.revision, key, now.items[0] if now.items else None)
+                self._mark = Checkpoint(now.revision, key, now.items[0] if now.items else None)
 
-    async def _compact(self, mark: Mark) -> None:
+    async def _compact(self, mark: Checkpoint) -> None:
         try:
             compacted = (await self._client.compact(mark.revision)).compacted
         except FutureRevision as error:
@@ -78,9 +78,9 @@ class Compactor:
             )
         await self._read(mark, compacted)
         if mark.revision > 1:
-            await self._read(Mark(mark.revision - 1, mark.key, None), compacted)
+            await self._read(Checkpoint(mark.revision - 1, mark.key, None), compacted)
 
-    async def _read(self, mark: Mark, compacted: int) -> None:
+    async def _read(self, mark: Checkpoint, compacted: int) -> None:
         """Reads a past revision and compares the result with the expected one."""
         try:
             item = await self._client.get(mark.key, revision=mark.revision)
@@ -98,8 +98,8 @@ class Compactor:
         except QuorateError:
             return  # A fault prevented the read, and a read without a response proves nothing.
         if mark.revision < compacted:
-            why = f"The key was read at revision {mark.revision}, although a compaction up to {compacted} had been acknowledged."
-            self._find("read below a compaction", why, mark.key)
+            message = f"The key was read at revision {mark.revision}, although a compaction up to {compacted} had been acknowledged."
+            self._find("read below a compaction", message, mark.key)
         elif item != mark.item:
             self._find(
                 "another past",
@@ -107,8 +107,8 @@ class Compactor:
                 mark.key,
             )
 
-    def _find(self, name: str, why: str, key: str) -> None:
-        self._findings.append(Finding(name, why, key))
+    def _find(self, name: str, message: str, key: str) -> None:
+        self._findings.append(Finding(name, message, key))
 
     @property
     def verdict(self) -> Verdict | None:

@@ -10,22 +10,22 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import combinations, islice, pairwise
 
-from quorate.testkit.chaos.record import CLIENT, FaultBand, Gap, Span
+from quorate.testkit.chaos.record import CLIENT, FaultBand, FaultImpact, RoleSpan
 from quorate.testkit.chaos.workloads.meter import MeasuredOperation
 from quorate.testkit.checkers.histories.history import Outcome
 
-Stretch = tuple[float, float]
+Interval = tuple[float, float]
 """The start and end of a period, in ms since the start of the run."""
 
 
-def has_sound_majority(nodes: Sequence[str], faulty: Iterable[str], impaired: Iterable[str]) -> bool:
+def has_healthy_majority(nodes: Sequence[str], faulty: Iterable[str], impaired: Iterable[str]) -> bool:
     """Returns True if some majority of the nodes is not faulty and has no impaired link between its members."""
-    sound = [name for name in nodes if name not in set(faulty)]
+    healthy = [name for name in nodes if name not in set(faulty)]
     cut = {frozenset(link.split(">")) for link in impaired}
-    return any(not any(frozenset(pair) in cut for pair in combinations(chosen, 2)) for chosen in combinations(sound, len(nodes) // 2 + 1))
+    return any(not any(frozenset(pair) in cut for pair in combinations(chosen, 2)) for chosen in combinations(healthy, len(nodes) // 2 + 1))
 
 
-def stretches(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch) -> Iterator[tuple[Stretch, bool, bool]]:
+def split_at_faults(nodes: Sequence[str], bands: Sequence[FaultBand], within: Interval) -> Iterator[tuple[Interval, bool, bool]]:
     """Splits the period `within` at the start and end of every fault.
 
     Yields each interval, whether a fault is active in it, and whether a majority is healthy and reachable in it.
@@ -37,22 +37,22 @@ def stretches(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch)
         active = [band for band in bands if band.start_ms <= low and ends[band.id] >= high]
         faulty = [name for band in active for name in band.nodes]
         impaired = [link for band in active for link in band.links]
-        is_asked = not any(CLIENT in link.split(">") for link in impaired)
-        yield (low, high), bool(active), is_asked and has_sound_majority(nodes, faulty, impaired)
+        is_reachable = not any(CLIENT in link.split(">") for link in impaired)
+        yield (low, high), bool(active), is_reachable and has_healthy_majority(nodes, faulty, impaired)
 
 
-def sound(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch) -> list[Stretch]:
+def healthy_intervals(nodes: Sequence[str], bands: Sequence[FaultBand], within: Interval) -> list[Interval]:
     """Returns the periods in which a majority was healthy, with adjacent periods merged."""
-    found: list[Stretch] = []
-    for (low, high), _, is_sound in stretches(nodes, bands, within):
-        if is_sound and found and found[-1][1] == low:
+    found: list[Interval] = []
+    for (low, high), _, is_healthy in split_at_faults(nodes, bands, within):
+        if is_healthy and found and found[-1][1] == low:
             found[-1] = (found[-1][0], high)
-        elif is_sound:
+        elif is_healthy:
             found.append((low, high))
     return found
 
 
-def asserted(nodes: Sequence[str], bands: Sequence[FaultBand], phases: Mapping[str, Stretch]) -> list[Stretch]:
+def required_intervals(nodes: Sequence[str], bands: Sequence[FaultBand], phases: Mapping[str, Interval]) -> list[Interval]:
     """Returns the periods in which writes had to be acknowledged.
 
     These are the periods with a healthy majority from the start of the load to the end of the faults, and the whole load phase after
@@ -60,47 +60,51 @@ def asserted(nodes: Sequence[str], bands: Sequence[FaultBand], phases: Mapping[s
     """
     nothing = (0.0, 0.0)
     before, faults, after = (phases.get(name, nothing) for name in ("before", "faults", "after"))
-    return [*sound(nodes, bands, (before[0], max(before[1], faults[1]))), after]
+    return [*healthy_intervals(nodes, bands, (before[0], max(before[1], faults[1]))), after]
 
 
-def trying(nodes: Sequence[str], bands: Sequence[FaultBand], severing: Collection[str], within: Stretch) -> list[Stretch]:
+def responsive_fault_intervals(
+    nodes: Sequence[str], bands: Sequence[FaultBand], severing: Collection[str], within: Interval
+) -> list[Interval]:
     """Returns the periods in which a fault was active and a majority could respond, however slowly.
 
     Only the link faults in `severing` count as blocking. Otherwise nothing would be required while frames are delayed, lost or corrupted on
     all links.
     """
     passing = [band if band.id in severing else replace(band, links=()) for band in bands]
-    return [stretch for stretch, is_faulty, is_sound in stretches(nodes, passing, within) if is_faulty and is_sound]
+    return [stretch for stretch, is_faulty, is_healthy in split_at_faults(nodes, passing, within) if is_faulty and is_healthy]
 
 
-def single(nodes: Sequence[str], bands: Sequence[FaultBand], costs: Sequence[Gap], within: Stretch) -> set[str]:
+def isolated_faults(nodes: Sequence[str], bands: Sequence[FaultBand], costs: Sequence[FaultImpact], within: Interval) -> set[str]:
     """Returns the IDs of the faults that left a healthy majority and that no other fault overlapped before the service recovered."""
     until = {gap.fault: gap.heal_to_first_success_ms or 0.0 for gap in costs}
     spans = {band.id: (band.start_ms, (within[1] if band.end_ms is None else band.end_ms) + until.get(band.id, 0.0)) for band in bands}
-    unsound = [stretch for stretch, _, is_sound in stretches(nodes, bands, within) if not is_sound]
-    others = {id: [*unsound, *(span for other, span in spans.items() if other != id)] for id in spans}
+    unhealthy = [stretch for stretch, _, is_healthy in split_at_faults(nodes, bands, within) if not is_healthy]
+    others = {id: [*unhealthy, *(span for other, span in spans.items() if other != id)] for id in spans}
     return {id for id, (start, end) in spans.items() if not any(low < end and high > start for low, high in others[id])}
 
 
-def stalls(asked_ms: Sequence[float], acknowledged_ms: Sequence[float], expecting: Iterable[Stretch], deadline_ms: float) -> list[Stretch]:
+def stalls(
+    requested_ms: Sequence[float], acknowledged_ms: Sequence[float], expecting: Iterable[Interval], deadline_ms: float
+) -> list[Interval]:
     """Returns the intervals within `expecting` in which no write was acknowledged for longer than the deadline.
 
     An interval starts with the first write request, so the time in which clients were idle does not count. Both series of times must be
     sorted.
     """
-    found: list[Stretch] = []
+    found: list[Interval] = []
     for low, high in expecting:
         times = acknowledged_ms[bisect_left(acknowledged_ms, low) : bisect_right(acknowledged_ms, high)]
         for one, other in pairwise([low, *times, high]):
-            since = next(islice(asked_ms, bisect_left(asked_ms, one), None), other)
+            since = next(islice(requested_ms, bisect_left(requested_ms, one), None), other)
             if other - since > deadline_ms:
                 found.append((since, other))
     return found
 
 
-def gaps(
-    bands: Sequence[FaultBand], seen: Sequence[MeasuredOperation], timelines: Mapping[str, Sequence[Span]], end_ms: float
-) -> tuple[Gap, ...]:
+def fault_impacts(
+    bands: Sequence[FaultBand], seen: Sequence[MeasuredOperation], timelines: Mapping[str, Sequence[RoleSpan]], end_ms: float
+) -> tuple[FaultImpact, ...]:
     """Returns the unavailability caused by each fault.
 
     `seen` must be sorted by return time. `end_ms` is the time at which the load stopped in the fault phase. For a fault that lasted longer,
@@ -121,7 +125,7 @@ def gaps(
         times = answers[bisect_left(answers, start) : bisect_right(answers, back)]
         silent = max((other - one for one, other in pairwise([start, *times, back])), default=0.0)
         elected = _elected(leading, start, max(back, healed))
-        found.append(Gap(band.id, _since(start, first_error), _since(end, success), _since(start, elected), round(silent, 1)))
+        found.append(FaultImpact(band.id, _since(start, first_error), _since(end, success), _since(start, elected), round(silent, 1)))
     return tuple(found)
 
 

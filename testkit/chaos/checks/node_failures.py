@@ -11,17 +11,17 @@ from quorate.cluster.local.exits import UnexpectedExit
 from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.kinds import FailDisk, FlipBit, FullDisk, LyingDisk
 
-BROKEN = (FullDisk, FailDisk)
+STOPPING_FAULTS = (FullDisk, FailDisk)
 """The faults that stop a replica while they are active."""
-DAMAGED = (FlipBit, LyingDisk)
+CORRUPTING_FAULTS = (FlipBit, LyingDisk)
 """The faults whose damage stays in the log and may be detected by a much later restart."""
-SIGHT_NS = 1_000_000_000
+DETECTION_NS = 1_000_000_000
 """The maximum delay until a stopped replica is noticed. Nodes are polled ten times a second, and a stopped one responds immediately."""
 ADDRESS_TAKEN = "address already in use"
 """The last error of a node whose address was taken by another program while the node was down."""
 
 
-def explained(ending: UnexpectedExit, tried: Iterable[Injection]) -> str:
+def explain_exit(ending: UnexpectedExit, tried: Iterable[Injection]) -> str:
     """Describes the cause of an exit, or returns an empty string. `tried` holds all faults that were started, even if only partly."""
     if ending.log and ADDRESS_TAKEN in ending.log[-1]:
         return "another program that now listens on its address"
@@ -31,7 +31,7 @@ def explained(ending: UnexpectedExit, tried: Iterable[Injection]) -> str:
 def _explains(injection: Injection, ending: UnexpectedExit) -> bool:
     if ending.node not in injection.nodes or ending.at_ns < injection.attempted_ns:
         return False
-    if isinstance(injection.fault, DAMAGED):
+    if isinstance(injection.fault, CORRUPTING_FAULTS):
         return True
-    is_over = injection.ended_ns is not None and ending.at_ns > injection.ended_ns + SIGHT_NS
-    return isinstance(injection.fault, BROKEN) and not is_over
+    is_over = injection.ended_ns is not None and ending.at_ns > injection.ended_ns + DETECTION_NS
+    return isinstance(injection.fault, STOPPING_FAULTS) and not is_over

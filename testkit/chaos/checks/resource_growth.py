@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
-from quorate.testkit.chaos.record import CLIENTS, Held, Ms
+from quorate.testkit.chaos.record import CLIENTS, Ms, ResourceSample
 
 WARM_UP_MS = 60_000.0
-JUDGED_MS_MIN = 120_000.0
+CHECKED_MS_MIN = 120_000.0
 """The shortest period that is checked. A third of a shorter period has only one or two snapshots and says nothing about growth."""
 AGES_MS: tuple[tuple[Ms, Ms], ...] = ((10_000.0, 20_000.0), (20_000.0, 40_000.0), (40_000.0, 80_000.0))
 """The process ages that are compared. A node has caught up by then, and many reach these ages even if one is killed every few seconds."""
@@ -31,8 +31,8 @@ MEMORY_MIB = 8.0
 """The normal variation of a node's memory, caused by role changes, snapshots, and an allocator that releases memory late."""
 FILES = 4
 """The normal variation in open files, caused by connections that are re-established during faults."""
-MINUTES_MIN = f"{(WARM_UP_MS + JUDGED_MS_MIN) / 60_000:g} minutes"
-RUN_MINUTES_MIN = f"{3 * JUDGED_MS_MIN / 60_000:g} minutes"
+MINUTES_MIN = f"{(WARM_UP_MS + CHECKED_MS_MIN) / 60_000:g} minutes"
+RUN_MINUTES_MIN = f"{3 * CHECKED_MS_MIN / 60_000:g} minutes"
 RULE = (
     f"For each process that ran for {MINUTES_MIN}, the first and last thirds of its lifetime are compared, excluding the first "
     f"minute. In a run of at least {RUN_MINUTES_MIN}, processes in the first and last thirds of the run are also compared at "
@@ -41,12 +41,12 @@ RULE = (
     f"MiB (or {FILES} files)."
 )
 
-Pair = tuple[Sequence[Held], Sequence[Held]]
+Pair = tuple[Sequence[ResourceSample], Sequence[ResourceSample]]
 """The earlier and later samples of one comparison."""
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
+class UsageChange:
     """The earlier and later usage in the comparison that shows the most growth, and the peak usage."""
 
     first: float
@@ -62,8 +62,8 @@ class Growth:
     """The change in the resource usage of one process."""
 
     process: str
-    memory_mib: Stretch
-    files: Stretch
+    memory_mib: UsageChange
+    files: UsageChange
     is_long_lived: bool
     """True if one process ran long enough to be checked. Otherwise only successive processes were compared with each other."""
 
@@ -78,33 +78,33 @@ class Growth:
         return tuple(what for what, grew in found if grew)
 
 
-def growths(held: Mapping[str, Sequence[Held]]) -> list[Growth]:
+def growths(held: Mapping[str, Sequence[ResourceSample]]) -> list[Growth]:
     """Returns the growth of every process that has enough samples for a comparison."""
     found = []
     for process, series in held.items():
         lives = [list(samples) for _, samples in groupby(series, key=lambda each: each.pid)]
         within = [pair for life in lives for pair in _thirds(life)]
-        if pairs := within + _as_old_as_each_other(lives):
-            memory, files = (_stretch(pairs, series, of) for of in (_memory_mib, _files))
+        if pairs := within + _same_age_pairs(lives):
+            memory, files = (_usage_change(pairs, series, of) for of in (_memory_mib, _files))
             found.append(Growth(process, memory, files, bool(within)))
     return found
 
 
-def _thirds(life: Sequence[Held]) -> list[Pair]:
+def _thirds(life: Sequence[ResourceSample]) -> list[Pair]:
     """Returns the first and last thirds of a process lifetime after the warm-up, or an empty list if the lifetime was too short."""
     start_ms, end_ms = life[0].at_ms + WARM_UP_MS, life[-1].at_ms
     third_ms = (end_ms - start_ms) / 3
-    if 3 * third_ms < JUDGED_MS_MIN:
+    if 3 * third_ms < CHECKED_MS_MIN:
         return []
     first = [each for each in life if start_ms <= each.at_ms <= start_ms + third_ms]
-    return _known(first, [each for each in life if each.at_ms >= end_ms - third_ms])
+    return _pair_if_sampled(first, [each for each in life if each.at_ms >= end_ms - third_ms])
 
 
-def _as_old_as_each_other(lives: Sequence[Sequence[Held]]) -> list[Pair]:
+def _same_age_pairs(lives: Sequence[Sequence[ResourceSample]]) -> list[Pair]:
     """Pairs samples of equal process age from the first and last thirds of the run. Returns an empty list if the run was too short."""
     start_ms, end_ms = lives[0][0].at_ms, lives[-1][-1].at_ms
     third_ms = (end_ms - start_ms) / 3
-    if third_ms < JUDGED_MS_MIN:
+    if third_ms < CHECKED_MS_MIN:
         return []
     aged = [(each.at_ms - life[0].at_ms, each) for life in lives for each in life]
     found: list[Pair] = []
@@ -117,17 +117,17 @@ def _as_old_as_each_other(lives: Sequence[Sequence[Held]]) -> list[Pair]:
     return found
 
 
-def _known(first: Sequence[Held], last: Sequence[Held]) -> list[Pair]:
+def _pair_if_sampled(first: Sequence[ResourceSample], last: Sequence[ResourceSample]) -> list[Pair]:
     """Returns the pair, or an empty list if one side has no samples, for example because the node was not responding."""
     return [(first, last)] if first and last else []
 
 
-def _stretch(pairs: Iterable[Pair], series: Iterable[Held], of: Callable[[Held], float]) -> Stretch:
-    first, last = max(((_high(map(of, one)), _high(map(of, two))) for one, two in pairs), key=lambda pair: pair[1] - pair[0])
-    return Stretch(first, last, max(map(of, series)))
+def _usage_change(pairs: Iterable[Pair], series: Iterable[ResourceSample], of: Callable[[ResourceSample], float]) -> UsageChange:
+    first, last = max(((_p90(map(of, one)), _p90(map(of, two))) for one, two in pairs), key=lambda pair: pair[1] - pair[0])
+    return UsageChange(first, last, max(map(of, series)))
 
 
-def sentence(held: Mapping[str, Sequence[Held]]) -> str:
+def growth_summary(held: Mapping[str, Sequence[ResourceSample]]) -> str:
     """Returns a human-readable summary of the resource usage."""
     known = {each.process: each for each in growths(held) if each.is_judged}
     if not known:
@@ -135,7 +135,7 @@ def sentence(held: Mapping[str, Sequence[Held]]) -> str:
             f"The run was too short to check memory and open files for growth. The check needs {MINUTES_MIN}, or {RUN_MINUTES_MIN} "
             "with restarts."
         )
-    sentences = [complaint(held) or f"Memory and open files were stable on {', '.join(known)}."]
+    sentences = [growth_warning(held) or f"Memory and open files were stable on {', '.join(known)}."]
     if short := [process for process, each in known.items() if not each.is_long_lived and not each.grown]:
         sentences.append(
             f"No process of {', '.join(short)} ran for {MINUTES_MIN}, but late processes used as much as early ones of the same age."
@@ -145,13 +145,13 @@ def sentence(held: Mapping[str, Sequence[Held]]) -> str:
     return " ".join(sentences)
 
 
-def complaint(held: Mapping[str, Sequence[Held]]) -> str:
+def growth_warning(held: Mapping[str, Sequence[ResourceSample]]) -> str:
     """Returns a sentence that names the processes whose usage grew, or an empty string if there are none."""
     grown = [f"{each.process} ({' and '.join(each.grown)})" for each in growths(held) if each.is_judged and each.grown]
     return f"Resource usage grew: {', '.join(grown)}." if grown else ""
 
 
-def figures(found: Sequence[Growth]) -> str:
+def format_growth(found: Sequence[Growth]) -> str:
     """Formats the growth as one line, such as "n1 70 to 71 MiB, 40 to 40 files; n2 ..."."""
     parts = [(each.process, each.memory_mib, each.files) for each in found]
     return "; ".join(
@@ -160,14 +160,14 @@ def figures(found: Sequence[Growth]) -> str:
     )
 
 
-def _high(values: Iterable[float]) -> float:
+def _p90(values: Iterable[float]) -> float:
     ranked = sorted(values)
     return ranked[len(ranked) * 9 // 10]
 
 
-def _memory_mib(held: Held) -> float:
+def _memory_mib(held: ResourceSample) -> float:
     return held.memory_mib
 
 
-def _files(held: Held) -> float:
+def _files(held: ResourceSample) -> float:
     return held.files

@@ -7,7 +7,7 @@ meant to test: a fault had no effect, a phase had too few operations, the proxy 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from quorate.testkit.chaos.record import Ending, FaultBand, Replica, RunVerdict
+from quorate.testkit.chaos.record import FaultBand, NodeExit, ReplicaDigest, RunVerdict
 from quorate.testkit.checkers.verdict import Validity, Verdict
 
 ACKNOWLEDGED_MIN = 1_000
@@ -32,12 +32,12 @@ class Evidence:
     """The total length of those periods. If it is 0, the faults never left a majority, and no operations are required during them."""
     acknowledged_after: int = 0
     hot_key: bool = True
-    endings: tuple[Ending, ...] = ()
+    endings: tuple[NodeExit, ...] = ()
     """The nodes that stopped unexpectedly."""
     stalls: tuple[tuple[float, float], ...] = ()
     """The (start, end) in ms of each period in which no write was acknowledged despite a healthy majority."""
     deadline_ms: float = 0.0
-    converged: Mapping[str, Replica] = field(default_factory=dict)
+    converged: Mapping[str, ReplicaDigest] = field(default_factory=dict)
     unconverged: str = ""
     """The reason why the nodes did not reach the same index in time."""
     unhealed: str = ""

@@ -62,10 +62,10 @@ class NodeFaults:
         self._cluster = cluster
 
     async def state(self, name: str) -> DeviceState:
-        answer = await self._call(name, "fault_status")
-        if not isinstance(answer, dict):
-            raise Unavailable(f"{name} returned an invalid disk and clock status: {answer!r:.80}")
-        return DeviceState(**answer)
+        response = await self._call(name, "fault_status")
+        if not isinstance(response, dict):
+            raise Unavailable(f"{name} returned an invalid disk and clock status: {response!r:.80}")
+        return DeviceState(**response)
 
     async def set_disk(self, name: str, faults: Mapping[str, object], *, ttl_s: float, by: str) -> None:
         """Replaces all current disk faults of a node. `by` is the ID of the new fault."""
@@ -80,8 +80,8 @@ class NodeFaults:
 
     async def crash(self, name: str, *, torn: bool, seed: int, stall_ms: int) -> int:
         """Crashes a node and returns the approximate number of unsynced bytes."""
-        answer = await self._call(name, "fault_crash", torn, seed, stall_ms)
-        return int(answer["unsynced_bytes"]) if isinstance(answer, dict) else 0
+        response = await self._call(name, "fault_crash", torn, seed, stall_ms)
+        return int(response["unsynced_bytes"]) if isinstance(response, dict) else 0
 
     async def _call(self, name: str, method: str, *params: object) -> object:
         try:

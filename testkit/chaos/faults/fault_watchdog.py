@@ -25,7 +25,7 @@ RELEASED = b"over"
 """The message that tells a FaultWatchdog that there is nothing left to do."""
 SETTLE_S = 1.0
 """The time allowed for the killed command's last requests, such as a membership change, to complete."""
-GIVE_UP_S, RETRY_S = 600.0, 1.0
+END_TIMEOUT_S, RETRY_S = 600.0, 1.0
 """Ending the fault is retried, because other faults may prevent it for a while."""
 
 
@@ -69,7 +69,7 @@ async def _end_fault(directory: Path, injection: Injection) -> None:
     if isinstance(injection.fault, Kill | Stop | FlipBit | WipeDisk):
         # A process that was signalled just before the command died may still be running, in which case it would not be restarted.
         await finish_in_thread(cluster.stop, *injection.nodes)
-    deadline = monotonic() + GIVE_UP_S
+    deadline = monotonic() + END_TIMEOUT_S
     async with FaultInjector(cluster) as injector:
         while True:
             await injector.take_over(injection)

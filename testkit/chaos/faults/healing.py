@@ -29,7 +29,7 @@ IN_GROUP = " in group "
 
 
 @dataclass(slots=True)
-class Healed:
+class HealResult:
     """The outcome of healing: what was repaired, mostly as node names, and whether the cluster is now healthy."""
 
     healed: bool = False
@@ -51,7 +51,7 @@ class Healed:
     took_ms: int = 0
 
 
-class Healing:
+class Healer:
     """Heals a cluster once."""
 
     def __init__(
@@ -67,9 +67,9 @@ class Healing:
         self._node_faults = node_faults
         self._processes = processes
         self._members = members
-        self._result = Healed()
+        self._result = HealResult()
 
-    async def run(self) -> Healed:
+    async def run(self) -> HealResult:
         result, began = self._result, monotonic()
         result.resumed += await self._processes.heal()
         # This also starts the proxy if it is not running.
@@ -106,14 +106,14 @@ class Healing:
     async def _probe_links(self) -> None:
         if self._proxy is None:
             return
-        answer = await self._proxy.heal()
-        probes = answer.get("probes")
+        response = await self._proxy.heal()
+        probes = response.get("probes")
         for probe in probes if isinstance(probes, list) else []:
             if probe["open"] and probe["destination_up"]:
                 self._result.probed += 1
             else:
                 self._result.problems.append(f"link {probe['link']}: {probe['problem'] or 'its destination is not responding'}")
-        faulty = answer.get("still_faulty")
+        faulty = response.get("still_faulty")
         self._result.problems += (
             [f"link {link}: still has the fault {by}" for link, by in faulty.items()] if isinstance(faulty, dict) else []
         )
@@ -179,7 +179,7 @@ class Healing:
                         self._result.revived.append(name)
 
 
-def sentences(result: Healed) -> Sequence[str]:
+def describe_result(result: HealResult) -> Sequence[str]:
     """Describes the result in human-readable sentences."""
     found = [
         f"{what}: {', '.join(dict.fromkeys(names))}."

@@ -11,17 +11,17 @@ from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.local import LocalCluster, NotReady
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.testkit.chaos.faults.devices import DeviceInjector, DeviceState, NodeFaults
-from quorate.testkit.chaos.faults.healing import Healed, Healing
+from quorate.testkit.chaos.faults.healing import Healer, HealResult
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import (
     DeviceFault,
     Fault,
+    ForcePromotion,
     LinkFault,
     Names,
     NodeFault,
     NotAFault,
     ProcessFault,
-    PromoteByHand,
     Restart,
     Transfer,
 )
@@ -166,10 +166,10 @@ class FaultInjector:
             before(injection)
             await self._injector_of(fault).begin(injection)
         except BaseException:
-            await self._take_back(injection)
+            await self._undo(injection)
             raise
         injection.began_ns = self._clock.now_ns()
-        if isinstance(fault, (Restart, Transfer, PromoteByHand)):
+        if isinstance(fault, (Restart, Transfer, ForcePromotion)):
             await self.end(injection)
         return injection
 
@@ -181,7 +181,7 @@ class FaultInjector:
             return self._processes
         return self._devices if isinstance(fault, DeviceFault) else self._members
 
-    async def _take_back(self, injection: Injection) -> None:
+    async def _undo(self, injection: Injection) -> None:
         try:
             await self.end(injection)
         except QuorateError as error:
@@ -219,7 +219,7 @@ class FaultInjector:
             injection.ended_ns = self._clock.now_ns()
         return injection
 
-    async def heal(self) -> Healed:
+    async def heal(self) -> HealResult:
         """Ends this injector's faults, repairs everything else that is broken, and verifies that the cluster is healthy.
 
         Returns:
@@ -235,7 +235,7 @@ class FaultInjector:
                 await self.end(injection)
             except QuorateError as error:
                 problems.append(f"{injection.text}: {error.message}")
-        healed = await Healing(self._cluster, self._proxy, self._node_faults, self._processes, self._members).run()
+        healed = await Healer(self._cluster, self._proxy, self._node_faults, self._processes, self._members).run()
         if not healed.healed:
             healed.problems += problems
         return healed

@@ -678,7 +678,7 @@ class Transfer(MemberFault):
 
 
 @dataclass(frozen=True, slots=True)
-class PromoteByHand(MemberFault):
+class ForcePromotion(MemberFault):
     """Force a node of a log-shipping cluster to become the primary, regardless of the old primary. Writes that were not yet shipped are
     lost.
     """

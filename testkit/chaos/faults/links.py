@@ -83,8 +83,8 @@ class ProxyClient:
         return await self._document("POST", "/heal", {"verify": verify} | ({} if id is None else {"id": id}))
 
     async def links(self) -> dict[str, LinkView]:
-        answer = await self._document("GET", "/links")
-        return {view.name: view for view in map(_link_view, _documents(answer.get("links")))}
+        response = await self._document("GET", "/links")
+        return {view.name: view for view in map(_link_view, _documents(response.get("links")))}
 
     async def calibrate(self, rounds: int) -> Document:
         """Measures the overhead of an idle link."""
@@ -109,7 +109,7 @@ class ProxyClient:
                     if line.startswith(b"data: "):
                         yield json.loads(line[len(b"data: ") :])
         except aiohttp.ClientConnectionError:
-            raise self._no_answer from None
+            raise self._no_response_error from None
         except aiohttp.ClientPayloadError:
             return  # The proxy exited in the middle of an event.
 
@@ -120,7 +120,7 @@ class ProxyClient:
         return self._session
 
     @property
-    def _no_answer(self) -> Unavailable:
+    def _no_response_error(self) -> Unavailable:
         return Unavailable(f"the fault proxy at {self.address} is not responding; restart it with `quorate up` or `quorate start`")
 
     @property
@@ -128,23 +128,23 @@ class ProxyClient:
         return Unavailable(f"the server at {self.address} is not a fault proxy; check which process is listening on that address")
 
     async def _document(self, method: str, path: str, body: object = None) -> Document:
-        answer = await self._request(method, path, body)
-        if not isinstance(answer, dict):
+        response = await self._request(method, path, body)
+        if not isinstance(response, dict):
             raise self._not_a_proxy
-        return answer
+        return response
 
     async def _request(self, method: str, path: str, body: object = None) -> object:
         timeout = aiohttp.ClientTimeout(total=REQUEST_S)
         try:
             async with self._http.request(method, path, json=body, timeout=timeout) as response:
-                status, answer = response.status, await response.json()
+                status, document = response.status, await response.json()
         except (aiohttp.ClientConnectionError, TimeoutError):
-            raise self._no_answer from None
+            raise self._no_response_error from None
         except (aiohttp.ContentTypeError, ValueError):
             raise self._not_a_proxy from None
         if status < 400:
-            return answer
-        match answer:
+            return document
+        match document:
             case {"error": {"message": str(message)}}:
                 raise ERRORS.get(status, Unavailable)(message)
         raise self._not_a_proxy

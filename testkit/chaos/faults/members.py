@@ -20,13 +20,13 @@ from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.protocols.core import ForcePrimary as Promotion
 from quorate.testkit.chaos.faults.devices import flip_bit
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import FlipBit, Learner, NotAFault, PromoteByHand, Remove, Transfer, WipeDisk
+from quorate.testkit.chaos.faults.kinds import FlipBit, ForcePromotion, Learner, NotAFault, Remove, Transfer, WipeDisk
 
 CHANGE_S = 30.0
 """The timeout of a membership change, which waits for a majority and, for a promotion, for the learner to catch up."""
 REQUEST_S = 5.0
 RETRY_S = 0.2
-REFUSE_S = 20.0
+REJECT_TIMEOUT_S = 20.0
 """How long to wait for a node to reject a corrupt log, which it must read first."""
 REFUSED = "quorate member replace"
 """The text in the last log lines of a node that has rejected its disk."""
@@ -45,7 +45,7 @@ class MemberInjector(Injector):
                     status = await client.status()
                 injection.nodes = (status.groups[DEFAULT_GROUP].leader,)
                 injection.add("leaderships handed over", 1)
-            case PromoteByHand():
+            case ForcePromotion():
                 await self._promote_by_hand(injection)
             case Remove() | Learner():
                 await self._remove(injection, is_learner=isinstance(injection.fault, Learner))
@@ -95,15 +95,15 @@ class MemberInjector(Injector):
         injection.add("bits flipped", 1)
         injection.notes.append(f"{name}: flipped a bit in {where}")
         await finish_in_thread(self._cluster.start, name)
-        if not await self._refuses_to_run(name):
+        if not await self._exits_on_startup(name):
             injection.notes.append(f"{name} is running although its log is corrupt")
             return
         last = " ".join(readable(name, line) for line in tail(self._cluster.log_path(name), 1))
         injection.notes.append(f"{name} refuses to start: {last}")
 
-    async def _refuses_to_run(self, name: str) -> bool:
+    async def _exits_on_startup(self, name: str) -> bool:
         """Returns True if a newly started node exits without becoming ready."""
-        deadline = monotonic() + REFUSE_S
+        deadline = monotonic() + REJECT_TIMEOUT_S
         while self._cluster.is_running(name):
             status = (await finish_in_thread(self._cluster.statuses))[name]
             if (status is not None and status.ready) or monotonic() >= deadline:
@@ -118,7 +118,7 @@ class MemberInjector(Injector):
                     await self.make_member(name)
                 case FlipBit():
                     # If `begin` was interrupted, the node has not yet been started with the corrupt log and must reject it first.
-                    if not await self.start(name) and await self._refuses_to_run(name):
+                    if not await self.start(name) and await self._exits_on_startup(name):
                         await self.start(name)
                 case Learner():
                     # If `begin` was interrupted, the node may have been removed and not yet added back.

@@ -180,7 +180,7 @@ VERBS: dict[str, Verb] = {
     "remove": Verb(NODES, _on_nodes(faults.Remove), "remove n3"),
     "learner": Verb(NODES, _on_nodes(faults.Learner), "learner n3"),
     "transfer": Verb("[NODE]", lambda given: faults.Transfer(given.nodes(())), "transfer n2"),
-    "promote-by-hand": Verb("NODE", lambda given: faults.PromoteByHand((given.node(),)), "promote-by-hand n2"),
+    "promote-by-hand": Verb("NODE", lambda given: faults.ForcePromotion((given.node(),)), "promote-by-hand n2"),
 }
 assert tuple(VERBS) == fault_names.VERBS
 SYNONYMS = {alias: name for alias, name in fault_names.ALIASES.items() if name in VERBS}

@@ -15,7 +15,7 @@ ROW = 17.0
 GAP = 3.0
 ROWS_MAX = 40
 """The maximum number of fault rows. The page counts the others and lists all faults in a table."""
-LEAST = 1.5
+WIDTH_MIN = 1.5
 """The minimum width of a band, so that short bands remain visible."""
 FAMILY = {
     **dict.fromkeys(("partition", "isolate", "minority", "one-way", "bridge", "ring", "flapping", "swizzle"), "cut"),
@@ -35,7 +35,7 @@ def phases(record: RunRecord, scale: Scale, top: float) -> Panel:
         return Panel(Markup(""), top)
     drawn = [row_name(top, ROW, "phase")]
     for at, phase in enumerate(record.phases):
-        drawn.append(_stretch(scale, top, phase.start_ms, phase.end_ms, f"phase {'even' if at % 2 else 'odd'}", phase.name))
+        drawn.append(_draw_interval(scale, top, phase.start_ms, phase.end_ms, f"phase {'even' if at % 2 else 'odd'}", phase.name))
     return Panel(svg.group(*drawn), top + ROW + GAP)
 
 
@@ -109,16 +109,16 @@ def _band(band: FaultBand, scale: Scale, y: float, duration_ms: float) -> Markup
         "" if band.end_ms is not None else ", until the end"
     )
     touched = ", ".join(f"{name}: {count:,}" for name, count in band.touched.items()) or "no known effect"
-    return _stretch(scale, y, band.start_ms, end_ms, f"band {family(band)}", band.text, f"{band.text}\n{lasted}\n{touched}")
+    return _draw_interval(scale, y, band.start_ms, end_ms, f"band {family(band)}", band.text, f"{band.text}\n{lasted}\n{touched}")
 
 
-def _stretch(scale: Scale, y: float, start_ms: float, end_ms: float, class_: str, label: str, whole: str = "") -> Markup:
+def _draw_interval(scale: Scale, y: float, start_ms: float, end_ms: float, class_: str, label: str, whole: str = "") -> Markup:
     x, width = scale.x(start_ms), scale.width(start_ms, end_ms)
     shown = fitting(visible(label), width)
     return element(
         "g",
         element("title", whole or f"{label}\nfrom {format_duration(start_ms, 'precise')} to {format_duration(end_ms, 'precise')}"),
-        svg.box(x, y, max(width - 0.5, LEAST), ROW - 2, class_, 2),
+        svg.box(x, y, max(width - 0.5, WIDTH_MIN), ROW - 2, class_, 2),
         svg.text(x + 4, y + 11.5, shown, "in-band") if shown else "",
     )
 
@@ -133,6 +133,6 @@ def roles(record: RunRecord, scale: Scale, top: float) -> Panel:
             label = f"term {each.term}" if each.state == "leader" else "" if each.state == "follower" else each.state
             start, end = format_duration(each.start_ms, "precise"), format_duration(each.end_ms, "precise")
             whole = f"{node}: {each.state}, term {each.term}\nfrom {start} to {end}"
-            drawn.append(_stretch(scale, y, each.start_ms, each.end_ms, f"role {each.state}", label, whole))
+            drawn.append(_draw_interval(scale, y, each.start_ms, each.end_ms, f"role {each.state}", label, whole))
         y += ROW + GAP
     return Panel(svg.group(*drawn), y)

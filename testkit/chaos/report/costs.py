@@ -5,14 +5,14 @@ from itertools import zip_longest
 
 from markupsafe import Markup
 
-from quorate.testkit.chaos.record import FaultBand, Gap, RunRecord
+from quorate.testkit.chaos.record import FaultBand, FaultImpact, RunRecord
 from quorate.testkit.chaos.report.scale import TITLE, WIDTH, Panel, Scale, row_name, title
 from quorate.testkit.reports import svg
 from quorate.testkit.reports.svg import element, text_width
 from quorate.units import format_duration
 
 ROW = 16.0
-LEAST = 2.5
+WIDTH_MIN = 2.5
 LANES = (("error", "to first error"), ("election", "to a new leader"), ("success", "heal to success"))
 
 
@@ -24,16 +24,18 @@ def costs(record: RunRecord, scale: Scale, top: float) -> Panel:
     for lane, name in LANES:
         drawn.append(row_name(y, ROW, name))
         bars = [
-            (scale.x(start), max(scale.width(start, start + lasted), LEAST), lasted, why) for of, start, lasted, why in marks if of == lane
+            (scale.x(start), max(scale.width(start, start + lasted), WIDTH_MIN), lasted, label_text)
+            for of, start, lasted, label_text in marks
+            if of == lane
         ]
         bars.sort(key=lambda bar: bar[0])
-        for (x, width, lasted_ms, why), following in zip_longest(bars, bars[1:]):
+        for (x, width, lasted_ms, label_text), following in zip_longest(bars, bars[1:]):
             label, room = format_duration(lasted_ms, "precise"), (WIDTH if following is None else following[0]) - x - width
             fits = room >= text_width(label, svg.SMALL_CHARACTER_WIDTH) + 8
             drawn.append(
                 element(
                     "g",
-                    element("title", f"{why}: {label}"),
+                    element("title", f"{label_text}: {label}"),
                     svg.box(x, y + 3, width, ROW - 6, f"cost {lane}", 2),
                     svg.text(x + width + 5, y + 12, label, "tick") if fits else "",
                 )
@@ -42,12 +44,12 @@ def costs(record: RunRecord, scale: Scale, top: float) -> Panel:
     return Panel(svg.group(*drawn), y + 2)
 
 
-def gaps(record: RunRecord) -> list[tuple[Gap, FaultBand]]:
+def gaps(record: RunRecord) -> list[tuple[FaultImpact, FaultBand]]:
     bands = {band.id: band for band in record.faults}
     return [(gap, bands[gap.fault]) for gap in record.gaps]
 
 
-def _marks(gap: Gap, band: FaultBand) -> Iterator[tuple[str, float, float, str]]:
+def _marks(gap: FaultImpact, band: FaultBand) -> Iterator[tuple[str, float, float, str]]:
     """Yields the (lane, start, duration, description) of each bar."""
     if gap.first_error_ms is not None:
         yield "error", band.start_ms, gap.first_error_ms, f"{band.text}: until the first error"

@@ -12,13 +12,13 @@ from math import ceil, log10
 
 from markupsafe import Markup
 
-from quorate.testkit.chaos.record import BUCKET_MS, PROXY, Bucket, Held, Ms, RunRecord
+from quorate.testkit.chaos.record import BUCKET_MS, PROXY, Bucket, Ms, ResourceSample, RunRecord
 from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, line_through, title
 from quorate.testkit.reports import svg
 from quorate.testkit.reports.svg import element
 from quorate.units import format_duration
 
-STRETCHES_MAX = 500
+BINS_MAX = 500
 """The maximum number of bins, which makes each about two pixels wide."""
 HEIGHT = 84.0
 LOWEST_MS = 0.1
@@ -31,7 +31,7 @@ SAMPLES_MISSED = 3
 
 
 @dataclass(slots=True)
-class Stretch:
+class Bin:
     """A group of adjacent buckets that is drawn as one."""
 
     at_ms: Ms
@@ -52,18 +52,18 @@ class Stretch:
 
 
 @dataclass(frozen=True, slots=True)
-class Stretches:
+class Bins:
     """The whole run divided into bins of equal length, including bins in which no operation returned."""
 
     length_ms: Ms
-    all: list[Stretch]
+    all: list[Bin]
 
     @classmethod
-    def of(cls, record: RunRecord) -> "Stretches":
+    def of(cls, record: RunRecord) -> "Bins":
         buckets = ceil(record.duration_ms / BUCKET_MS)
-        together = ceil(buckets / STRETCHES_MAX)
+        together = ceil(buckets / BINS_MAX)
         length_ms = together * BUCKET_MS
-        made = [Stretch(number * length_ms) for number in range(ceil(buckets / together))]
+        made = [Bin(number * length_ms) for number in range(ceil(buckets / together))]
         for bucket in record.buckets:
             made[min(int(bucket.at_ms // length_ms), len(made) - 1)].add(bucket)
         return cls(length_ms, made)
@@ -73,25 +73,25 @@ class Stretches:
         return "" if self.length_ms == BUCKET_MS else f"worst value per {format_duration(self.length_ms, 'precise')}"
 
 
-def throughput(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Panel:
+def throughput(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:
     """Draws stacked throughput, with acknowledged operations at the bottom and failed and unknown ones above them."""
-    per_second = 1000 / stretches.length_ms
-    highest = max((each.acknowledged + each.failed + each.unknown for each in stretches.all), default=0) * per_second or 1.0
+    per_second = 1000 / bins.length_ms
+    highest = max((each.acknowledged + each.failed + each.unknown for each in bins.all), default=0) * per_second or 1.0
     base = top + TITLE + HEIGHT
 
     def y(count: float) -> float:
         return base - HEIGHT * count * per_second / highest
 
-    def area(class_: str, upto: Callable[[Stretch], int], since: Callable[[Stretch], int]) -> Markup:
+    def area(class_: str, upto: Callable[[Bin], int], since: Callable[[Bin], int]) -> Markup:
         outline = []
-        for each in stretches.all:
+        for each in bins.all:
             if upto(each) > since(each):
-                left, right = scale.x(each.at_ms), scale.x(each.at_ms + stretches.length_ms)
+                left, right = scale.x(each.at_ms), scale.x(each.at_ms + bins.length_ms)
                 outline.append(f"M{left:.1f},{y(since(each)):.1f}V{y(upto(each)):.1f}H{right:.1f}V{y(since(each)):.1f}z")
         return element("path", d="".join(outline), class_=f"count {class_}")
 
     drawn = [
-        title(top, "Operations per second", f"in intervals of {format_duration(stretches.length_ms, 'precise')}"),
+        title(top, "Operations per second", f"in intervals of {format_duration(bins.length_ms, 'precise')}"),
         _level(top + TITLE, f"{highest:,.0f}"),
         _level(base, "0"),
         area("ok", lambda each: each.acknowledged, lambda each: 0),
@@ -105,8 +105,8 @@ def throughput(record: RunRecord, stretches: Stretches, scale: Scale, top: float
     return Panel(svg.group(*drawn), base + 6)
 
 
-def latency(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Panel:
-    known = [ms for each in stretches.all for ms in (each.p50_ms, each.max_ms) if ms is not None]
+def latency(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:
+    known = [ms for each in bins.all for ms in (each.p50_ms, each.max_ms) if ms is not None]
     if not known:
         return Panel(Markup(""), top)
     low, high = (log10(max(ms, LOWEST_MS)) for ms in (min(known), max(known)))
@@ -116,11 +116,11 @@ def latency(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -
     def y(ms: Ms) -> float:
         return base - HEIGHT * (log10(max(ms, LOWEST_MS)) - first) / (last - first)
 
-    def curve(class_: str, of: Callable[[Stretch], Ms | None]) -> Markup:
-        points = [None if (ms := of(each)) is None else (scale.x(each.at_ms + stretches.length_ms / 2), y(ms)) for each in stretches.all]
+    def curve(class_: str, of: Callable[[Bin], Ms | None]) -> Markup:
+        points = [None if (ms := of(each)) is None else (scale.x(each.at_ms + bins.length_ms / 2), y(ms)) for each in bins.all]
         return element("path", d=line_through(points), class_=f"curve {class_}")
 
-    drawn = [title(top, "Latency of acknowledged operations", ", ".join(filter(None, ("logarithmic", stretches.aside))))]
+    drawn = [title(top, "Latency of acknowledged operations", ", ".join(filter(None, ("logarithmic", bins.aside))))]
     drawn += [
         _level(y(10.0**power), format_duration(10.0**power, "precise"))
         for power in range(first, last + 1, ceil((last - first) / DECADES_MAX))
@@ -133,18 +133,16 @@ def latency(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -
     return Panel(svg.group(*drawn), base + 6)
 
 
-def lag(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Panel:
+def lag(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:
     """Draws how many entries each node's commit index lagged behind the highest index that any node had reported by then."""
     if not any(record.progress.values()):
         return Panel(Markup(""), top)
     every = lags(record)
-    behind = {node: _worst(steps, stretches.length_ms) for node, steps in every.items()}
+    behind = {node: _worst(steps, bins.length_ms) for node, steps in every.items()}
     thinned = sum(map(len, behind.values())) < sum(map(len, every.values()))
     highest = max((entries for steps in behind.values() for _, entries in steps), default=0)
     base = top + TITLE + HEIGHT * 0.75
-    aside = "entries behind the most advanced node" + (
-        f", worst value per {format_duration(stretches.length_ms, 'precise')}" if thinned else ""
-    )
+    aside = "entries behind the most advanced node" + (f", worst value per {format_duration(bins.length_ms, 'precise')}" if thinned else "")
     drawn = [
         title(top, "Commit lag", aside),
         _level(top + TITLE, f"{highest:,}") if highest else Markup(""),
@@ -180,7 +178,7 @@ def memory(record: RunRecord, scale: Scale, top: float) -> Panel:
     drawn = [title(top, "Memory", "resident, MiB"), _level(top + TITLE, f"{highest:,.0f}"), _level(base, "0")]
     for name in drawn_of:
         points = [(scale.x(each.at_ms), base - HEIGHT * 0.75 * each.memory_mib / highest) for each in record.held[name]]
-        drawn.append(element("path", d=line_through(_interrupted(record.held[name], points)), class_=f"curve node-{colour(record, name)}"))
+        drawn.append(element("path", d=line_through(_with_breaks(record.held[name], points)), class_=f"curve node-{colour(record, name)}"))
     return Panel(svg.group(*drawn), base + 6)
 
 
@@ -189,7 +187,7 @@ def colour(record: RunRecord, process: str) -> int:
     return (record.nodes.index(process) if process in record.nodes else len(record.nodes)) % COLOURS
 
 
-def _interrupted(samples: Sequence[Held], points: Sequence[tuple[float, float]]) -> list[tuple[float, float] | None]:
+def _with_breaks(samples: Sequence[ResourceSample], points: Sequence[tuple[float, float]]) -> list[tuple[float, float] | None]:
     """Inserts a break into a curve wherever samples are missing."""
     usual_ms = min((later.at_ms - earlier.at_ms for earlier, later in pairwise(samples)), default=0.0)
     found: list[tuple[float, float] | None] = []

@@ -14,7 +14,7 @@ from math import inf
 from markupsafe import Markup
 
 from quorate.clock import NS_PER_MS
-from quorate.testkit.chaos.record import CLIENT, Flight, Ms, RunRecord
+from quorate.testkit.chaos.record import CLIENT, FrameTrace, Ms, RunRecord
 from quorate.testkit.chaos.report.scale import WIDTH
 from quorate.testkit.checkers.histories.history import Operation
 from quorate.testkit.reports import formatting, svg
@@ -34,7 +34,7 @@ MARGIN = 104.0
 """The width of the margin that holds the times."""
 BAR = 7.0
 NODE_WEIGHT = 2.2
-LIFTED = 3.0
+LABEL_OFFSET = 3.0
 """The distance by which a label is raised above its arrow."""
 COLUMNS = 26
 """The maximum width of a label, in characters."""
@@ -143,7 +143,7 @@ def lamport(record: RunRecord) -> Lamport | None:
     return Lamport(_draw(record, chart, bars, arrows), len(shown), first, len(frames) - last, hidden)
 
 
-def _window(frames: Sequence[Flight], centre: Ms) -> tuple[int, int]:
+def _window(frames: Sequence[FrameTrace], centre: Ms) -> tuple[int, int]:
     """Returns the bounds of a contiguous range of frames around `centre`, with more frames before it than after it."""
     at = bisect_left([flight.sent_ms for flight in frames], centre)
     first = max(0, min(at - int(FRAMES_MAX * BEFORE), len(frames) - FRAMES_MAX))
@@ -183,7 +183,7 @@ def _bar_rows(chart: Chart, each: Operation, from_ms: Ms, until_ms: Ms) -> tuple
     return each, call, chart.add(Row(returned_ms, 2, lane)) if returned_ms <= until_ms else None
 
 
-def _arrow_rows(chart: Chart, shown: Iterable[Flight]) -> Iterator[tuple[Flight, Row, Row | None]]:
+def _arrow_rows(chart: Chart, shown: Iterable[FrameTrace]) -> Iterator[tuple[FrameTrace, Row, Row | None]]:
     """Adds the rows of the frames. All copies of a frame start in the same row."""
     sent: dict[tuple[str, int], Row] = {}
     for flight in shown:
@@ -200,9 +200,9 @@ def _draw(
     record: RunRecord,
     chart: Chart,
     bars: list[tuple[Operation, Row, Row | None]],
-    arrows: list[tuple[Flight, Row, Row | None]],
+    arrows: list[tuple[FrameTrace, Row, Row | None]],
 ) -> Markup:
-    drawn = [_life(record, chart, lane) for lane in chart.lanes]
+    drawn = [_lifeline(record, chart, lane) for lane in chart.lanes]
     drawn += [svg.text(MARGIN - 12, row.y + 4, _moment(row.at_ms), "tick", "end") for row in _first_of_each_time(chart.rows)]
     drawn.append(svg.text(MARGIN - 12, 18, "ms", "tick", "end"))
     if record.violation_ms is not None:
@@ -228,7 +228,7 @@ def _moment(ms: Ms) -> str:
     return f"{ms:,.2f}"
 
 
-def _life(record: RunRecord, chart: Chart, lane: str) -> Markup:
+def _lifeline(record: RunRecord, chart: Chart, lane: str) -> Markup:
     """Draws a lane's name, its lifeline, and the node's roles during the period."""
     x = chart.x(lane)
     name = svg.text(x, 18, formatting.shorten(lane, int(chart.width(lane) / svg.CHARACTER_WIDTH) - 1), "lane-name head", "middle")
@@ -258,7 +258,7 @@ def _bar(chart: Chart, each: Operation, call: Row, back: Row | None) -> Markup:
     )
 
 
-def _arrow(chart: Chart, flight: Flight, sent: Row, arrived: Row | None) -> Markup:
+def _arrow(chart: Chart, flight: FrameTrace, sent: Row, arrived: Row | None) -> Markup:
     source, _, destination = flight.link.partition(">")
     x1, x2, y1 = chart.x(source), chart.x(destination), sent.y
     rightward = 1 if x2 > x1 else -1
@@ -284,7 +284,7 @@ def _arrow(chart: Chart, flight: Flight, sent: Row, arrived: Row | None) -> Mark
 
 
 def _label(chart: Chart, row: Row) -> Markup:
-    x, y = chart.x(row.lane), row.y - LIFTED
+    x, y = chart.x(row.lane), row.y - LABEL_OFFSET
     return svg.text(x + 9, y, row.text, "frame-name") if row.rightward else svg.text(x - 9, y, row.text, "frame-name", "end")
 
 

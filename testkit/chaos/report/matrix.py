@@ -12,7 +12,7 @@ from math import ceil
 from quorate.testkit.chaos.record import LinkState, Ms, Reachability, RunRecord
 from quorate.units import format_duration
 
-HARM: dict[LinkState, int] = {"open": 0, "slow": 1, "lossy": 2, "cut": 3}
+SEVERITY: dict[LinkState, int] = {"open": 0, "slow": 1, "lossy": 2, "cut": 3}
 MOMENTS_MAX = 4_000
 """The maximum number of link changes shown. Flapping links change thousands of times, which is more than a slider can resolve."""
 
@@ -45,8 +45,8 @@ class Matrix:
 
 
 def matrix(record: RunRecord) -> Matrix:
-    kept = _kept(record.reachability)
-    shown_ms = _most_telling(record, kept)
+    kept = _downsampled(record.reachability)
+    shown_ms = _worst_moment(record, kept)
     at = bisect_right([moment.at_ms for moment in kept], shown_ms) - 1
     states = kept[at].links if at >= 0 else {}
     moments = {
@@ -75,18 +75,18 @@ def matrix(record: RunRecord) -> Matrix:
     )
 
 
-def _kept(moments: Sequence[Reachability]) -> list[Reachability]:
+def _downsampled(moments: Sequence[Reachability]) -> list[Reachability]:
     """Returns all changes, or an evenly spaced sample if there are too many."""
     every = -(-len(moments) // MOMENTS_MAX)
     return list(moments[:: max(every, 1)])
 
 
-def _most_telling(record: RunRecord, moments: Sequence[Reachability]) -> Ms:
+def _worst_moment(record: RunRecord, moments: Sequence[Reachability]) -> Ms:
     """Returns the time of the worst link state up to the first violation. If all links were open, returns the violation time or 0."""
     until_ms = record.duration_ms if record.violation_ms is None else record.violation_ms
     broken = {
         moment.at_ms: harm
         for moment in moments
-        if moment.at_ms <= until_ms and (harm := sum(HARM[state] for state in moment.links.values()))
+        if moment.at_ms <= until_ms and (harm := sum(SEVERITY[state] for state in moment.links.values()))
     }
     return max(broken, key=lambda at_ms: broken[at_ms], default=record.violation_ms or 0.0)

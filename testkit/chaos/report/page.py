@@ -11,8 +11,8 @@ from pathlib import Path
 from markupsafe import Markup
 
 from quorate.cluster.http import templating
-from quorate.testkit.chaos.checks.resource_growth import RULE, growths, sentence
-from quorate.testkit.chaos.record import PROXY, Fact, Flight, Gap, Ms, RunRecord, RunVerdict
+from quorate.testkit.chaos.checks.resource_growth import RULE, growth_summary, growths
+from quorate.testkit.chaos.record import PROXY, Fact, FaultImpact, FrameTrace, Ms, RunRecord, RunVerdict
 from quorate.testkit.chaos.report import bands, costs, curves
 from quorate.testkit.chaos.report.lamport import lamport
 from quorate.testkit.chaos.report.matrix import matrix
@@ -37,7 +37,7 @@ HEAD = 22.0
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class CheckView:
     """The result of one checker, prepared for the template."""
 
     anchor: str
@@ -80,13 +80,13 @@ def render(record: RunRecord) -> str:
         overview=overview(record),
         matrix=matrix(record),
         lamport=lamport(record),
-        checks=[_checked(check, record.names, f"c{number}") for number, check in enumerate(record.checks, 1)],
+        checks=[_check_view(check, record.names, f"c{number}") for number, check in enumerate(record.checks, 1)],
         counts=_counts(record),
         costs=[(band.text, *_cost(gap, record)) for gap, band in costs.gaps(record)],
         facts=_facts(record),
         growths=growths(record.held),
         steadiness_rule=RULE,
-        steady=sentence(record.held) if record.held else "",
+        steady=growth_summary(record.held) if record.held else "",
         touched={band.id: _listed(band.touched) for band in record.faults},
         lags={node: max((behind for _, behind in steps), default=0) for node, steps in curves.lags(record).items()},
         agreed=len({(replica.index, replica.digest) for replica in record.convergence.values()}) <= 1,
@@ -108,16 +108,16 @@ def write_report(record: RunRecord, path: str | Path) -> None:
 
 def overview(record: RunRecord) -> Overview:
     """Stacks all panels on one time axis and marks the first violation across them."""
-    scale, stretches = Scale(record.duration_ms), curves.Stretches.of(record)
+    scale, bins = Scale(record.duration_ms), curves.Bins.of(record)
     panels: list[Panel] = [bands.phases(record, scale, HEAD)]
     faults, hidden_rows = bands.faults(record, scale, panels[-1].bottom)
     panels.append(faults)
     below: list[Callable[[float], Panel]] = [
         lambda top: costs.costs(record, scale, top),
         lambda top: bands.roles(record, scale, top),
-        lambda top: curves.throughput(record, stretches, scale, top),
-        lambda top: curves.latency(record, stretches, scale, top),
-        lambda top: curves.lag(record, stretches, scale, top),
+        lambda top: curves.throughput(record, bins, scale, top),
+        lambda top: curves.latency(record, bins, scale, top),
+        lambda top: curves.lag(record, bins, scale, top),
         lambda top: curves.memory(record, scale, top),
     ]
     for panel in below:
@@ -145,13 +145,13 @@ def _violation(record: RunRecord, scale: Scale, bottom: float) -> Markup:
     return svg.line(x, HEAD - 4, x, bottom, "violation") + svg.text(text_x, 14, label, "violation-name", "middle")
 
 
-def _checked(check: Verdict, names: Mapping[int, str], anchor: str) -> Checked:
+def _check_view(check: Verdict, names: Mapping[int, str], anchor: str) -> CheckView:
     shown = [finding_view(finding, names, f"{anchor}-f{number}") for number, finding in enumerate(check.findings[:DRAWN_MAX], 1)]
     others = [
         (each.name, formatting.key(each.key), " ".join(filter(None, (capitalized(each.why), formatting.left_out(each)))))
         for each in check.findings[DRAWN_MAX:][:ROWS_MAX]
     ]
-    return Checked(anchor, check, shown, others)
+    return CheckView(anchor, check, shown, others)
 
 
 def _counts(record: RunRecord) -> list[tuple[str, str]]:
@@ -181,7 +181,7 @@ def _number(count: int, noun: str) -> tuple[str, str]:
     return number, words_
 
 
-def _cost(gap: Gap, record: RunRecord) -> tuple[str, str, str, str, str]:
+def _cost(gap: FaultImpact, record: RunRecord) -> tuple[str, str, str, str, str]:
     """Returns the cells of a fault's row. The last cell is the unavailability in election timeouts."""
     counts = [
         "-" if ms is None else format_duration(ms, "precise")
@@ -215,7 +215,7 @@ def _listed(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count:,} {name}" for name, count in counts.items()) or "no known effect"
 
 
-def _took(flight: Flight) -> str:
+def _took(flight: FrameTrace) -> str:
     """Formats the transit time of a frame."""
     arrived: Ms | None = flight.arrived_ms
     return "-" if arrived is None else format_duration(arrived - flight.sent_ms, "precise")

@@ -18,7 +18,7 @@ def named(name: str) -> "type[Workload]":
     from quorate.testkit.chaos.workloads.transactions import bank, lists
 
     found: dict[str, type] = {
-        KEYS: load.Workers,
+        KEYS: load.KeysWorkload,
         "locks": primitives.LocksWorkload,
         "semaphores": primitives.SemaphoresWorkload,
         "queues": primitives.QueuesWorkload,

@@ -20,7 +20,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.checks.compaction import Compactor
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.meter import Meter
+from quorate.testkit.chaos.workloads.meter import OperationMeter
 from quorate.testkit.chaos.workloads.naive import NaiveClient
 from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
 from quorate.testkit.checkers.histories.history import Outcome
@@ -41,7 +41,7 @@ READ_S = 1.0
 """The timeout of a read. It is shorter than that of a write because an abandoned read has no effect."""
 
 
-class Workers(ClientTasks):
+class KeysWorkload(ClientTasks):
     """The default workload of reads, puts and compare-and-swaps."""
 
     models = ("kv", "session")
@@ -55,7 +55,7 @@ class Workers(ClientTasks):
         self._workers: list[_Worker] = []
         self.compactor: Compactor
 
-    async def __aenter__(self) -> "Workers":
+    async def __aenter__(self) -> "KeysWorkload":
         everywhere = list(self._addresses.values())
         kind = Client if self._load.exactly_once else NaiveClient
         for address in everywhere:
@@ -87,10 +87,10 @@ class Workers(ClientTasks):
             if number == len(self._workers):
                 writing, reading = self._clients[number % count * 2 : number % count * 2 + 2]
                 pair = RecordedClient(writing, self._recorder), RecordedClient(reading, self._recorder)
-                dice = Random(f"{self._seed}/client {number}")
-                self._workers.append(_Worker(number, pair, self._load, self.meter, self._clock, dice, self.prefix))
+                rng = Random(f"{self._seed}/client {number}")
+                self._workers.append(_Worker(number, pair, self._load, self.meter, self._clock, rng, self.prefix))
             worker = self._workers[number]
-            yield worker.work(self.turns(worker.dice))
+            yield worker.work(self.turns(worker.rng))
 
     @property
     def keys(self) -> list[str]:
@@ -113,14 +113,21 @@ class _Worker:
     """One client. It writes through `pair[0]` and sends most reads to its own node through `pair[1]`."""
 
     def __init__(
-        self, number: int, pair: tuple[RecordedClient, RecordedClient], load: Load, meter: Meter, clock: Clock, dice: Random, prefix: str
+        self,
+        number: int,
+        pair: tuple[RecordedClient, RecordedClient],
+        load: Load,
+        meter: OperationMeter,
+        clock: Clock,
+        rng: Random,
+        prefix: str,
     ) -> None:
         self._number = number
         self._everywhere, self._own = pair
         self._load = load
         self._meter = meter
         self._clock = clock
-        self.dice = dice
+        self.rng = rng
         self._prefix = prefix
         self._written = 0
         self._round = 0
@@ -131,12 +138,12 @@ class _Worker:
             await self._once()
 
     async def _once(self) -> None:
-        load, dice = self._load, self.dice
+        load, rng = self._load, self.rng
         if self._round != round_at(self._clock):
             self._round = round_at(self._clock)
             self._known.clear()
-        key = self._key(HOT if load.keys == 1 or dice.random() < load.hot else f"k{dice.randrange(1, load.keys)}")
-        share = dice.random()
+        key = self._key(HOT if load.keys == 1 or rng.random() < load.hot else f"k{rng.randrange(1, load.keys)}")
+        share = rng.random()
         called_ns, outcome = self._clock.now_ns(), Outcome.OK
         try:
             if share < load.reads:
@@ -144,7 +151,7 @@ class _Worker:
             elif share < load.reads + load.swaps:
                 await self._swap(key)
             else:
-                is_counter = dice.random() < COUNTER_SHARE
+                is_counter = rng.random() < COUNTER_SHARE
                 await self._everywhere.put(self._key(f"c{self._number}") if is_counter else key, self._value())
         except QuorateError as error:
             outcome = Outcome.FAILED if error.definite else Outcome.UNKNOWN
@@ -157,11 +164,11 @@ class _Worker:
         return f"{self._prefix}{name}.{self._round}"
 
     async def _read(self, key: str) -> None:
-        if self.dice.random() < self._load.lease_reads:
+        if self.rng.random() < self._load.lease_reads:
             found = await self._everywhere.get(key, consistency=Consistency.LEADER)
         else:
-            if self.dice.random() < COUNTER_SHARE:
-                key = self._key(f"c{self.dice.randrange(self._load.clients)}")
+            if self.rng.random() < COUNTER_SHARE:
+                key = self._key(f"c{self.rng.randrange(self._load.clients)}")
             found = await self._own.get(key)
         self._known[key] = None if found is None else found.value
 

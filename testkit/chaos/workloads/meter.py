@@ -26,7 +26,7 @@ class MeasuredOperation:
     is_write: bool
 
 
-class Meter:
+class OperationMeter:
     """Stores the timing of all operations. Each takes 16 bytes and two flags, so hours of load fit in memory."""
 
     def __init__(self) -> None:
@@ -55,10 +55,10 @@ class Meter:
         for called, took, outcome, write in zip(self._called_us, self._took_us, self._outcomes, self._writes, strict=True):
             yield MeasuredOperation(called / US_PER_MS, (called + took) / US_PER_MS, OUTCOMES[outcome], bool(write))
 
-    def acknowledged_within(self, stretches: list[tuple[float, float]]) -> int:
+    def acknowledged_within(self, intervals: list[tuple[float, float]]) -> int:
         """Counts the operations acknowledged in the given non-overlapping (start, end) intervals, which are in ms."""
         times = [seen.returned_ms for seen in self if seen.outcome is Outcome.OK]
-        return sum(bisect_left(times, end) - bisect_left(times, start) for start, end in stretches)
+        return sum(bisect_left(times, end) - bisect_left(times, start) for start, end in intervals)
 
     def buckets(self) -> tuple[Bucket, ...]:
         """Returns the time buckets in which at least one operation returned."""

@@ -11,7 +11,7 @@ from quorate.cluster.kv_api.commands import Text
 from quorate.cluster.kv_api.results import PutResult
 from quorate.errors import QuorateError
 
-PATIENCE_S = 0.15
+ATTEMPT_TIMEOUT_S = 0.15
 """The timeout of one attempt. It is a few heartbeats, which is far less than an election takes."""
 
 
@@ -24,7 +24,7 @@ class NaiveClient(Client):
         uncertain: QuorateError | None = None
         while True:
             try:
-                return await super().put(key, value, timeout=PATIENCE_S)
+                return await super().put(key, value, timeout=ATTEMPT_TIMEOUT_S)
             except QuorateError as error:
                 uncertain = uncertain if error.definite else error
                 if self._now_ms() >= deadline_ms:

@@ -38,14 +38,14 @@ PUT_SHARE = 0.45
 class PrimitivesWorkload(ClientTasks):
     """The base class of the workloads whose clients use `load.keys` named primitives."""
 
-    patience_s = 4.0  # A client that waits for a lock whose holder is partitioned must wait for the lock's TTL.
+    stop_grace_s = 4.0  # A client that waits for a lock whose holder is partitioned must wait for the lock's TTL.
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
         # The prefix is not derived from the seed, because a run may be repeated on the same cluster.
         self._prefix = f"chaos/{secrets.token_hex(4)}/"
         self._entered = AsyncExitStack()
-        self._places: dict[str, Client | Backend] = {}
+        self._backends: dict[str, Client | Backend] = {}
         """The backends, keyed by the name of the node that each connects to first."""
         self._recorded = [recorder.client() for _ in range(load.clients)]
         self._rngs = [Random(f"{seed}/client {number}") for number in range(load.clients)]
@@ -56,7 +56,7 @@ class PrimitivesWorkload(ClientTasks):
     async def __aenter__(self) -> "PrimitivesWorkload":
         async with AsyncExitStack() as entered:
             for name, address in self._addresses.items():
-                self._places[name] = await entered.enter_async_context(self._connect(address))
+                self._backends[name] = await entered.enter_async_context(self._connect(address))
             self._entered = entered.pop_all()
         return self
 
@@ -75,10 +75,10 @@ class PrimitivesWorkload(ClientTasks):
         return 0 if self._load.keys == 1 or rng.random() < self._load.hot else rng.randrange(1, self._load.keys)
 
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
-        return map(self._use_often, range(self._load.clients))
+        return map(self._run_client, range(self._load.clients))
 
-    async def _use_often(self, client: int) -> None:
-        process, rng, on = self._recorded[client], self._rngs[client], list(self._places.values())[client % len(self._places)]
+    async def _run_client(self, client: int) -> None:
+        process, rng, on = self._recorded[client], self._rngs[client], list(self._backends.values())[client % len(self._backends)]
         async for _ in self.turns(rng):
             called_ns, outcome = self._clock.now_ns(), Outcome.OK
             try:
@@ -90,7 +90,7 @@ class PrimitivesWorkload(ClientTasks):
     async def read_back(self, name: str, timeout_s: float) -> None:
         process = self._recorder.client()
         for number in range(self._load.keys):
-            await self._use(self._places[name], number, process, timeout_s)
+            await self._use(self._backends[name], number, process, timeout_s)
 
 
 class LocksWorkload(PrimitivesWorkload):
@@ -104,7 +104,7 @@ class LocksWorkload(PrimitivesWorkload):
 
     async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
         name = f"{self._prefix}{number}"
-        with asked(process, "acquire", name):
+        with recorded_request(process, "acquire", name):
             grant = await Lock(name, on=on, ttl=EXPIRING_TTL_S, timeout=timeout_s).acquire()
             process.ok(grant.hold.token)
         try:
@@ -126,7 +126,7 @@ class SemaphoresWorkload(PrimitivesWorkload):
 
     async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
         name = f"{self._prefix}{number}"
-        with asked(process, "acquire", name):
+        with recorded_request(process, "acquire", name):
             grant = await self._semaphore(name, on, timeout_s).acquire()
             process.ok(True)
         try:
@@ -157,7 +157,7 @@ class QueuesWorkload(PrimitivesWorkload):
         self._rng = Random(f"{seed}/requests")
         self._queues: dict[tuple[Client | Backend, int], Queue] = {}
         self._put_count = 0
-        self._may_return = Counter[int]()
+        self._redeliverable = Counter[int]()
         """The number of jobs in each queue that may be redelivered."""
 
     def _choose(self, client: int, rng: Random) -> int:
@@ -169,7 +169,7 @@ class QueuesWorkload(PrimitivesWorkload):
             return
         self._put_count += 1
         job = str(self._put_count)
-        with asked(process, "enqueue", number, job):
+        with recorded_request(process, "enqueue", number, job):
             await self._queue(on, number).put(job)
             process.ok()
 
@@ -179,7 +179,7 @@ class QueuesWorkload(PrimitivesWorkload):
         for number in range(self._load.keys):
             try:
                 async with asyncio.timeout(timeout_s):
-                    while await self._take(self._places[name], number, process):
+                    while await self._take(self._backends[name], number, process):
                         pass
             except TimeoutError:
                 raise Unavailable(f"{name}: queue {number} could not be emptied within {timeout_s:g} s") from None
@@ -194,11 +194,11 @@ class QueuesWorkload(PrimitivesWorkload):
             return False
         # This includes definite errors, because an earlier attempt of the same request may have taken a job.
         except BaseException as error:
-            self._may_return[number] += 1
+            self._redeliverable[number] += 1
             process.unknown(str(error))
             raise
-        if job.attempt > 1 and self._may_return[number]:
-            self._may_return[number] -= 1
+        if job.attempt > 1 and self._redeliverable[number]:
+            self._redeliverable[number] -= 1
             process.fail("the job was redelivered")
         else:
             process.ok(job.value)
@@ -206,7 +206,7 @@ class QueuesWorkload(PrimitivesWorkload):
             async with job:
                 return True
         except BaseException:
-            self._may_return[number] += 1
+            self._redeliverable[number] += 1
             raise
 
     def _queue(self, on: Client | Backend, number: int) -> Queue:
@@ -217,7 +217,7 @@ class QueuesWorkload(PrimitivesWorkload):
 
 
 @contextmanager
-def asked(process: RecordedProcess, function: str, key: str | int, argument: object = None) -> Iterator[None]:
+def recorded_request(process: RecordedProcess, function: str, key: str | int, argument: object = None) -> Iterator[None]:
     """Records the invocation of the block's request and, if the block raises, records the error as its outcome."""
     process.invoke(function, key, argument)
     try:

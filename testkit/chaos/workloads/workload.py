@@ -10,11 +10,12 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mappin
 from random import Random
 from typing import ClassVar, Protocol
 
+from quorate._renamed import RenamedMembers
 from quorate.cluster.local.directory import Settings
 from quorate.testkit.chaos.checks.verdict import ACKNOWLEDGED_MIN
 from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.meter import Meter
+from quorate.testkit.chaos.workloads.meter import OperationMeter
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.closed_loop import Driver
@@ -25,7 +26,7 @@ class Clock(Protocol):
         """Returns the time since the start of the run."""
 
 
-class Workload(ABC):
+class Workload(RenamedMembers, ABC):
     """The base class of workloads, which define what the clients of a chaos run do and how their history is checked.
 
     The run enters the workload with `async with` and may call `start` and `stop` several times. A subclass sets `models` and implements
@@ -55,7 +56,7 @@ class Workload(ABC):
         return {}
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
-        self.meter = Meter()
+        self.meter = OperationMeter()
         """The meter to which the workload adds each operation when it returns."""
         self._load = load
         self._addresses = dict(addresses)
@@ -95,7 +96,7 @@ class Workload(ABC):
         """
 
     # Most workloads have no faults of their own.
-    async def disturb(self, duration_s: float, report_progress: Callable[[str], None]) -> None:  # noqa: B027
+    async def inject_faults(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
         """Injects faults into the workload's own components, such as databases, while the scenario's faults are active.
 
         All of these faults must have ended when this method returns or is cancelled. The default implementation does nothing.
@@ -115,10 +116,10 @@ class Workload(ABC):
         return ()
 
 
-class ClientTasks(Workload):
+class ClientTasks(Workload, RenamedMembers):
     """A workload whose clients are tasks. Each task waits for the response to one request before it sends the next."""
 
-    patience_s: ClassVar[float | None] = 2.0
+    stop_grace_s: ClassVar[float | None] = 2.0
     """How long `stop` waits beyond an operation's own timeout, in case a process was paused, before it cancels the clients.
 
     If it is None, `stop` waits indefinitely.
@@ -136,7 +137,7 @@ class ClientTasks(Workload):
         self._driver.start(self._work())
 
     async def stop(self) -> None:
-        await self._driver.stop(None if self.patience_s is None else self._load.timeout_s + self.patience_s)
+        await self._driver.stop(None if self.stop_grace_s is None else self._load.timeout_s + self.stop_grace_s)
 
     def check(self) -> None:
         self._driver.check()

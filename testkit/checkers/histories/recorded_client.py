@@ -185,11 +185,11 @@ class RecordedClient:
         try:
             result = await request
         except QuorateError as error:
-            why = f"{error.code}: {error.message}"
+            message = f"{error.code}: {error.message}"
             if error.definite:
-                self._recorded.fail(why)
+                self._recorded.fail(message)
             else:
-                self._recorded.unknown(why)
+                self._recorded.unknown(message)
             raise
         except BaseException as error:
             self._recorded.unknown(type(error).__name__)

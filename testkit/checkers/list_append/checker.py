@@ -74,9 +74,9 @@ def _cycle_finding(dependencies: Dependencies, cycle: Cycle, omitted: dict[str, 
     base = cycle.name.removesuffix("-process").removesuffix("-realtime")
     path = " < ".join(names[:8] + (["..."] if len(names) > 8 else []) + names[:1])
     operations = tuple(dependencies.transactions[node].operation for node in cycle.nodes)
-    why = f"{path}: {_ORDER_ASSUMPTIONS[cycle.order]}{_CYCLE_EXPLANATIONS[base]}."
+    message = f"{path}: {_ORDER_ASSUMPTIONS[cycle.order]}{_CYCLE_EXPLANATIONS[base]}."
     # The first cycle of each anomaly reports how many other components contain that anomaly.
-    return Finding(cycle.name, why, operations=operations, cycle=edges, omitted=omitted.pop(cycle.name, 0))
+    return Finding(cycle.name, message, operations=operations, cycle=edges, omitted=omitted.pop(cycle.name, 0))
 
 
 def _verdict(level: str, findings: list[Finding], facts: dict[str, int | float | str], exhausted: str) -> Verdict:

@@ -112,60 +112,61 @@ class Dependencies:
     # Explanations
 
     def edge(self, source: int, kind: int, target: int) -> Edge:
-        one, other = self.transactions[source], self.transactions[target]
-        return Edge(one.operation, KIND_NAMES[kind], other.operation, self._reason(one, kind, other))
+        first, second = self.transactions[source], self.transactions[target]
+        return Edge(first.operation, KIND_NAMES[kind], second.operation, self._reason(first, kind, second))
 
-    def _reason(self, one: Transaction, kind: int, other: Transaction) -> str:
+    def _reason(self, first: Transaction, kind: int, second: Transaction) -> str:
         if kind == PROCESS:
-            return f"Process {one.operation.process} invoked {other.name} after {one.name} had returned."
+            return f"Process {first.operation.process} invoked {second.name} after {first.name} had returned."
         if kind == REALTIME:
             return (
-                f"{one.name} had returned to process {one.operation.process} before process {other.operation.process} invoked {other.name}."
+                f"{first.name} had returned to process {first.operation.process} "
+                f"before process {second.operation.process} invoked {second.name}."
             )
-        keys = one.appends if kind != RW else {read.key: None for read in one.reads}
+        keys = first.appends if kind != RW else {read.key: None for read in first.reads}
         for key in keys:
             versions = self._analysis.versions.get(key)
-            reason = versions and {WW: self._ww, WR: self._wr, RW: self._rw}[kind](one, other, versions)
+            reason = versions and {WW: self._ww, WR: self._wr, RW: self._rw}[kind](first, second, versions)
             if reason:
                 return reason
-        raise AssertionError(f"no explanation for the edge {one.name} {KIND_NAMES[kind]} {other.name}")
+        raise AssertionError(f"no explanation for the edge {first.name} {KIND_NAMES[kind]} {second.name}")
 
-    def _ww(self, one: Transaction, other: Transaction, versions: Versions) -> str:
+    def _ww(self, first: Transaction, second: Transaction, versions: Versions) -> str:
         writers, values, key = versions.writers, versions.values, versions.key
         for index in range(1, len(writers)):
-            if writers[index - 1] == one.number and writers[index] == other.number:
+            if writers[index - 1] == first.number and writers[index] == second.number:
                 evidence = self._witness(versions, values[index])
-                before = f"{one.name}'s {values[index - 1]!r}"
-                return f"{other.name} appended {values[index]!r} to {key!r} right after {before}, as {evidence} shows."
-        if writers and writers[-1] == one.number and other.number in versions.unread:
-            mine = self._unread(other, versions)
+                before = f"{first.name}'s {values[index - 1]!r}"
+                return f"{second.name} appended {values[index]!r} to {key!r} right after {before}, as {evidence} shows."
+        if writers and writers[-1] == first.number and second.number in versions.unread:
+            mine = self._unread(second, versions)
             evidence = self._witness(versions, values[-1])
-            lacks = f"{evidence} ends with {one.name}'s {values[-1]!r} and lacks that value"
-            return f"{other.name} appended {mine!r} to {key!r}; {lacks}, so the append came later."
+            lacks = f"{evidence} ends with {first.name}'s {values[-1]!r} and lacks that value"
+            return f"{second.name} appended {mine!r} to {key!r}; {lacks}, so the append came later."
         return ""
 
-    def _wr(self, one: Transaction, other: Transaction, versions: Versions) -> str:
-        for read in other.reads:
+    def _wr(self, first: Transaction, second: Transaction, versions: Versions) -> str:
+        for read in second.reads:
             if read.key != versions.key or read.external < 0:
                 continue
             position = versions.position(read)
-            if position and versions.writers[position - 1] == one.number:
+            if position and versions.writers[position - 1] == first.number:
                 seen = format_list(read.value[: read.external])
-                made = f"{one.name}'s append of {versions.values[position - 1]!r}"
-                return f"{other.name} read {versions.key!r} as {seen}, the version produced by {made}."
+                made = f"{first.name}'s append of {versions.values[position - 1]!r}"
+                return f"{second.name} read {versions.key!r} as {seen}, the version produced by {made}."
         return ""
 
-    def _rw(self, one: Transaction, other: Transaction, versions: Versions) -> str:
-        for read in one.reads:
+    def _rw(self, first: Transaction, second: Transaction, versions: Versions) -> str:
+        for read in first.reads:
             if read.key != versions.key or read.external < 0:
                 continue
             position = versions.position(read)
-            what = f"{one.name} read {read.key!r} as {format_list(read.value)}"
-            if position < len(versions.writers) and versions.writers[position] == other.number:
+            what = f"{first.name} read {read.key!r} as {format_list(read.value)}"
+            if position < len(versions.writers) and versions.writers[position] == second.number:
                 value = versions.values[position]
-                return f"{what} and did not see {value!r}, which {other.name} appended next, as {self._witness(versions, value)} shows."
-            if position == len(versions.writers) and other.number in versions.unread:
-                return f"{what} and did not see {self._unread(other, versions)!r}, which {other.name} appended."
+                return f"{what} and did not see {value!r}, which {second.name} appended next, as {self._witness(versions, value)} shows."
+            if position == len(versions.writers) and second.number in versions.unread:
+                return f"{what} and did not see {self._unread(second, versions)!r}, which {second.name} appended."
         return ""
 
     def _witness(self, versions: Versions, value: object) -> str:

@@ -98,41 +98,41 @@ class ReadAnalysis:
             others = value[: len(value) - len(own_appends)]
             all_mine = transaction.appends.get(key)
             if value[len(others) :] != own_appends or len(value) < len(own_appends):
-                why = f"{transaction.name} had appended {format_list(own_appends)} to {key!r} and then read {format_list(value)}."
-                yield self._finding("internal", why, key, [transaction])
+                message = f"{transaction.name} had appended {format_list(own_appends)} to {key!r} and then read {format_list(value)}."
+                yield self._finding("internal", message, key, [transaction])
             elif all_mine and not set(all_mine).isdisjoint(others):
-                why = f"{transaction.name} read {key!r} as {format_list(value)}, which contains appends that it made only later."
-                yield self._finding("internal", why, key, [transaction])
+                message = f"{transaction.name} read {key!r} as {format_list(value)}, which contains appends that it made only later."
+                yield self._finding("internal", message, key, [transaction])
             elif before.get(key, others) != others:
-                why = (
+                message = (
                     f"{transaction.name} read {key!r} twice and saw different appends by others: first {format_list(before[key])}, then "
                     f"{format_list(others)}."
                 )
-                yield self._finding("non-repeatable read", why, key, [transaction])
+                yield self._finding("non-repeatable read", message, key, [transaction])
             before[key] = others
 
     def _incompatible(self, key: Key, longest: Read, apart: list[Read]) -> Finding:
         read = apart[0]
         at = next((i for i, pair in enumerate(zip(read.value, longest.value)) if pair[0] != pair[1]), len(longest.value))
         one, other = self._reader(read), self._reader(longest)
-        why = (
+        message = (
             f"{one.name} read {key!r} as {format_list(read.value, at)}, and {other.name} read it as {format_list(longest.value, at)}. The "
             f"lists diverge at position {at + 1}, so no order of appends produces both."
         )
-        return self._finding("incompatible order", why, key, [one, other, *map(self._reader, apart[1:])])
+        return self._finding("incompatible order", message, key, [one, other, *map(self._reader, apart[1:])])
 
     def _duplicate(self, key: Key, repeated: list[Read]) -> Finding:
         read = repeated[0]
         twice = next(value for index, value in enumerate(read.value) if value in read.value[:index])
         reader = self._reader(read)
         involved = [reader]
-        why = (
+        message = (
             f"{reader.name} read {key!r} as {format_list(read.value)}, "
             f"which contains {twice!r} more than once, but it was appended only once."
         )
         if twice in self.transactions.writers.get(key, {}):
             involved.insert(0, self._writer(key, twice))
-        return self._finding("duplicate write", why, key, involved)
+        return self._finding("duplicate write", message, key, involved)
 
     def _uncommitted_reads(self, key: Key, reads: list[Read], suspects: list[Read]) -> Iterator[Finding]:
         """Finds elements that no committed transaction appended: aborted reads (G1a), dirty updates and garbage reads."""
@@ -147,16 +147,16 @@ class ReadAnalysis:
                 readers = [self._reader(read) for read in reads if value in read.value]
                 first = readers[0]
                 if writer is None:
-                    why = f"{first.name} read {value!r} in {key!r}, but no transaction appended it."
-                    yield self._finding("garbage read", why, key, readers)
+                    message = f"{first.name} read {value!r} in {key!r}, but no transaction appended it."
+                    yield self._finding("garbage read", message, key, readers)
                     continue
-                why = f"{first.name} read {value!r} in {key!r}, which {writer.name} appended, but {writer.name} aborted."
-                yield self._finding("G1a", why, key, [writer, *readers])
+                message = f"{first.name} read {value!r} in {key!r}, which {writer.name} appended, but {writer.name} aborted."
+                yield self._finding("G1a", message, key, [writer, *readers])
                 upon = [v for v in suspect.value[index + 1 :] if v in writers and transactions[writers[v]].committed]
                 if upon:
                     committed = self._writer(key, upon[0])
-                    why = f"{committed.name} committed {upon[0]!r} to {key!r} on top of {value!r}, which {writer.name} rolled back."
-                    yield self._finding("dirty update", why, key, [writer, committed, first])
+                    message = f"{committed.name} committed {upon[0]!r} to {key!r} on top of {value!r}, which {writer.name} rolled back."
+                    yield self._finding("dirty update", message, key, [writer, committed, first])
 
     def _intermediate(self, key: Key, reads: list[Read]) -> Iterator[Finding]:
         writers, transactions = self.transactions.writers.get(key, {}), self.transactions.all
@@ -166,8 +166,10 @@ class ReadAnalysis:
             writer, reader = transactions[writers[last]], self._reader(read)
             appended = writer.appends[key]
             if writer is not reader and writer.committed and last != appended[-1]:
-                why = f"{reader.name} read {key!r} up to {last!r}, an intermediate state: {writer.name} went on to append {appended[-1]!r}."
-                yield self._finding("G1b", why, key, [writer, reader])
+                message = (
+                    f"{reader.name} read {key!r} up to {last!r}, an intermediate state: {writer.name} went on to append {appended[-1]!r}."
+                )
+                yield self._finding("G1b", message, key, [writer, reader])
 
     def _misordered_appends(self, key: Key, longest: Read) -> Iterator[Finding]:
         """Checks that each transaction's appends appear in order and without gaps. No edge between two transactions would reveal this."""
@@ -180,8 +182,8 @@ class ReadAnalysis:
             seen[writer.number] = place + 1
             if writer.appends[key][place] != value:
                 what = f"{self._reader(longest).name} read {key!r} as {format_list(longest.value, longest.value.index(value))}"
-                why = f"{what}, but {writer.name} had appended {format_list(writer.appends[key])} in that order."
-                yield self._finding("incompatible order", why, key, [writer, self._reader(longest)])
+                message = f"{what}, but {writer.name} had appended {format_list(writer.appends[key])} in that order."
+                yield self._finding("incompatible order", message, key, [writer, self._reader(longest)])
                 return
 
     def _lost_updates(self, versions: Versions) -> Iterator[Finding]:
@@ -199,11 +201,11 @@ class ReadAnalysis:
                 names = ", ".join(transaction.name for transaction in group[:ELEMENTS_SHOWN_MAX]) + (
                     ", ..." if len(group) > ELEMENTS_SHOWN_MAX else ""
                 )
-                why = (
+                message = (
                     f"{names} all read {versions.key!r} {version} and then appended to it, but only one of them can have written "
                     "the next version."
                 )
-                yield self._finding("lost update", why, versions.key, group)
+                yield self._finding("lost update", message, versions.key, group)
 
     def _reader(self, read: Read) -> Transaction:
         return self.transactions.all[read.transaction]
@@ -211,10 +213,10 @@ class ReadAnalysis:
     def _writer(self, key: Key, value: object) -> Transaction:
         return self.transactions.all[self.transactions.writers[key][value]]
 
-    def _finding(self, name: str, why: str, key: Key, transactions: list[Transaction]) -> Finding:
+    def _finding(self, name: str, message: str, key: Key, transactions: list[Transaction]) -> Finding:
         once = list({transaction.number: transaction for transaction in transactions}.values())
         listed = tuple(transaction.operation for transaction in once[:OPERATIONS_LISTED_MAX])
-        return Finding(name, why, key, operations=listed, omitted=len(once) - len(listed))
+        return Finding(name, message, key, operations=listed, omitted=len(once) - len(listed))
 
 
 def format_list(values: List | list[object], around: int | None = None) -> str:

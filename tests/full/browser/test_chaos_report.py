@@ -9,7 +9,7 @@ import pytest
 from markupsafe import escape
 
 from quorate.cluster.http import templating
-from quorate.testkit.chaos.record import BUCKET_MS, Bucket, FaultBand, Flight, Gap, Reachability, RunRecord, Span
+from quorate.testkit.chaos.record import BUCKET_MS, Bucket, FaultBand, FaultImpact, FrameTrace, Reachability, RoleSpan, RunRecord
 from quorate.testkit.chaos.report.page import render
 from tests.full.browser.chromium import fits, missing, opened
 from tests.support.testkit.chaos.made_records import evil, passed, violated
@@ -62,11 +62,13 @@ def crowded() -> RunRecord:
         for at in range(390)
     )
     roles = {
-        name: tuple(Span(at * 2_000.0, at * 2_000.0 + 2_000, ("leader", "follower", "down")[(at + number) % 3], at) for at in range(300))
+        name: tuple(
+            RoleSpan(at * 2_000.0, at * 2_000.0 + 2_000, ("leader", "follower", "down")[(at + number) % 3], at) for at in range(300)
+        )
         for number, name in enumerate(FIVE)
     }
     frames = tuple(
-        Flight(
+        FrameTrace(
             links[at % 20],
             "AppendEntriesWithAName" * (1 + at % 2),
             1 << 40,
@@ -89,7 +91,7 @@ def crowded() -> RunRecord:
         roles=roles,
         progress={},
         reachability=tuple(Reachability(at * 100.0, {links[at % 20]: "cut"}) for at in range(5_000)),
-        gaps=tuple(Gap(band.id, 3.0, 900.0, 12.5, 1_000.0) for band in faults),
+        gaps=tuple(FaultImpact(band.id, 3.0, 900.0, 12.5, 1_000.0) for band in faults),
         convergence={},
         violation_ms=300_020.0,
         frames=frames,

@@ -11,7 +11,7 @@ from quorate import connect
 from quorate.cluster.client import Client
 from quorate.cluster.local import LocalCluster
 from quorate.testkit.chaos.workloads.transactions.audit import Audit, Transfer
-from quorate.testkit.chaos.workloads.transactions.databases import DatabaseAccounts, DatabaseBooks
+from quorate.testkit.chaos.workloads.transactions.databases import DatabaseAccounts, DatabaseLedger
 from quorate.testkit.checkers.histories import history
 from quorate.transactions import Coordinator, InDoubt, Outcome
 from quorate.transactions.records import GROUP
@@ -53,7 +53,7 @@ class WatchedDatabase(SqlDatabase):
 class Bank:
     """Accounts in two databases, and a program that moves money from one to the other."""
 
-    def __init__(self, cluster: LocalCluster, client: Client, books: list[DatabaseBooks]) -> None:
+    def __init__(self, cluster: LocalCluster, client: Client, books: list[DatabaseLedger]) -> None:
         self.cluster = cluster
         self.client = client
         self.faults: dict[str, Fault] = {}
@@ -63,7 +63,7 @@ class Bank:
         self._accounts = [self._open(each) for each in books]
         self._audit = Audit(client, books, {name: cluster.client_address(name) for name in cluster.names})
 
-    def _open(self, books: DatabaseBooks) -> DatabaseAccounts:
+    def _open(self, books: DatabaseLedger) -> DatabaseAccounts:
         database = self.tx.database(books.name, books.url, mode="xa")
         watched = WatchedDatabase(books.name, books.url)
         watched.faults = self.faults
@@ -106,7 +106,7 @@ class Bank:
 
 @pytest.fixture
 async def bank(tmp_path: Path, postgresql: Server) -> AsyncIterator[Bank]:
-    books = [DatabaseBooks(name, postgresql.url("", "asyncpg")) for name in (FIRST, SECOND)]
+    books = [DatabaseLedger(name, postgresql.url("", "asyncpg")) for name in (FIRST, SECOND)]
     with running_cluster(tmp_path / "cluster") as cluster:
         async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
             for each in books:

@@ -19,7 +19,7 @@ class Overdrawn(Refused):
     """The account has insufficient funds."""
 
 
-class Bank(NamedTuple):
+class BankConfig(NamedTuple):
     """The locations of the accounts, which are passed to every application."""
 
     endpoints: list[str]
@@ -33,7 +33,7 @@ class Bank(NamedTuple):
         return json.dumps(self._asdict())
 
     @classmethod
-    def from_json(cls, line: str | bytes) -> "Bank":
+    def from_json(cls, line: str | bytes) -> "BankConfig":
         return cls(**json.loads(line))
 
 
@@ -53,7 +53,7 @@ class Accounts(ABC):
         """Returns the balances of all accounts, which cannot change until the transaction ends."""
 
 
-class Books(ABC):
+class Ledger(ABC):
     """Inspects the accounts of one participant outside any transaction, while the applications are idle."""
 
     name: str

@@ -19,14 +19,14 @@ import uvloop
 
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError
-from quorate.testkit.chaos.workloads.transactions.accounts import Accounts, Bank
+from quorate.testkit.chaos.workloads.transactions.accounts import Accounts, BankConfig
 from quorate.testkit.chaos.workloads.transactions.groups import GroupAccounts, GroupLists
 from quorate.transactions.api.coordinator_client import Coordinator
 
 if TYPE_CHECKING:
     from quorate.transactions.api.declared_database import Database
 
-PAUSE_S = 0.2
+RETRY_DELAY_S = 0.2
 """The delay before retrying the connection to the coordinator."""
 LINE_BYTES_MAX = 1 << 20
 
@@ -34,20 +34,20 @@ LINE_BYTES_MAX = 1 << 20
 class Application:
     """Runs the requested transactions. It always visits participants in the same order, so two transfers cannot deadlock."""
 
-    def __init__(self, bank: Bank) -> None:
+    def __init__(self, bank: BankConfig) -> None:
         self._client = Client(bank.endpoints, only_given=True)
         self.tx = Coordinator(self._client)
-        self._places: dict[str, Accounts] = {}
+        self._participants: dict[str, Accounts] = {}
         for name, url in bank.databases.items():
             from quorate.testkit.chaos.workloads.transactions.databases import (
                 DatabaseAccounts,  # SQLAlchemy need not be installed if there is no database.
             )
 
-            self._places[name] = DatabaseAccounts(self.database(name, url))
+            self._participants[name] = DatabaseAccounts(self.database(name, url))
         self._lists: dict[str, GroupLists] = {}
         for group in bank.groups:
             keys = self.tx.keys(group)
-            self._places[group] = GroupAccounts(keys, bank.prefix)
+            self._participants[group] = GroupAccounts(keys, bank.prefix)
             self._lists[group] = GroupLists(keys, bank.prefix)
 
     def database(self, name: str, url: str) -> "Database":
@@ -59,7 +59,7 @@ class Application:
             write_reply(0, "ready", None)
             async with asyncio.TaskGroup() as tasks:
                 while line := await requests.readline():
-                    tasks.create_task(self._answer(*json.loads(line)))
+                    tasks.create_task(self._handle(*json.loads(line)))
 
     async def _enter(self, running: AsyncExitStack) -> None:
         """Connects the client and the coordinator, with retries because nodes may be down."""
@@ -71,9 +71,9 @@ class Application:
                 except BadRequest:
                     raise
                 except QuorateError:
-                    await asyncio.sleep(PAUSE_S)
+                    await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _answer(self, id: int, function: str, arguments: Sequence[Any], timeout: float) -> None:
+    async def _handle(self, id: int, function: str, arguments: Sequence[Any], timeout: float) -> None:
         transaction = self.tx.begin(timeout=timeout)
         result: object = None
         try:
@@ -82,7 +82,7 @@ class Application:
                     case "transfer":
                         await self._transfer(*arguments)
                     case "read":
-                        result = [pair for accounts in self._places.values() for pair in (await accounts.balances()).items()]
+                        result = [pair for accounts in self._participants.values() for pair in (await accounts.balances()).items()]
                     case "lists":
                         result = [await self._lists[group].take_step(name, number) for group, name, number in arguments]
         except QuorateError as error:
@@ -91,7 +91,7 @@ class Application:
 
     async def _transfer(self, number: int, source: str, target: str, amount: int) -> None:
         changes = {source: -amount, target: amount}
-        for place, accounts in self._places.items():
+        for place, accounts in self._participants.items():
             for account, change in changes.items():
                 if account.rpartition(".")[0] == place:
                     await accounts.add(account, change, number)
@@ -107,7 +107,7 @@ async def main(kind: type[Application] = Application) -> None:
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
     requests = asyncio.StreamReader(limit=LINE_BYTES_MAX)
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(requests), sys.stdin)
-    await kind(Bank.from_json(await requests.readline())).run(requests)
+    await kind(BankConfig.from_json(await requests.readline())).run(requests)
 
 
 if __name__ == "__main__":

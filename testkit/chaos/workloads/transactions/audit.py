@@ -13,14 +13,14 @@ from msgpack import packb, unpackb
 from quorate.cluster.client import Client
 from quorate.errors import QuorateError, Unavailable
 from quorate.testkit.chaos.observe import NodeConnection
-from quorate.testkit.chaos.workloads.transactions.accounts import ACCOUNT_COUNT, OPENING_BALANCE, Books
+from quorate.testkit.chaos.workloads.transactions.accounts import ACCOUNT_COUNT, OPENING_BALANCE, Ledger
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess
 from quorate.transactions.administration import Administration
 from quorate.transactions.commands import Query
 from quorate.transactions.records import GROUP
 
-LOOK_S = 0.2
+POLL_S = 0.2
 SHOWN_MAX = 5
 """The maximum number of problems of one kind in a report."""
 DIGEST_ATTEMPTS = 50
@@ -63,11 +63,11 @@ class Transfer:
 class Audit:
     """Audits all participants that hold accounts."""
 
-    def __init__(self, client: Client, books: Sequence[Books], addresses: Mapping[str, str]) -> None:
+    def __init__(self, client: Client, ledgers: Sequence[Ledger], addresses: Mapping[str, str]) -> None:
         """Creates an audit. `addresses` maps each node name to its client address."""
         self._client = client
         self._log = Administration(client)
-        self._books = books
+        self._ledgers = ledgers
         self._addresses = addresses
 
     async def unfinished(self, within_s: float) -> str:
@@ -81,7 +81,7 @@ class Audit:
                     except QuorateError as error:
                         left = f"status unknown: {error.message}"
                     if left:
-                        await asyncio.sleep(LOOK_S)
+                        await asyncio.sleep(POLL_S)
         except TimeoutError:
             return left
         return ""
@@ -92,20 +92,22 @@ class Audit:
         answer = unpackb(await self._client.group(GROUP).query(packb((Query.LIST, "", SHOWN_MAX)), timeout=5))
         if answer[1]:
             survey = await self._log.survey(limit=SHOWN_MAX)
-            told = [f"{each.transaction.gid} waits for {each.waits_for} ({each.why})" for each in survey.shown]
-            return f"{survey.total} transactions: {'; '.join(told)}"
-        for books in self._books:
-            if branches := await books.prepared(self._log.id):
-                return f"{len(branches)} branches are prepared in {books.name}, but the coordinator has no open transactions: {branches[0]}"
+            described = [f"{each.transaction.gid} waits for {each.waits_for} ({each.why})" for each in survey.shown]
+            return f"{survey.total} transactions: {'; '.join(described)}"
+        for ledger in self._ledgers:
+            if branches := await ledger.prepared(self._log.id):
+                return (
+                    f"{len(branches)} branches are prepared in {ledger.name}, but the coordinator has no open transactions: {branches[0]}"
+                )
         return ""
 
     async def check(self, transfers: Sequence[Transfer]) -> list[str]:
         """Returns the violations, and records the outcomes of the open transfers in the history. It is safe to retry after a
         QuorateError.
         """
-        receipts = {books.name: await books.receipts() for books in self._books}
-        balances = {books.name: await books.balances() for books in self._books}
-        locks = [why for books in self._books if (why := await books.locked())]
+        receipts = {ledger.name: await ledger.receipts() for ledger in self._ledgers}
+        balances = {ledger.name: await ledger.balances() for ledger in self._ledgers}
+        locks = [reason for ledger in self._ledgers if (reason := await ledger.locked())]
         problems = []
         for transfer in transfers:
             places = [place for place in transfer.places if transfer.number in receipts[place]]
@@ -113,13 +115,13 @@ class Audit:
                 problems.append(problem)
             if transfer.process is not None:
                 transfer.process.ok() if places else transfer.process.fail("the audit found that it did not take effect")
-        total, expected = sum(sum(each.values()) for each in balances.values()), ACCOUNT_COUNT * OPENING_BALANCE * len(self._books)
+        total, expected = sum(sum(each.values()) for each in balances.values()), ACCOUNT_COUNT * OPENING_BALANCE * len(self._ledgers)
         if total != expected:
             problems.append(f"the total balance is {total:,}, but it must be {expected:,}")
-        problems += [f"an account is locked although every transaction has ended: {why}" for why in locks]
-        for books in self._books:
+        problems += [f"an account is locked although every transaction has ended: {reason}" for reason in locks]
+        for ledger in self._ledgers:
             with suppress(QuorateError):  # The next audit finds these receipts again.
-                await books.forget(receipts[books.name])
+                await ledger.forget(receipts[ledger.name])
         return problems
 
     async def disagreement(self, groups: Sequence[str]) -> list[str]:
@@ -134,11 +136,11 @@ class Audit:
 
 async def _difference(group: str, connections: Mapping[str, NodeConnection]) -> str:
     for _ in range(DIGEST_ATTEMPTS):
-        told = await asyncio.gather(*(each.ask("digest", group, within_ms=DIGEST_MS_MAX) for each in connections.values()))
-        found = {name: each for name, each in zip(connections, told) if isinstance(each, dict)}
+        described = await asyncio.gather(*(each.ask("digest", group, within_ms=DIGEST_MS_MAX) for each in connections.values()))
+        found = {name: each for name, each in zip(connections, described) if isinstance(each, dict)}
         if len({each["index"] for each in found.values()}) == 1:
             digests = {name: str(each["digest"])[:12] for name, each in found.items()}
             differ = len(set(digests.values())) > 1
             return f"the nodes have different states for group {group} at the same index: {digests}" if differ else ""
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     raise Unavailable(f"the nodes never reached the same index in group {group}")

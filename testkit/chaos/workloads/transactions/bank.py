@@ -15,9 +15,9 @@ from random import Random
 
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Bank, account_names
+from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, BankConfig, account_names
 from quorate.testkit.chaos.workloads.transactions.audit import Transfer
-from quorate.testkit.chaos.workloads.transactions.groups import GroupBooks
+from quorate.testkit.chaos.workloads.transactions.groups import GroupLedger
 from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
 from quorate.testkit.chaos.workloads.transactions.workload import GROUPS, TransactionsWorkload
 from quorate.testkit.chaos.workloads.workload import Clock
@@ -27,12 +27,12 @@ from quorate.testkit.checkers.verdict import Verdict
 
 ADDRESSES = {"postgresql": "QUORATE_CHAOS_POSTGRESQL", "mariadb": "QUORATE_CHAOS_MARIADB"}
 """The environment variables that can hold the URL of a database on a server that is already running."""
-READS = 0.04
+READ_SHARE = 0.04
 """The fraction of requests that read, and therefore lock, the balances of all accounts."""
 AMOUNT_MAX = 50
 ROUND_S = 12.0
 """The interval between two quiescent points during the fault phase."""
-QUIET_S = 20.0
+QUIESCENCE_TIMEOUT_S = 20.0
 """How long to wait for a quiescent point."""
 
 
@@ -71,19 +71,19 @@ class BankWorkload(TransactionsWorkload):
         self._numbers = count(1)
         self._audits = {"passed": 0, "not reached": 0}
 
-    async def _open(self, running: AsyncExitStack) -> Bank:
-        bank = Bank(list(self._addresses.values()), await self._open_databases(running), GROUPS, self._prefix)
-        self._books += [GroupBooks(group, self._client, self._prefix) for group in GROUPS]
-        for books in self._books:
-            running.push_async_callback(books.close)
-            await books.open()
+    async def _open(self, running: AsyncExitStack) -> BankConfig:
+        bank = BankConfig(list(self._addresses.values()), await self._open_databases(running), GROUPS, self._prefix)
+        self._ledgers += [GroupLedger(group, self._client, self._prefix) for group in GROUPS]
+        for ledger in self._ledgers:
+            running.push_async_callback(ledger.close)
+            await ledger.open()
         return bank
 
     async def _open_databases(self, running: AsyncExitStack) -> dict[str, str]:
         """Starts the database servers if needed, and returns the URL of a dedicated database on each."""
         found = {}
         for name, address in self.databases().items():
-            from quorate.testkit.chaos.workloads.transactions.databases import DatabaseBooks
+            from quorate.testkit.chaos.workloads.transactions.databases import DatabaseLedger
             from quorate.testkit.databases import servers
 
             if not address:
@@ -93,29 +93,31 @@ class BankWorkload(TransactionsWorkload):
                 running.push_async_callback(asyncio.to_thread, context.__exit__, None, None, None)
                 self._servers[name] = started
                 address = started.url("", started.drivers[0])
-            books = DatabaseBooks(name, address)
+            ledger = DatabaseLedger(name, address)
             if name not in self._servers:
-                running.push_async_callback(books.drop)
-            self._books.append(books)
-            found[name] = books.url
+                running.push_async_callback(ledger.drop)
+            self._ledgers.append(ledger)
+            found[name] = ledger.url
         return found
 
     async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
-        return await (self._read(application, process) if rng.random() < READS else self._move(application, process, rng))
+        return await (self._read(application, process) if rng.random() < READ_SHARE else self._move(application, process, rng))
 
     async def _move(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
         """Requests a transfer. Returns False if its outcome is not known yet."""
-        places = rng.sample([books.name for books in self._books], 2)
+        places = rng.sample([ledger.name for ledger in self._ledgers], 2)
         source, target = (rng.choice(account_names(place)) for place in places)
         transfer = Transfer(next(self._numbers), source, target, rng.randint(1, AMOUNT_MAX))
         self._transfers.append(transfer)
         process.invoke("transfer", None, (source, target, transfer.amount))
-        transfer.outcome, why = await self._ask(application, "transfer", (transfer.number, source, target, transfer.amount), is_write=True)
+        transfer.outcome, reason = await self._ask(
+            application, "transfer", (transfer.number, source, target, transfer.amount), is_write=True
+        )
         match transfer.outcome:
             case Outcome.OK:
                 process.ok()
             case Outcome.FAILED:
-                process.fail(str(why))
+                process.fail(str(reason))
             case _:
                 transfer.process = process
         return transfer.process is None
@@ -131,18 +133,18 @@ class BankWorkload(TransactionsWorkload):
 
     # Quiescent points
 
-    async def disturb(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
+    async def inject_faults(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
         loop = asyncio.get_running_loop()
         until = loop.time() + duration_s
-        disturbance = self._disturbance(report_progress)
+        nemesis = self._nemesis(report_progress)
         while (left := until - loop.time()) > 0:
-            await disturbance.run(min(left, ROUND_S))
+            await nemesis.run(min(left, ROUND_S))
             if until - loop.time() > ROUND_S / 2:
                 await self.stop()
-                report_progress(f"audit: {await self._look_through(QUIET_S) or 'passed'}")
+                report_progress(f"audit: {await self._audit_data(QUIESCENCE_TIMEOUT_S) or 'passed'}")
                 self.start()
 
-    async def _look_through(self, within_s: float) -> str:
+    async def _audit_data(self, within_s: float) -> str:
         """Audits the transfers since the last audit. Returns the violations or the reason why no audit was possible, or else ""."""
         if left := await self._audit.unfinished(within_s):
             self._audits["not reached"] += 1
@@ -158,6 +160,6 @@ class BankWorkload(TransactionsWorkload):
         return "; ".join(problems[:3])
 
     def verdicts(self) -> Sequence[Verdict]:
-        places = ", ".join(books.name for books in self._books)
+        places = ", ".join(ledger.name for ledger in self._ledgers)
         facts: dict[str, int | float | str] = {"places": places, **{f"quiet moments {how}": count for how, count in self._audits.items()}}
-        return self._judged(f"every transfer between {places} was atomic, and nothing is left prepared or locked.", facts)
+        return self._verdicts(f"every transfer between {places} was atomic, and nothing is left prepared or locked.", facts)

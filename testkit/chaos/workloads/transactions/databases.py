@@ -11,12 +11,12 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Refused
-from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Books, Overdrawn, account_names
+from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Ledger, Overdrawn, account_names
 from quorate.transactions.api.declared_database import Database
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.dialect import Failure
 
-FORGOTTEN_MAX = 1_000
+DELETE_BATCH_MAX = 1_000
 """The maximum number of receipts that one statement deletes."""
 
 
@@ -47,7 +47,7 @@ class DatabaseAccounts(Accounts):
             return {str(name): int(balance) for name, balance in rows}
 
 
-class DatabaseBooks(Books):
+class DatabaseLedger(Ledger):
     """A ledger in a newly created database. It must be new because a database remembers the one coordinator that it belongs to."""
 
     def __init__(self, name: str, server: str) -> None:
@@ -102,8 +102,8 @@ class DatabaseBooks(Books):
         ordered = sorted(receipts)
         delete = text("DELETE FROM receipt WHERE transfer IN :found").bindparams(bindparam("found", expanding=True))
         async with self._database.connections.control() as connection:
-            for at in range(0, len(ordered), FORGOTTEN_MAX):
-                await connection.execute(delete, {"found": ordered[at : at + FORGOTTEN_MAX]})
+            for at in range(0, len(ordered), DELETE_BATCH_MAX):
+                await connection.execute(delete, {"found": ordered[at : at + DELETE_BATCH_MAX]})
 
     async def prepared(self, coordinator: str) -> list[str]:
         return [str(branch) for branch in await self._database.prepared() if branch.coordinator == coordinator]

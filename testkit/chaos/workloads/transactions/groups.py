@@ -6,12 +6,12 @@ from collections.abc import Collection
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.results import KeyLocked
-from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Books, Overdrawn, account_names
+from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Ledger, Overdrawn, account_names
 from quorate.transactions.client.keys import GroupKeys, Keys
 
 WRITE_S = 2.0
 """The timeout of a plain write to an account."""
-LOCKED_TRIES, LOCKED_PAUSE_S = 10, 0.2
+LOCK_PROBE_ATTEMPTS, LOCK_PROBE_INTERVAL_S = 10, 0.2
 """An account counts as locked if this many consecutive writes are rejected because of a lock."""
 
 
@@ -61,7 +61,7 @@ class GroupLists:
         return [int(each) for each in text.split()]
 
 
-class GroupBooks(Books):
+class GroupLedger(Ledger):
     def __init__(self, group: str, client: Client, prefix: str) -> None:
         self.name = group
         self._client = client.group(group)
@@ -90,18 +90,18 @@ class GroupBooks(Books):
 
     async def locked(self) -> str:
         for account, balance in (await self.balances()).items():
-            if why := await self._lock_on(account, str(balance)):
-                return f"{account}: {why}"
+            if reason := await self._lock_on(account, str(balance)):
+                return f"{account}: {reason}"
         return ""
 
     async def _lock_on(self, account: str, balance: str) -> str:
         """Probes for a lock with a compare-and-swap. A put without a response could still be applied later and undo a transfer."""
         swap = commands.encode(commands.compare_and_swap(account_key(self._prefix, account), balance, balance))
-        for _ in range(LOCKED_TRIES):
+        for _ in range(LOCK_PROBE_ATTEMPTS):
             refusal = decoding.error_of(await self._client.propose(swap, timeout=WRITE_S))
             if not isinstance(refusal, KeyLocked):
                 return ""
-            await asyncio.sleep(LOCKED_PAUSE_S)
+            await asyncio.sleep(LOCK_PROBE_INTERVAL_S)
         assert refusal is not None
         return refusal.message
 

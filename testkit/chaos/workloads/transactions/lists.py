@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack
 from random import Random
 
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.transactions.accounts import Bank
-from quorate.testkit.chaos.workloads.transactions.groups import GroupBooks
+from quorate.testkit.chaos.workloads.transactions.accounts import BankConfig
+from quorate.testkit.chaos.workloads.transactions.groups import GroupLedger
 from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
 from quorate.testkit.chaos.workloads.transactions.workload import GROUPS, TransactionsWorkload
 from quorate.testkit.chaos.workloads.workload import Clock
@@ -19,10 +19,10 @@ from quorate.testkit.checkers.verdict import Verdict
 
 LIST_COUNT = 12
 """The number of active lists per group. It is small enough for transactions to conflict and large enough that most do not."""
-STEPS_OF_A_LIST = 1_200
+STEPS_PER_GENERATION = 1_200
 """The number of transaction steps after which new lists are used. Each append rewrites a whole list, so lists must not grow forever."""
 STEPS_MAX = 3
-PLACES = [(group, name) for group in GROUPS for name in range(LIST_COUNT)]
+LISTS = [(group, name) for group in GROUPS for name in range(LIST_COUNT)]
 
 Step = tuple[str, str, int | None]
 """A group, a list, and the number to append, or None for a read."""
@@ -37,46 +37,48 @@ class ListsWorkload(TransactionsWorkload):
         super().__init__(load, addresses, recorder, clock, seed)
         self._step_count = 0
 
-    async def _open(self, running: AsyncExitStack) -> Bank:
-        self._books += [GroupBooks(group, self._client, self._prefix) for group in GROUPS]
-        return Bank(list(self._addresses.values()), {}, GROUPS, self._prefix)
+    async def _open(self, running: AsyncExitStack) -> BankConfig:
+        self._ledgers += [GroupLedger(group, self._client, self._prefix) for group in GROUPS]
+        return BankConfig(list(self._addresses.values()), {}, GROUPS, self._prefix)
 
     async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
         steps: list[Step] = []
-        for group, number in rng.sample(PLACES, rng.randint(1, STEPS_MAX)):
+        for group, number in rng.sample(LISTS, rng.randint(1, STEPS_MAX)):
             self._step_count += 1
-            steps.append((group, _list(self._step_count // STEPS_OF_A_LIST, number), self._step_count if rng.random() < 0.5 else None))
+            steps.append((group, _list(self._step_count // STEPS_PER_GENERATION, number), self._step_count if rng.random() < 0.5 else None))
         await self._run(application, process, steps)
         return True
 
     async def _run(self, application: ApplicationProcess, process: RecordedProcess, steps: Sequence[Step]) -> Outcome:
         """Runs and records one transaction."""
-        told = [("r" if number is None else "append", f"{group}/{name}", number) for group, name, number in steps]
-        process.invoke("txn", None, tuple(told))
+        described = [("r" if number is None else "append", f"{group}/{name}", number) for group, name, number in steps]
+        process.invoke("txn", None, tuple(described))
         is_write = any(number is not None for _, _, number in steps)
         outcome, result = await self._ask(application, "lists", steps, is_write=is_write)
         match outcome:
             case Outcome.OK:
                 assert isinstance(result, list), result
-                process.ok(tuple((kind, name, tuple(seen) if kind == "r" else number) for (kind, name, number), seen in zip(told, result)))
+                process.ok(
+                    tuple((kind, name, tuple(seen) if kind == "r" else number) for (kind, name, number), seen in zip(described, result))
+                )
             case Outcome.FAILED:
                 process.fail(str(result))
             case _:
                 process.unknown()
         return outcome
 
-    async def _look_through(self, within_s: float) -> str:
+    async def _audit_data(self, within_s: float) -> str:
         """Reads every list, which reveals any acknowledged append that was lost."""
         application, process = self._applications[0], self._recorder.client()
         await application.wait_ready()
-        for age in range(self._step_count // STEPS_OF_A_LIST + 1):
-            steps = [(group, _list(age, number), None) for group, number in PLACES]
+        for age in range(self._step_count // STEPS_PER_GENERATION + 1):
+            steps = [(group, _list(age, number), None) for group, number in LISTS]
             if await self._run(application, process, steps) is not Outcome.OK:
                 return "the lists could not be read"
         return ""
 
     def verdicts(self) -> Sequence[Verdict]:
-        return self._judged("every transaction has ended, and nothing is left prepared.", {"places": ", ".join(GROUPS)})
+        return self._verdicts("every transaction has ended, and nothing is left prepared.", {"places": ", ".join(GROUPS)})
 
 
 def _list(age: int, number: int) -> str:

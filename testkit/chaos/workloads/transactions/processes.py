@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorate.errors import Unavailable
-from quorate.testkit.chaos.workloads.transactions.accounts import Bank
+from quorate.testkit.chaos.workloads.transactions.accounts import BankConfig
 from quorate.testkit.chaos.workloads.transactions.application import LINE_BYTES_MAX
 
 START_S_MAX = 60.0
@@ -26,7 +26,7 @@ class Reply(NamedTuple):
 class ApplicationProcess:
     """A named application process that can be restarted."""
 
-    def __init__(self, name: str, program: str, bank: Bank, log: Path | None) -> None:
+    def __init__(self, name: str, program: str, bank: BankConfig, log: Path | None) -> None:
         """Creates a handle. `program` is the module to run, and `log` is the file that receives its standard error."""
         self.name = name
         self.is_ready = asyncio.Event()
@@ -36,7 +36,7 @@ class ApplicationProcess:
         self._process: asyncio.subprocess.Process | None = None
         self._reading: asyncio.Task[None] | None = None
         self._ids = count(1)
-        self._asked: dict[int, asyncio.Future[Reply | None]] = {}
+        self._pending: dict[int, asyncio.Future[Reply | None]] = {}
         self._is_expected_to_end = False
 
     def __repr__(self) -> str:
@@ -71,19 +71,19 @@ class ApplicationProcess:
         if not self.is_ready.is_set():
             raise Unavailable(f"application {self.name} was not ready within {START_S_MAX:g} s")
 
-    async def ask(self, function: str, arguments: Sequence[object], *, timeout: float, patience: float) -> Reply | None:
+    async def ask(self, function: str, arguments: Sequence[object], *, timeout: float, reply_timeout: float) -> Reply | None:
         """Sends a request. Returns None if the process is killed before it replies or does not reply within `reply_timeout` seconds."""
         id = next(self._ids)
         reply: asyncio.Future[Reply | None] = asyncio.get_running_loop().create_future()
-        self._asked[id] = reply
+        self._pending[id] = reply
         try:
             self._send(json.dumps([id, function, arguments, timeout]))
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(reply_timeout):
                 return await reply
         except TimeoutError:
             return None
         finally:
-            del self._asked[id]
+            del self._pending[id]
 
     async def kill(self) -> None:
         """Kills the process with SIGKILL and waits for it to exit."""
@@ -107,8 +107,8 @@ class ApplicationProcess:
     def check(self) -> None:
         """Raises Unavailable if the process exited unexpectedly."""
         if self._reading is not None and self._reading.done() and not self._is_expected_to_end:
-            said = self._log.read_text("utf-8", "replace")[-LOG_TAIL:].strip() if self._log is not None else ""
-            raise Unavailable(f"application {self.name} exited unexpectedly{f': {said}' if said else ''}")
+            message = self._log.read_text("utf-8", "replace")[-LOG_TAIL:].strip() if self._log is not None else ""
+            raise Unavailable(f"application {self.name} exited unexpectedly{f': {message}' if message else ''}")
 
     def _signal(self, number: signal.Signals) -> None:
         if self._process is not None and self._process.returncode is None:
@@ -126,9 +126,9 @@ class ApplicationProcess:
             id, outcome, result = json.loads(line)
             if id == 0:
                 self.is_ready.set()
-            elif id in self._asked and not self._asked[id].done():
-                self._asked[id].set_result(Reply(outcome, result))
+            elif id in self._pending and not self._pending[id].done():
+                self._pending[id].set_result(Reply(outcome, result))
         self.is_ready.clear()
-        for reply in self._asked.values():
+        for reply in self._pending.values():
             if not reply.done():
                 reply.set_result(None)

@@ -19,9 +19,9 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.transactions.accounts import Bank, Books
+from quorate.testkit.chaos.workloads.transactions.accounts import BankConfig, Ledger
 from quorate.testkit.chaos.workloads.transactions.audit import Audit
-from quorate.testkit.chaos.workloads.transactions.disturbance import Disturbance
+from quorate.testkit.chaos.workloads.transactions.nemesis import Nemesis
 from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
 from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
 from quorate.testkit.checkers.histories.history import Outcome
@@ -37,7 +37,7 @@ SECOND_GROUP = "savings"
 GROUPS = [DEFAULT_GROUP, SECOND_GROUP]
 APPLICATION_COUNT = 3
 """The number of applications that run transactions. One more process is a worker that only finishes abandoned transactions."""
-PATIENCE_S = 45.0
+REPLY_GRACE_S = 45.0
 """The time allowed for an application's reply beyond the transaction's timeout, in which it obtains and applies the decision."""
 IDLE_S = 0.05
 """How long a client sleeps when no application is ready."""
@@ -49,7 +49,7 @@ class TransactionsWorkload(ClientTasks):
     """A workload whose clients ask application processes to run transactions."""
 
     acknowledged_min = 200  # Each operation is a transaction across several participants.
-    patience_s = None  # Every request has its own timeout, REPLY_GRACE_S.
+    stop_grace_s = None  # Every request has its own timeout, REPLY_GRACE_S.
     settings: ClassVar[Settings] = {"groups": {SECOND_GROUP: {}}}
     scenario = str(Path(__file__).with_name("transactions.yaml"))
     program: ClassVar[str] = "quorate.testkit.chaos.workloads.transactions.application"
@@ -65,19 +65,19 @@ class TransactionsWorkload(ClientTasks):
         self._running = AsyncExitStack()
         self._servers: dict[str, Server] = {}
         """The database servers that the run started, keyed by database name."""
-        self._books: list[Books] = []
+        self._ledgers: list[Ledger] = []
         self._applications: list[ApplicationProcess] = []
         self._audit: Audit
         self._rngs = [Random(f"{seed}/client {number}") for number in range(load.clients)]
         self._rng = Random(f"{seed}/disturbance")
-        self._disturbances: list[Disturbance] = []
+        self._nemeses: list[Nemesis] = []
         self._problems: list[str] = []
         self._final: asyncio.Task[None] | None = None
         self._is_complete = False
         """True once the final audit has produced a result."""
 
     @abstractmethod
-    async def _open(self, running: AsyncExitStack) -> Bank:
+    async def _open(self, running: AsyncExitStack) -> BankConfig:
         """Creates the resources that the applications use, and fills `_ledgers`."""
 
     @abstractmethod
@@ -85,7 +85,7 @@ class TransactionsWorkload(ClientTasks):
         """Runs and records one transaction. Returns False if its operation stays open in the history."""
 
     @abstractmethod
-    async def _look_through(self, within_s: float) -> str:
+    async def _audit_data(self, within_s: float) -> str:
         """Audits the data once all transactions have ended, and adds violations to `_problems`.
 
         Returns the violations or the reason why no audit was possible, or an empty string if the audit passed.
@@ -97,7 +97,7 @@ class TransactionsWorkload(ClientTasks):
         async with AsyncExitStack() as running:
             await running.enter_async_context(self._client)
             bank = await self._open(running)
-            self._audit = Audit(self._client, self._books, self._addresses)
+            self._audit = Audit(self._client, self._ledgers, self._addresses)
             folder = Path(self._recorder.path).parent if self._recorder.path is not None else None
             for name in [*(f"a{number}" for number in range(1, APPLICATION_COUNT + 1)), "worker"]:
                 log = folder / f"application-{name}.log" if folder is not None else None
@@ -119,14 +119,14 @@ class TransactionsWorkload(ClientTasks):
     # Load
 
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
-        return map(self._ask_often, self._rngs)
+        return map(self._run_client, self._rngs)
 
     def check(self) -> None:
         for application in self._applications:
             application.check()
         super().check()
 
-    async def _ask_often(self, rng: Random) -> None:
+    async def _run_client(self, rng: Random) -> None:
         """Runs the request loop of one client."""
         process = self._recorder.client()
         async for _ in self.turns(rng):
@@ -140,7 +140,7 @@ class TransactionsWorkload(ClientTasks):
         self, application: ApplicationProcess, function: str, arguments: Sequence[object], *, is_write: bool
     ) -> tuple[Outcome, object]:
         called_ns, timeout = self._clock.now_ns(), self._load.timeout_s
-        reply = await application.ask(function, arguments, timeout=timeout, patience=timeout + PATIENCE_S)
+        reply = await application.ask(function, arguments, timeout=timeout, reply_timeout=timeout + REPLY_GRACE_S)
         outcome = Outcome.UNKNOWN
         if reply is not None:
             match errors.Outcome(reply.outcome):
@@ -155,41 +155,41 @@ class TransactionsWorkload(ClientTasks):
 
     # Faults
 
-    async def disturb(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
-        await self._disturbance(report_progress).run(duration_s)
+    async def inject_faults(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
+        await self._nemesis(report_progress).run(duration_s)
 
-    def _disturbance(self, report_progress: Callable[[str], None]) -> Disturbance:
-        made = Disturbance(self._applications, self._servers, self._rng, lambda: self._clock.now_ns() / 1e6, report_progress)
-        self._disturbances.append(made)
+    def _nemesis(self, report_progress: Callable[[str], None]) -> Nemesis:
+        made = Nemesis(self._applications, self._servers, self._rng, lambda: self._clock.now_ns() / 1e6, report_progress)
+        self._nemeses.append(made)
         return made
 
     @property
     def bands(self) -> Sequence[FaultBand]:
-        return [band for disturbance in self._disturbances for band in disturbance.bands]
+        return [band for nemesis in self._nemeses for band in nemesis.bands]
 
     # Final audit
 
     async def read_back(self, name: str, timeout_s: float) -> None:
         """Runs the final audit. It covers all nodes, so the calls for the individual nodes share one audit."""
         if self._final is None:
-            self._final = asyncio.create_task(self._look_through_finally())
+            self._final = asyncio.create_task(self._final_audit())
         await self._final
 
-    async def _look_through_finally(self) -> None:
+    async def _final_audit(self) -> None:
         if left := await self._audit.unfinished(self.finished_within_s):
             self._problems.append(f"transactions were still unfinished {self.finished_within_s:g} s after the last request: {left}")
-        elif said := await self._look_through(self.finished_within_s):
+        elif message := await self._audit_data(self.finished_within_s):
             if not self._problems:
-                raise Unavailable(said)
+                raise Unavailable(message)
         else:
             self._problems += await self._audit.disagreement([GROUP, SECOND_GROUP])
         self._is_complete = True
 
-    def _judged(self, what_is_right: str, facts: dict[str, int | float | str]) -> Sequence[Verdict]:
+    def _verdicts(self, valid_reason: str, facts: dict[str, int | float | str]) -> Sequence[Verdict]:
         if self._problems:
             findings = tuple(Finding("not atomic", problem) for problem in self._problems[:10])
             more = f" (and {len(self._problems) - 1} more)" if len(self._problems) > 1 else ""
             return (Verdict(MODEL, Validity.INVALID, f"{self._problems[0]}{more}.", findings, facts),)
         if not self._is_complete:
             return (Verdict(MODEL, Validity.UNKNOWN, "the final audit of the transactions did not complete.", facts=facts),)
-        return (Verdict(MODEL, Validity.VALID, what_is_right, facts=facts),)
+        return (Verdict(MODEL, Validity.VALID, valid_reason, facts=facts),)

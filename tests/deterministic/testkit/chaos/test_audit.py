@@ -9,7 +9,7 @@ from quorate.cluster.kv_api import commands
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, account_names
 from quorate.testkit.chaos.workloads.transactions.audit import Audit, Transfer
-from quorate.testkit.chaos.workloads.transactions.groups import GroupBooks, account_key, receipt_key
+from quorate.testkit.chaos.workloads.transactions.groups import GroupLedger, account_key, receipt_key
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet
@@ -19,16 +19,16 @@ KEY = account_key("", ACCOUNT)
 
 
 @pytest.fixture
-def bank() -> Iterator[tuple[SimulatedCluster, Client, GroupBooks]]:
+def bank() -> Iterator[tuple[SimulatedCluster, Client, GroupLedger]]:
     with quiet_cluster(1) as cluster:
         assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)
         client, _ = cluster.client("c1")
-        books = GroupBooks("default", client, "")
+        books = GroupLedger("default", client, "")
         do(cluster, books.open())
         yield cluster, client, books
 
 
-def after_reading(books: GroupBooks, action) -> None:
+def after_reading(books: GroupLedger, action) -> None:
     """It happens between the reading of the balances and the write that looks for locks."""
     read = books.balances
 
@@ -70,7 +70,7 @@ def test_a_look_for_locks_that_arrives_late_undoes_no_transfer(bank) -> None:
 
 def test_an_audit_that_is_broken_off_can_be_repeated(bank) -> None:
     cluster, client, first = bank
-    second = GroupBooks("default", client, "second/")
+    second = GroupLedger("default", client, "second/")
     do(cluster, second.open())
     for prefix in ("", "second/"):
         do(cluster, client.put(receipt_key(prefix, 1), ""))

@@ -4,8 +4,17 @@ from itertools import pairwise, permutations
 
 import pytest
 
-from quorate.testkit.chaos.checks.liveness import asserted, gaps, has_sound_majority, single, sound, stalls, stretches, trying
-from quorate.testkit.chaos.record import FaultBand, Gap, Span
+from quorate.testkit.chaos.checks.liveness import (
+    fault_impacts,
+    has_healthy_majority,
+    healthy_intervals,
+    isolated_faults,
+    required_intervals,
+    responsive_fault_intervals,
+    split_at_faults,
+    stalls,
+)
+from quorate.testkit.chaos.record import FaultBand, FaultImpact, RoleSpan
 from quorate.testkit.chaos.workloads.meter import MeasuredOperation
 from quorate.testkit.checkers.histories.history import Outcome
 
@@ -45,7 +54,7 @@ BRIDGE = cut(("n1", "n4"), ("n1", "n5"), ("n2", "n4"), ("n2", "n5"))
 def test_a_majority_is_sound_if_so_many_sound_nodes_have_only_sound_links_among_them(
     nodes: tuple[str, ...], faulty: list[str], links: list[str], expected: bool
 ) -> None:
-    assert expected == has_sound_majority(nodes, faulty, links)
+    assert expected == has_healthy_majority(nodes, faulty, links)
 
 
 def test_the_time_is_cut_wherever_a_fault_begins_or_ends() -> None:
@@ -58,11 +67,11 @@ def test_the_time_is_cut_wherever_a_fault_begins_or_ends() -> None:
         ((25, 28), True, False),
         ((28, 30), True, False),
         ((30, 50), True, True),
-    ] == list(stretches(THREE, bands, (0, 50)))
+    ] == list(split_at_faults(THREE, bands, (0, 50)))
 
 
 def test_nothing_is_asserted_of_nodes_whom_clients_do_not_reach() -> None:
-    assert [((0, 9), True, False)] == list(stretches(THREE, [band("1", 0, 9, links=("client>n1", "client>n2"))], (0, 9)))
+    assert [((0, 9), True, False)] == list(split_at_faults(THREE, [band("1", 0, 9, links=("client>n1", "client>n2"))], (0, 9)))
 
 
 ASKED = range(0, 100_000, 100)
@@ -71,23 +80,23 @@ KILLS = [band(str(at), 5_000 * at, 5_000 * at + 2_500, nodes=(f"n{at % 3 + 1}",)
 
 def test_a_restless_schedule_excuses_no_service_that_never_answers() -> None:
     """A deadline that started again with every fault could not run out in any scenario, whatever the service did."""
-    assert [(0, 20_000)] == sound(THREE, KILLS, (0, 20_000))
-    assert [(0, 20_000)] == stalls(ASKED, [], sound(THREE, KILLS, (0, 20_000)), 10_000)
+    assert [(0, 20_000)] == healthy_intervals(THREE, KILLS, (0, 20_000))
+    assert [(0, 20_000)] == stalls(ASKED, [], healthy_intervals(THREE, KILLS, (0, 20_000)), 10_000)
 
 
 def test_a_deadline_starts_again_when_there_was_no_majority_in_between() -> None:
     bands = [band("1", 10, 20, nodes=("n1",)), band("2", 15, 20, nodes=("n2",)), band("3", 30, 40, nodes=("n3",))]
 
-    assert [(0, 15), (20, 50)] == sound(THREE, bands, (0, 50))
+    assert [(0, 15), (20, 50)] == healthy_intervals(THREE, bands, (0, 50))
 
 
 def test_a_healed_service_has_to_answer_too() -> None:
     phases = {"before": (1_000, 3_000), "faults": (3_000, 20_000), "heal": (22_000, 25_000), "after": (25_000, 85_000)}
     answers = range(1_000, 20_001, 500)
 
-    assert [(1_000, 20_000), (25_000, 85_000)] == asserted(THREE, KILLS, phases)
-    assert [(25_000, 85_000)] == stalls(ASKED, answers, asserted(THREE, KILLS, phases), 10_000)
-    assert [(1_000, 3_000), (0.0, 0.0)] == asserted(THREE, KILLS, {"before": (1_000, 3_000)})
+    assert [(1_000, 20_000), (25_000, 85_000)] == required_intervals(THREE, KILLS, phases)
+    assert [(25_000, 85_000)] == stalls(ASKED, answers, required_intervals(THREE, KILLS, phases), 10_000)
+    assert [(1_000, 3_000), (0.0, 0.0)] == required_intervals(THREE, KILLS, {"before": (1_000, 3_000)})
 
 
 EVERYWHERE = tuple(f"{one}>{other}" for one, other in permutations(THREE, 2))
@@ -97,7 +106,7 @@ def test_links_that_are_slow_or_lossy_everywhere_still_let_a_majority_answer_and
     """Else such scenarios would ask no operation of the time in which they do what they are for."""
     bands = [band("1", 0, 10, links=EVERYWHERE), band("2", 20, 30, links=EVERYWHERE), band("3", 40, 50, nodes=("n1", "n2"))]
 
-    assert [(0, 10)] == trying(THREE, bands, {"2"}, (0, 60))
+    assert [(0, 10)] == responsive_fault_intervals(THREE, bands, {"2"}, (0, 60))
 
 
 def test_a_deadline_counts_from_the_moment_at_which_a_majority_was_sound() -> None:
@@ -115,16 +124,16 @@ def test_a_service_that_nobody_asks_does_not_stall() -> None:
     assert [(40_000, 60_000)] == stalls([1_000, 30_000, 40_000], [1_005, 30_005], [(0, 60_000)], 10_000)
 
 
-def back(id: str, after_ms: float | None) -> Gap:
-    return Gap(id, None, after_ms, None, None)
+def back(id: str, after_ms: float | None) -> FaultImpact:
+    return FaultImpact(id, None, after_ms, None, None)
 
 
 def test_a_fault_is_single_if_it_left_a_majority_and_no_other_came_before_the_service_was_back() -> None:
     bands = [band("1", 0, 20, nodes=("n1",)), band("2", 30, 35, nodes=("n2",)), band("3", 40, None, nodes=("n3",))]
 
-    assert {"1", "2", "3"} == single(THREE, bands, [back("1", 5), back("2", None)], (0, 50))
-    assert {"3"} == single(THREE, bands, [back("1", 11), back("2", 1)], (0, 50))
-    assert {"2"} == single(THREE, [band("1", 0, 20, nodes=("n1", "n3")), bands[1]], [], (0, 50))
+    assert {"1", "2", "3"} == isolated_faults(THREE, bands, [back("1", 5), back("2", None)], (0, 50))
+    assert {"3"} == isolated_faults(THREE, bands, [back("1", 11), back("2", 1)], (0, 50))
+    assert {"2"} == isolated_faults(THREE, [band("1", 0, 20, nodes=("n1", "n3")), bands[1]], [], (0, 50))
 
 
 def seen(*rows: tuple[float, float, Outcome]) -> list[MeasuredOperation]:
@@ -142,33 +151,33 @@ def test_what_a_fault_cost() -> None:
         (660, 670, Outcome.FAILED),
     )
     timelines = {
-        "n1": [Span(0, 100, "leader", 3), Span(100, 900, "down", 3)],
-        "n2": [Span(0, 400, "follower", 3), Span(400, 900, "leader", 4)],
+        "n1": [RoleSpan(0, 100, "leader", 3), RoleSpan(100, 900, "down", 3)],
+        "n2": [RoleSpan(0, 400, "follower", 3), RoleSpan(400, 900, "leader", 4)],
     }
-    found = gaps([band("1", 100, 500, nodes=("n1",))], operations, timelines, 900)
+    found = fault_impacts([band("1", 100, 500, nodes=("n1",))], operations, timelines, 900)
 
-    assert (Gap("1", first_error_ms=30, heal_to_first_success_ms=150, election_ms=300, unavailable_ms=490),) == found
+    assert (FaultImpact("1", first_error_ms=30, heal_to_first_success_ms=150, election_ms=300, unavailable_ms=490),) == found
 
 
 def test_of_a_fault_that_outlasted_the_load_it_is_not_known_how_soon_the_service_was_back() -> None:
     """The load stopped at 500, and came back at 900 on a healed cluster: that pause is no outage."""
     operations = seen((90, 95, Outcome.OK), (200, 300, Outcome.OK), (400, 480, Outcome.OK), (900, 910, Outcome.OK))
-    timelines = {"n1": [Span(0, 100, "leader", 3)], "n2": [Span(600, 900, "leader", 4)]}
-    found = gaps([band("1", 100, 700, nodes=("n1",))], operations, timelines, 500)
+    timelines = {"n1": [RoleSpan(0, 100, "leader", 3)], "n2": [RoleSpan(600, 900, "leader", 4)]}
+    found = fault_impacts([band("1", 100, 700, nodes=("n1",))], operations, timelines, 500)
 
-    assert (Gap("1", first_error_ms=None, heal_to_first_success_ms=None, election_ms=500, unavailable_ms=200),) == found
+    assert (FaultImpact("1", first_error_ms=None, heal_to_first_success_ms=None, election_ms=500, unavailable_ms=200),) == found
 
 
 def test_a_service_that_never_came_back_was_away_to_the_end() -> None:
     operations = seen((50, 60, Outcome.OK), (110, 120, Outcome.FAILED))
-    found = gaps([band("1", 100, None)], operations, {}, 900)
+    found = fault_impacts([band("1", 100, None)], operations, {}, 900)
 
-    assert (Gap("1", first_error_ms=20, heal_to_first_success_ms=None, election_ms=None, unavailable_ms=800),) == found
+    assert (FaultImpact("1", first_error_ms=20, heal_to_first_success_ms=None, election_ms=None, unavailable_ms=800),) == found
 
 
 def test_stretches_leave_no_gap_between_them() -> None:
     bands = [band(str(at), at * 7, at * 7 + 20, nodes=(f"n{at % 3 + 1}",)) for at in range(6)]
-    cuts = [stretch for stretch, _, _ in stretches(THREE, bands, (3, 60))]
+    cuts = [stretch for stretch, _, _ in split_at_faults(THREE, bands, (3, 60))]
 
     assert (3, 60) == (cuts[0][0], cuts[-1][1])
     assert all(one[1] == other[0] for one, other in pairwise(cuts))

@@ -1,14 +1,14 @@
 """What clients saw: counted when it returns, in stretches of 100 ms."""
 
 from quorate.testkit.chaos.record import Bucket
-from quorate.testkit.chaos.workloads.meter import Meter
+from quorate.testkit.chaos.workloads.meter import OperationMeter
 from quorate.testkit.checkers.histories.history import Outcome
 
 MS = 1_000_000
 
 
 def test_operations_are_counted_where_they_return_with_the_latencies_of_those_that_were_answered() -> None:
-    meter = Meter()
+    meter = OperationMeter()
     meter.add(10 * MS, 20 * MS, Outcome.OK, is_write=True)
     meter.add(50 * MS, 99 * MS, Outcome.OK, is_write=False)
     meter.add(90 * MS, 310 * MS, Outcome.UNKNOWN, is_write=True)
@@ -20,7 +20,7 @@ def test_operations_are_counted_where_they_return_with_the_latencies_of_those_th
 
 
 def test_acknowledgements_are_counted_within_stretches() -> None:
-    meter = Meter()
+    meter = OperationMeter()
     for at in range(10):
         meter.add(at * 10 * MS, at * 10 * MS + MS, Outcome.OK if at != 5 else Outcome.FAILED, is_write=True)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from quorate.cluster.local.exits import UnexpectedExit
-from quorate.testkit.chaos.checks.node_failures import SIGHT_NS, explained
+from quorate.testkit.chaos.checks.node_failures import DETECTION_NS, explain_exit
 from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.vocabulary import parse
 
@@ -26,7 +26,7 @@ def fault(text: str, *nodes: str) -> Injection:
     [
         ("full-disk n1", 9, False),
         ("full-disk n1", 10, True),
-        ("fail-disk n1", 20 + SIGHT_NS / S, True),
+        ("fail-disk n1", 20 + DETECTION_NS / S, True),
         ("fail-disk n1", 22, False),
         ("flip-bit n1", 12, True),
         ("flip-bit n1", 99, True),
@@ -43,18 +43,18 @@ def fault(text: str, *nodes: str) -> Injection:
     ],
 )
 def test_only_a_disk_that_broke_its_promises_explains_an_end(text: str, at_s: float, expected: bool) -> None:
-    assert (text if expected else "") == explained(ending(at_s), [fault(text)])
+    assert (text if expected else "") == explain_exit(ending(at_s), [fault(text)])
 
 
 def test_a_node_whose_address_another_program_took_is_no_bug() -> None:
     words = 'n1 error cannot run reason="http.listen = 127.0.0.1:26816: error while attempting to bind: address already in use; stop ..."'
     ended = UnexpectedExit("n1", 12 * S, "its process ended", ("n1 info starting", words))
 
-    assert "another program, which listens at its address now" == explained(ended, [fault("kill n1")])
+    assert "another program, which listens at its address now" == explain_exit(ended, [fault("kill n1")])
 
 
 def test_the_disk_of_another_node_explains_nothing() -> None:
-    assert "" == explained(ending(12), [fault("full-disk n2", "n2")])
+    assert "" == explain_exit(ending(12), [fault("full-disk n2", "n2")])
 
 
 def test_a_fault_that_lasts_explains_and_so_does_one_that_began_only_half() -> None:
@@ -62,4 +62,4 @@ def test_a_fault_that_lasts_explains_and_so_does_one_that_began_only_half() -> N
     lasting = fault("full-disk n1")
     lasting.ended_ns, lasting.began_ns = None, 13 * S
 
-    assert "full-disk n1" == explained(ending(12), [lasting]) == explained(ending(99), [lasting])
+    assert "full-disk n1" == explain_exit(ending(12), [lasting]) == explain_exit(ending(99), [lasting])

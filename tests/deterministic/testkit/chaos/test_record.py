@@ -16,14 +16,14 @@ from quorate.testkit.chaos.record import (
     Bucket,
     Counts,
     FaultBand,
-    Flight,
+    FrameTrace,
     Phase,
     Progress,
     Reachability,
-    Replica,
+    ReplicaDigest,
+    RoleSpan,
     RunRecord,
     RunVerdict,
-    Span,
 )
 from quorate.testkit.checkers.histories import files
 from quorate.testkit.checkers.histories.history import Operation, Outcome
@@ -93,14 +93,14 @@ records = some.builds(
     faults=some.just(())
     | stretched(FaultBand, some.just("f1"), words, words, several(nodes), several(links), after=(counted,)).map(lambda one: (one,)),
     buckets=in_time(some.builds(Bucket, times, counts, counts, counts, maybe_times, maybe_times, maybe_times)),
-    roles=some.dictionaries(nodes, several(stretched(Span, after=(some.sampled_from(get_args(record.Role)), counts)))),
+    roles=some.dictionaries(nodes, several(stretched(RoleSpan, after=(some.sampled_from(get_args(record.Role)), counts)))),
     progress=some.dictionaries(nodes, in_time(some.builds(Progress, times, counts, counts))),
     reachability=in_time(some.builds(Reachability, times, some.dictionaries(links, some.sampled_from(get_args(record.LinkState))))),
     counts=some.builds(Counts, counts, counts, counts, counts, counted, counted),
-    convergence=some.dictionaries(nodes, some.builds(Replica, counts, words)),
+    convergence=some.dictionaries(nodes, some.builds(ReplicaDigest, counts, words)),
     checks=several(verdicts()),
     violation_ms=maybe_times,
-    frames=several(stretched(Flight, links, words, counts, counts, after=(some.sampled_from(get_args(record.Fate)),))),
+    frames=several(stretched(FrameTrace, links, words, counts, counts, after=(some.sampled_from(get_args(record.Fate)),))),
     facts=facts,
     truncations=several(words),
 )

@@ -13,7 +13,7 @@ from quorate.cli.testkit.chaos_report import report
 from quorate.cluster.http import templating
 from quorate.testkit.chaos import record
 from quorate.testkit.chaos.checks.resource_growth import RULE
-from quorate.testkit.chaos.record import CLIENTS, PROXY, Ending, Held, RunRecord, RunVerdict
+from quorate.testkit.chaos.record import CLIENTS, PROXY, NodeExit, ResourceSample, RunRecord, RunVerdict
 from quorate.testkit.chaos.report import page
 from quorate.testkit.chaos.report.page import render
 from quorate.testkit.checkers.verdict import Validity as CheckAnswer
@@ -40,8 +40,8 @@ def test_a_violation_is_told_with_its_proof_its_seed_and_the_command_that_replay
 
 def test_a_node_that_stopped_by_itself_is_shown_with_the_last_lines_of_its_log() -> None:
     endings = (
-        Ending("n2", 4_200.0, "its process ended", "", ("term=7 follower", "AssertionError: <two> leaders")),
-        Ending("n3", 5_000.0, "its replica stopped: no space", "full-disk n3", ()),
+        NodeExit("n2", 4_200.0, "its process ended", "", ("term=7 follower", "AssertionError: <two> leaders")),
+        NodeExit("n3", 5_000.0, "its replica stopped: no space", "full-disk n3", ()),
     )
     text = said(render(replace(violated(), endings=endings)))
 
@@ -200,7 +200,7 @@ def test_findings_beyond_those_that_are_drawn_are_counted() -> None:
 
 def test_the_page_says_whether_memory_and_open_files_were_steady_and_by_which_rule() -> None:
     looks = {"n1": lambda second: 70.0 + second / 10, PROXY: lambda second: 90.0, CLIENTS: lambda second: 100.0 + second}
-    held = {name: tuple(Held(1_000.0 * at, size(at), 40) for at in range(300)) for name, size in looks.items()}
+    held = {name: tuple(ResourceSample(1_000.0 * at, size(at), 40) for at in range(300)) for name, size in looks.items()}
     page = said(render(replace(passed(), held=held, duration_ms=300_000.0)))
     short = said(render(passed()))
 

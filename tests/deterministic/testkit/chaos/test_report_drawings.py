@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from quorate.testkit.chaos.faults.vocabulary import VERBS
-from quorate.testkit.chaos.record import Bucket, FaultBand, Flight, Gap, Held, Progress, Reachability
+from quorate.testkit.chaos.record import Bucket, FaultBand, FaultImpact, FrameTrace, Progress, Reachability, ResourceSample
 from quorate.testkit.chaos.report import bands, curves, lamport, matrix
 from quorate.testkit.chaos.report.page import render
 from quorate.testkit.chaos.report.scale import LEFT, WIDTH, Scale, line_through
@@ -66,18 +66,18 @@ def test_a_fault_that_lasted_to_the_end_and_one_that_took_no_time_are_seen() -> 
     panel, _ = bands.faults(replace(passed(), faults=faults), Scale(12_000), 0)
     widths = [float(width) for width in re.findall(r'<rect [^>]*width="([\d.]+)"', str(panel.drawn))]
 
-    assert bands.LEAST == widths[0]
+    assert bands.WIDTH_MIN == widths[0]
     assert (WIDTH - LEFT) / 2 == pytest.approx(widths[1], abs=1)
     assert "to the end" in str(panel.drawn)
 
 
 def test_a_long_run_is_drawn_in_longer_stretches_which_keep_every_operation_and_the_worst_latency() -> None:
-    count = 3 * curves.STRETCHES_MAX
+    count = 3 * curves.BINS_MAX
     buckets = tuple(Bucket(100.0 * at, 1, 2, 3, at + 1.0, at + 2.0, None) for at in range(count))
     long = replace(passed(), duration_ms=100.0 * count, buckets=buckets)
-    stretches = curves.Stretches.of(long)
+    stretches = curves.Bins.of(long)
 
-    assert (300, curves.STRETCHES_MAX) == (stretches.length_ms, len(stretches.all))
+    assert (300, curves.BINS_MAX) == (stretches.length_ms, len(stretches.all))
     assert (count, 2 * count, 3 * count) == tuple(
         sum(getattr(each, name) for each in stretches.all) for name in ("acknowledged", "failed", "unknown")
     )
@@ -99,7 +99,7 @@ def test_the_lag_is_against_the_furthest_that_anybody_was_by_then() -> None:
 @pytest.mark.parametrize(("apart_ms", "labels"), [(100, 1), (1_000, 10)])
 def test_costs_have_labels_where_there_is_room(apart_ms: int, labels: int) -> None:
     faults = tuple(FaultBand(f"f{at}", "cut", "cut", (), ("n1>n2",), apart_ms * at, apart_ms * at + 50) for at in range(10))
-    text = render(replace(passed(), faults=faults, gaps=tuple(Gap(band.id, 10.0, 5.0, 90.0, None) for band in faults)))
+    text = render(replace(passed(), faults=faults, gaps=tuple(FaultImpact(band.id, 10.0, 5.0, 90.0, None) for band in faults)))
 
     assert 30 == len(re.findall(r'class="cost ', text))
     assert labels == len(re.findall(r'class="tick">90 ms<', text))
@@ -164,7 +164,7 @@ def test_a_frame_arrives_below_where_it_was_sent_in_the_order_of_events() -> Non
 
 
 def test_the_frames_nearest_to_the_violation_are_drawn_and_the_others_counted() -> None:
-    many = tuple(Flight("n1>n2", "Heartbeat", 4, at, 5.0 * at, 5.0 * at + 1, "delivered") for at in range(3_000))
+    many = tuple(FrameTrace("n1>n2", "Heartbeat", 4, at, 5.0 * at, 5.0 * at + 1, "delivered") for at in range(3_000))
     drawn = lamport.lamport(replace(violated(), frames=many))
     text = said(render(replace(violated(), frames=many)))
 
@@ -212,7 +212,9 @@ def test_without_frames_there_is_no_diagram() -> None:
 def test_the_curve_of_a_process_that_was_down_is_interrupted() -> None:
     record = passed()
     steps = [at for at in range(12) if at not in (5, 6, 7, 8)]
-    panel = curves.memory(replace(record, held={"n1": tuple(Held(at * 1_000.0, 70.0, 40) for at in steps)}), Scale(record.duration_ms), 0.0)
+    panel = curves.memory(
+        replace(record, held={"n1": tuple(ResourceSample(at * 1_000.0, 70.0, 40) for at in steps)}), Scale(record.duration_ms), 0.0
+    )
 
     [path] = re.findall(r' d="([^"]+)"', panel.drawn)
 

@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from quorate.testkit.chaos.checks.resource_growth import figures, growths, sentence
-from quorate.testkit.chaos.record import CLIENTS, PROXY, Held
+from quorate.testkit.chaos.checks.resource_growth import format_growth, growth_summary, growths
+from quorate.testkit.chaos.record import CLIENTS, PROXY, ResourceSample
 
 MINUTES = 10
 STEADY = "Memory and open files of n1 were steady."
@@ -16,12 +16,12 @@ UNKNOWN = "Too short to say whether memory and open files are steady: that takes
 
 def series(
     memory_mib: Callable[[int], float], files: Callable[[int], int] = lambda age: 40, *, lives: Sequence[int] = (60 * MINUTES,)
-) -> list[Held]:
+) -> list[ResourceSample]:
     """A look each second at lives of so many seconds, one after the other; what is held depends on the age."""
     held = []
     for pid, seconds in enumerate(lives, 1):
         began = len(held)
-        held += [Held(1_000.0 * (began + age), memory_mib(age), files(age), pid) for age in range(seconds)]
+        held += [ResourceSample(1_000.0 * (began + age), memory_mib(age), files(age), pid) for age in range(seconds)]
     return held
 
 
@@ -43,7 +43,7 @@ def fresh(age: int) -> float:
     ids=["the same", "a warm-up", "snapshots", "as it once was", "a slow leak", "a leak behind snapshots"],
 )
 def test_memory_of_one_life_is_steady_or_grew(memory_mib: Callable[[int], float], said: str) -> None:
-    assert said == sentence({"n1": series(memory_mib)})
+    assert said == growth_summary({"n1": series(memory_mib)})
 
 
 @pytest.mark.parametrize("lives", [(300, 300), (40, 200, 25, 90, 245), (245, 90, 200, 40, 25)])
@@ -51,51 +51,51 @@ def test_a_node_that_warms_up_after_each_start_is_steady_and_one_that_leaks_is_n
     """What a node holds in the end is chance where it is killed all the time: the age of its last life decides it."""
     leaking = series(lambda age: fresh(age) + age / 10, lives=lives)
 
-    assert STEADY == sentence({"n1": series(fresh, lives=lives)})
-    assert GREW == sentence({"n1": leaking})
+    assert STEADY == growth_summary({"n1": series(fresh, lives=lives)})
+    assert GREW == growth_summary({"n1": leaking})
 
 
 def test_open_files_that_are_never_closed_are_found() -> None:
     held = {"n1": series(fresh, lambda age: 40 + age // 15, lives=(300, 300)), PROXY: series(lambda age: 90.0)}
 
-    assert "Not steady: n1 (open files)." == sentence(held)
+    assert "Not steady: n1 (open files)." == growth_summary(held)
 
 
 @pytest.mark.parametrize("lives", [(50,) * 12, (15, 25, 33, 60, 12, 41, 20, 9, 86) * 2], ids=["alike", "as the faults have it"])
 def test_a_run_in_which_nobody_lives_for_long_is_steady_if_late_lives_hold_as_much_as_early_ones(lives: Sequence[int]) -> None:
     """As ten minutes of `everything` are. What outlives a process, as a log that is never cut, shows at each start: 1 MiB more in 30 s."""
     held = series(fresh, lives=lives)
-    growing = [Held(each.at_ms, each.memory_mib + each.at_ms / 30_000, each.files, each.pid) for each in held]
-    open_files = [Held(each.at_ms, each.memory_mib, each.files + int(each.at_ms / 60_000), each.pid) for each in held]
+    growing = [ResourceSample(each.at_ms, each.memory_mib + each.at_ms / 30_000, each.files, each.pid) for each in held]
+    open_files = [ResourceSample(each.at_ms, each.memory_mib, each.files + int(each.at_ms / 60_000), each.pid) for each in held]
 
-    assert f"{STEADY} {SHORT}" == sentence({"n1": held})
-    assert GREW == sentence({"n1": growing})
-    assert "Not steady: n1 (open files)." == sentence({"n1": open_files})
+    assert f"{STEADY} {SHORT}" == growth_summary({"n1": held})
+    assert GREW == growth_summary({"n1": growing})
+    assert "Not steady: n1 (open files)." == growth_summary({"n1": open_files})
 
 
 def test_a_leak_that_ends_with_its_process_after_a_minute_is_not_seen_and_that_is_said() -> None:
     held = series(lambda age: fresh(age) + age / 10, lives=(50,) * 12)
 
-    assert SHORT in sentence({"n1": held})
+    assert SHORT in growth_summary({"n1": held})
     assert [False] == [each.is_long_lived for each in growths({"n1": held})]
 
 
 def test_of_a_node_that_never_came_to_an_age_at_which_it_could_be_compared_nothing_is_said_but_that() -> None:
     held = {"n1": series(fresh), "n2": series(fresh, lives=(9,) * 66), PROXY: series(lambda age: 90.0)}
 
-    assert "Memory and open files of n1, proxy were steady. Not known of n2." == sentence(held)
+    assert "Memory and open files of n1, proxy were steady. Not known of n2." == growth_summary(held)
 
 
 def test_the_figures_are_those_of_the_pair_that_shows_the_most_growth() -> None:
     held = {"n1": series(lambda age: 70 + age / 10, lives=(200, 400))}
 
-    assert "n1 86 to 109 MiB, 40 to 40 files" == figures(growths(held))
+    assert "n1 86 to 109 MiB, 40 to 40 files" == format_growth(growths(held))
 
 
 def test_the_process_of_the_clients_is_told_and_not_judged() -> None:
     held = {"n1": series(lambda age: 70.0), CLIENTS: series(lambda age: 100 + age / 5)}
 
-    assert STEADY == sentence(held)
+    assert STEADY == growth_summary(held)
     assert [(CLIENTS, ("memory",), False)] == [(each.process, each.grown, each.is_judged) for each in growths(held)[1:]]
 
 
@@ -103,11 +103,11 @@ def test_a_short_run_says_nothing() -> None:
     held = {"n1": series(lambda age: 70 + age, lives=(170,))}
 
     assert [] == growths(held)
-    assert UNKNOWN == sentence(held)
+    assert UNKNOWN == growth_summary(held)
 
 
 def test_a_node_that_did_not_answer_for_most_of_its_life_is_judged_by_what_there_is() -> None:
     held = series(lambda age: 70.0)
 
-    assert STEADY == sentence({"n1": held[:100] + held[500:]})
-    assert UNKNOWN == sentence({"n1": held[:5] + held[500:505]})
+    assert STEADY == growth_summary({"n1": held[:100] + held[500:]})
+    assert UNKNOWN == growth_summary({"n1": held[:5] + held[500:505]})

@@ -7,7 +7,7 @@ import pytest
 from quorate.testkit.chaos import scenario_files
 from quorate.testkit.chaos.faults.vocabulary import VERBS
 from quorate.testkit.chaos.scenario import Scenario
-from quorate.testkit.chaos.schedule import REST_S, PlannedFault, Unplannable, schedule
+from quorate.testkit.chaos.schedule import ROUND_PAUSE_S, PlannedFault, Unplannable, schedule
 
 HEAD = "name: x\ndoc: y.\n"
 
@@ -59,8 +59,8 @@ def test_what_overlaps_or_touches_the_last_fault_comes_later_with_it() -> None:
 def test_rounds_repeat_while_a_whole_one_has_room() -> None:
     once = scenario("schedule: [{at: 1s, for: 2s, fault: kill n1}]")
 
-    assert 1 == len(schedule(once, 1, 3 + REST_S + 2.9))
-    assert [(1, 3), (4 + REST_S, 6 + REST_S)] == times(schedule(once, 1, 3 + REST_S + 3))
+    assert 1 == len(schedule(once, 1, 3 + ROUND_PAUSE_S + 2.9))
+    assert [(1, 3), (4 + ROUND_PAUSE_S, 6 + ROUND_PAUSE_S)] == times(schedule(once, 1, 3 + ROUND_PAUSE_S + 3))
 
 
 def test_every_means_as_often_as_there_is_room_for_all_of_it() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from quorate.testkit.chaos.checks.verdict import Evidence, judge
-from quorate.testkit.chaos.record import Ending, FaultBand, Replica, RunVerdict
+from quorate.testkit.chaos.record import FaultBand, NodeExit, ReplicaDigest, RunVerdict
 from quorate.testkit.checkers.verdict import Validity, Verdict
 
 VALID = Verdict("kv", Validity.VALID, "there is an order.")
@@ -21,7 +21,7 @@ SOUND = Evidence(
     majority_ms=10.0,
     acknowledged_after=1_000,
     deadline_ms=10_000.0,
-    converged={"n1": Replica(7, "a"), "n2": Replica(7, "a")},
+    converged={"n1": ReplicaDigest(7, "a"), "n2": ReplicaDigest(7, "a")},
 )
 V, U, I = RunVerdict.VIOLATED, RunVerdict.UNKNOWN, RunVerdict.INCONCLUSIVE  # noqa: E741
 
@@ -50,9 +50,13 @@ def test_what_changes_no_verdict_stands_beside_every_one(change: dict[str, Any],
     ("change", "verdict", "reason"),
     [
         ({"checks": (VALID, INVALID)}, V, "session: a write was applied twice."),
-        ({"converged": {"n1": Replica(7, "a"), "n2": Replica(7, "b")}}, V, "The states differ at one index, 7: those of n1 and n2."),
         (
-            {"endings": (Ending("n2", 12_340.0, "its process ended", "", ("line", "AssertionError: two leaders")),)},
+            {"converged": {"n1": ReplicaDigest(7, "a"), "n2": ReplicaDigest(7, "b")}},
+            V,
+            "The states differ at one index, 7: those of n1 and n2.",
+        ),
+        (
+            {"endings": (NodeExit("n2", 12_340.0, "its process ended", "", ("line", "AssertionError: two leaders")),)},
             V,
             "n2 stopped by itself at 12.3 s, and no fault explains it: its process ended. Its log ends: AssertionError: two leaders",
         ),
@@ -98,7 +102,7 @@ def test_one_of_many_that_the_seed_drew_may_come_to_nothing() -> None:
 
 
 def test_a_node_that_a_fault_stopped_is_no_violation() -> None:
-    ending = Ending("n2", 12_340.0, "its replica stopped: OSError: no space", "full-disk n2", ())
+    ending = NodeExit("n2", 12_340.0, "its replica stopped: OSError: no space", "full-disk n2", ())
 
     assert RunVerdict.PASSED is judge(replace(SOUND, endings=(ending,)))[0]
 
@@ -108,7 +112,7 @@ def test_nothing_is_asked_of_a_time_without_a_majority() -> None:
 
 
 def test_states_at_different_indexes_may_differ() -> None:
-    assert RunVerdict.PASSED is judge(replace(SOUND, converged={"n1": Replica(7, "a"), "n2": Replica(8, "b")}))[0]
+    assert RunVerdict.PASSED is judge(replace(SOUND, converged={"n1": ReplicaDigest(7, "a"), "n2": ReplicaDigest(8, "b")}))[0]
 
 
 def test_a_violation_stands_whatever_else_is_wrong_and_is_told_first() -> None:

@@ -14,7 +14,7 @@ from quorate.cluster.node.node import Node
 from quorate.cluster.node.services import groups_of_services, installed_services, make_machine, settings_of_services
 from quorate.errors import BadRequest, Unavailable
 from quorate.testkit.chaos.workloads import named
-from quorate.testkit.chaos.workloads.load import Workers
+from quorate.testkit.chaos.workloads.load import KeysWorkload
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.packages import install
 from tests.support.waiting import PATIENCE_S, until
@@ -197,7 +197,7 @@ async def test_an_engine_that_loses_writes_does_not_host_them(install_tally: Ins
 def test_a_service_brings_workloads_for_chaos_runs(install_tally: Install) -> None:
     install_tally({"quorate.services": {"tally": "tally:Busy"}})
 
-    assert (Workers, "Busy") == (named("keys"), named("busy").__name__)
+    assert (KeysWorkload, "Busy") == (named("keys"), named("busy").__name__)
     with pytest.raises(BadRequest, match="no workload 'lazy'; known: busy, idle, keys"):
         named("lazy")
     with pytest.raises(BadRequest, match="workload 'idle' is no subclass"):

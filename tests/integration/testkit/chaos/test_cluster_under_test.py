@@ -107,10 +107,10 @@ async def test_a_cluster_with_a_living_fault_is_refused_and_the_fault_lives_on(
         await web.TCPSite(runner, *split_address(stand.control)).start()
         if complaint:
             with pytest.raises(UnsuitableCluster) as refused:
-                await stand.check_sound()
+                await stand.check_healthy()
             assert (f"faults live already: {complaint}; `quorate chaos heal` ends them", []) == (refused.value.message, healed)
         else:
-            await stand.check_sound()
+            await stand.check_healthy()
     finally:
         await runner.cleanup()
 

@@ -9,7 +9,7 @@ from quorate import connect
 from quorate.clock import BootClock
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.load import HOT, READ_S, ROUND_S, Workers
+from quorate.testkit.chaos.workloads.load import HOT, READ_S, ROUND_S, KeysWorkload
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import Recorder
@@ -37,7 +37,7 @@ async def test_clients_ask_and_are_recorded_and_their_history_holds() -> None:
     recorder = Recorder(now_ns=watch.now_ns, model="kv")
     async with FakeCluster("n1", "n2", "n3") as cluster:
         addresses = {name: node.address for name, node in cluster.nodes.items()}
-        async with Workers(LOAD, addresses, recorder, watch, seed=1) as workers:
+        async with KeysWorkload(LOAD, addresses, recorder, watch, seed=1) as workers:
             workers.start()
             await until(lambda: workers.meter.acknowledged >= 150, "operations are answered")
             watch.ahead_s = ROUND_S
@@ -73,7 +73,7 @@ async def test_two_runs_on_one_cluster_with_one_seed_share_no_key_and_touch_no_o
         for _ in range(2):
             watch = Watch()
             recorder = Recorder(now_ns=watch.now_ns, model="kv")
-            async with Workers(load, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
+            async with KeysWorkload(load, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
                 workers.start()
                 await until(lambda: workers.meter.acknowledged >= 100, "operations are answered")
                 await workers.stop()
@@ -93,7 +93,7 @@ async def test_a_client_that_was_never_answered_leaves_its_operation_unknown_and
     watch = Watch()
     recorder = Recorder(now_ns=watch.now_ns, model="kv")
     load = Load(clients=2, rate=1_000, keys=1, reads=0.0, swaps=0.0, timeout_s=0.2)
-    async with FakeCluster("n1") as cluster, Workers(load, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
+    async with FakeCluster("n1") as cluster, KeysWorkload(load, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
         workers.start()
         await until(lambda: workers.meter.acknowledged >= 10, "operations are answered")
         cluster["n1"].holds.add("propose")
@@ -111,7 +111,7 @@ async def test_the_clients_wait_longer_for_their_first_connection_than_for_any_o
     async with FakeCluster("n1", "n2") as cluster:
         cluster["n2"].holds |= {"status", "status_of"}
         addresses = {name: node.address for name, node in cluster.nodes.items()}
-        workers = Workers(load, addresses, Recorder(now_ns=watch.now_ns, model="kv"), watch, seed=1)
+        workers = KeysWorkload(load, addresses, Recorder(now_ns=watch.now_ns, model="kv"), watch, seed=1)
         entering = asyncio.create_task(workers.__aenter__())
         await until(lambda: cluster["n2"].held_count, "the clients have dialled n2")
         with pytest.raises(Unavailable):
@@ -126,12 +126,12 @@ async def test_a_worker_that_breaks_ends_the_run() -> None:
     watch = Watch()
     recorder = Recorder(now_ns=watch.now_ns, model="kv")
 
-    def looks(workers: Workers) -> bool:
+    def looks(workers: KeysWorkload) -> bool:
         workers.check()
         return False
 
     with pytest.raises(TypeError):
-        async with FakeCluster("n1") as cluster, Workers(LOAD, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
+        async with FakeCluster("n1") as cluster, KeysWorkload(LOAD, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
             workers.start()
             workers.meter.add = None  # type: ignore[assignment, method-assign]
             await until(lambda: looks(workers), "never: the check raises")

@@ -7,12 +7,12 @@ import pytest
 
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 from quorate.cluster.local import LocalCluster
-from quorate.testkit.chaos.checks.checking import checked
+from quorate.testkit.chaos.checks.checking import run_checkers
 from quorate.testkit.chaos.cluster_under_test import unconverged
-from quorate.testkit.chaos.observe import NodeTimeline, Observer, link_state
-from quorate.testkit.chaos.record import Gap, LinkState, Progress, Span
-from quorate.testkit.chaos.recording import PROGRESS_MAX, away, progress, violation_ms
-from quorate.testkit.chaos.workloads.load import Workers
+from quorate.testkit.chaos.observe import ClusterMonitor, NodeTimeline, link_state
+from quorate.testkit.chaos.record import FaultImpact, LinkState, Progress, RoleSpan
+from quorate.testkit.chaos.recording import PROGRESS_MAX, progress, unavailability, violation_ms
+from quorate.testkit.chaos.workloads.load import KeysWorkload
 from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.verdict import Budget, Finding, Validity, Verdict
 from quorate.testkit.proxy.api.payloads import FaultPayload
@@ -49,7 +49,7 @@ def test_what_is_missing_is_said(change: dict[str, GroupStatus | None], why: str
     assert why == unconverged({**WHOLE, **change})
 
 
-class Told(Observer):
+class Told(ClusterMonitor):
     """n1 leads at 100; n2 has just come back and says another thing each time."""
 
     applied = [0, 7, 7, 60, 100, 200]
@@ -89,7 +89,7 @@ def test_a_ribbon_joins_what_does_not_change_and_keeps_the_term_of_who_is_gone()
     for at, state, term in ((0, "follower", 3), (100, "follower", 3), (200, "leader", 4), (300, "down", 0), (400, "down", 0)):
         timeline.see(at, state, term)  # type: ignore[arg-type]
 
-    assert [Span(0, 200, "follower", 3), Span(200, 300, "leader", 4), Span(300, 400, "down", 4)] == timeline.spans
+    assert [RoleSpan(0, 200, "follower", 3), RoleSpan(200, 300, "leader", 4), RoleSpan(300, 400, "down", 4)] == timeline.spans
 
 
 @pytest.mark.parametrize(
@@ -139,14 +139,18 @@ def test_a_violation_shows_with_the_answer_that_no_order_has_room_for() -> None:
 async def test_a_checker_without_a_verdict_is_unknown_with_the_reason(tmp_path: Path) -> None:
     history = tmp_path / "history"
     history.write_text("nonsense\n")
-    verdicts = await checked(history, Workers.models, Budget(5.0, 1_000))
+    verdicts = await run_checkers(history, KeysWorkload.models, Budget(5.0, 1_000))
 
-    assert [(model, Validity.UNKNOWN) for model in Workers.models] == [(verdict.model, verdict.answer) for verdict in verdicts]
+    assert [(model, Validity.UNKNOWN) for model in KeysWorkload.models] == [(verdict.model, verdict.answer) for verdict in verdicts]
     assert "cannot tell what this is" in verdicts[0].reason
 
 
 def test_a_fault_from_which_the_healing_brought_the_service_back_tells_no_time() -> None:
-    costs = [Gap("1", None, 20.0, None, 300.0), Gap("2", None, None, None, 100.0), Gap("3", None, 20.0, None, 200.0)]
+    costs = [
+        FaultImpact("1", None, 20.0, None, 300.0),
+        FaultImpact("2", None, None, None, 100.0),
+        FaultImpact("3", None, 20.0, None, 200.0),
+    ]
 
-    assert [0.2, 0.3] == away(costs, {"1", "2", "3"}, 1_000)
-    assert [0.2] == away(costs, {"2", "3"}, 1_000)
+    assert [0.2, 0.3] == unavailability(costs, {"1", "2", "3"}, 1_000)
+    assert [0.2] == unavailability(costs, {"2", "3"}, 1_000)

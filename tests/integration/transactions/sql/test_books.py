@@ -1,12 +1,12 @@
 """The audit of a chaos run finds the locks of a database."""
 
-from quorate.testkit.chaos.workloads.transactions.databases import DatabaseBooks
+from quorate.testkit.chaos.workloads.transactions.databases import DatabaseLedger
 from quorate.transactions.sql.database import SqlDatabase
 from tests.support.databases import Server
 
 
 async def test_an_account_is_locked_while_a_transaction_that_wrote_it_is_open(server: Server) -> None:
-    books = DatabaseBooks("bank", server.url(await server.new_database(), server.drivers[0]))
+    books = DatabaseLedger("bank", server.url(await server.new_database(), server.drivers[0]))
     await books.open()
     other = SqlDatabase("bank", books.url)
     async with other.engine.begin() as connection:

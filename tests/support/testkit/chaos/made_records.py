@@ -10,16 +10,16 @@ from quorate.testkit.chaos.record import (
     Bucket,
     Counts,
     FaultBand,
-    Flight,
-    Gap,
-    Held,
+    FaultImpact,
+    FrameTrace,
     Phase,
     Progress,
     Reachability,
-    Replica,
+    ReplicaDigest,
+    ResourceSample,
+    RoleSpan,
     RunRecord,
     RunVerdict,
-    Span,
 )
 from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
@@ -76,12 +76,12 @@ def passed() -> RunRecord:
         buckets=tuple(_bucket(number) for number in range(80)),
         roles={
             "n1": (
-                Span(0, CUT_MS + 600, "leader", 3),
-                Span(CUT_MS + 600, HEALED_MS + 90, "candidate", 3),
-                Span(7_090, 12_000, "follower", 4),
+                RoleSpan(0, CUT_MS + 600, "leader", 3),
+                RoleSpan(CUT_MS + 600, HEALED_MS + 90, "candidate", 3),
+                RoleSpan(7_090, 12_000, "follower", 4),
             ),
-            "n2": (Span(0, 4_310, "follower", 3), Span(4_310, 4_420, "candidate", 4), Span(4_420, 12_000, "leader", 4)),
-            "n3": (Span(0, 4_400, "follower", 3), Span(4_400, 7_400, "follower", 4), Span(7_400, 7_800, "paused", 4)),
+            "n2": (RoleSpan(0, 4_310, "follower", 3), RoleSpan(4_310, 4_420, "candidate", 4), RoleSpan(4_420, 12_000, "leader", 4)),
+            "n3": (RoleSpan(0, 4_400, "follower", 3), RoleSpan(4_400, 7_400, "follower", 4), RoleSpan(7_400, 7_800, "paused", 4)),
         },
         progress={name: tuple(Progress(at * 200.0, *_progress(number, at)) for at in range(60)) for number, name in enumerate(NODES)},
         held=_held(),
@@ -92,7 +92,7 @@ def passed() -> RunRecord:
             Reachability(5_200, {"n1>n2": "cut", "n2>n1": "cut", "n1>n3": "cut", "n3>n1": "lossy"}),
             Reachability(7_000, {}),
         ),
-        gaps=(Gap("f2", 12.0, 3.0, 420.0, 431.5), Gap("f3", None, None, None, 18.0)),
+        gaps=(FaultImpact("f2", 12.0, 3.0, 420.0, 431.5), FaultImpact("f3", None, None, None, 18.0)),
         counts=Counts(
             18_250,
             17_900,
@@ -101,7 +101,7 @@ def passed() -> RunRecord:
             {"jitter": 1, "partition": 1, "pause": 1},
             {"delivered": 91_200, "dropped": 31, "duplicated": 0, "inverted": 12, "corrupted": 0},
         ),
-        convergence={name: Replica(9_120, "9f86d081884c7d65") for name in NODES},
+        convergence={name: ReplicaDigest(9_120, "9f86d081884c7d65") for name in NODES},
         checks=(
             Verdict(
                 "kv",
@@ -115,11 +115,11 @@ def passed() -> RunRecord:
     )
 
 
-def _held() -> dict[str, tuple[Held, ...]]:
+def _held() -> dict[str, tuple[ResourceSample, ...]]:
     """n3 did not answer for a moment."""
     sizes = {"n1": 66, "n2": 67, "n3": 65, PROXY: 90, CLIENTS: 120}
     return {
-        name: tuple(Held(at * 1_000.0, size + at / 8, 40 + at % 2) for at in range(12) if (name, at) != ("n3", 7))
+        name: tuple(ResourceSample(at * 1_000.0, size + at / 8, 40 + at % 2) for at in range(12) if (name, at) != ("n3", 7))
         for name, size in sizes.items()
     }
 
@@ -156,7 +156,7 @@ def violated() -> RunRecord:
                 Verdict("kv", Validity.INVALID, "no order explains key hot", (finding,), {"steps": 812, "seconds": 0.25}),
                 write_skew(3)[1],
             ),
-            "convergence": good.convergence | {"n1": Replica(9_120, "2c26b46b68ffc68f")},
+            "convergence": good.convergence | {"n1": ReplicaDigest(9_120, "2c26b46b68ffc68f")},
             "names": {0: "T1", 2: "T2", 4: "T3"},
             "violation_ms": VIOLATION_MS,
             "frames": frames(),
@@ -203,19 +203,19 @@ def _operation(
     )
 
 
-def frames() -> tuple[Flight, ...]:
+def frames() -> tuple[FrameTrace, ...]:
     return (
-        Flight("n2>n1", "Append", 4, 801, 7_381.0, 7_382.1, "delivered"),
-        Flight("n2>n3", "Append", 4, 811, 7_381.0, 7_381.9, "delivered"),
-        Flight("n1>n2", "AppendReply", 4, 640, 7_382.4, 7_383.2, "delivered"),
-        Flight("n3>n2", "AppendReply", 4, 644, 7_382.3, 7_383.0, "delivered"),
-        Flight("n2>n1", "Append", 4, 802, 7_388.6, None, "dropped"),
-        Flight("n2>n3", "Append", 4, 812, 7_388.6, 7_389.8, "delivered"),
-        Flight("n2>n3", "Append", 4, 812, 7_388.6, 7_394.0, "duplicated"),
-        Flight("n3>n2", "AppendReply", 4, 645, 7_390.2, 7_391.0, "delivered"),
-        Flight("n2>n1", "Append", 4, 803, 7_397.0, 7_411.0, "held"),
-        Flight("n1>n2", "AppendReply", 4, 641, 7_399.0, 7_401.2, "corrupted"),
-        Flight("n3>n1", "Vote", 5, 300, 7_404.0, None, "held"),
+        FrameTrace("n2>n1", "Append", 4, 801, 7_381.0, 7_382.1, "delivered"),
+        FrameTrace("n2>n3", "Append", 4, 811, 7_381.0, 7_381.9, "delivered"),
+        FrameTrace("n1>n2", "AppendReply", 4, 640, 7_382.4, 7_383.2, "delivered"),
+        FrameTrace("n3>n2", "AppendReply", 4, 644, 7_382.3, 7_383.0, "delivered"),
+        FrameTrace("n2>n1", "Append", 4, 802, 7_388.6, None, "dropped"),
+        FrameTrace("n2>n3", "Append", 4, 812, 7_388.6, 7_389.8, "delivered"),
+        FrameTrace("n2>n3", "Append", 4, 812, 7_388.6, 7_394.0, "duplicated"),
+        FrameTrace("n3>n2", "AppendReply", 4, 645, 7_390.2, 7_391.0, "delivered"),
+        FrameTrace("n2>n1", "Append", 4, 803, 7_397.0, 7_411.0, "held"),
+        FrameTrace("n1>n2", "AppendReply", 4, 641, 7_399.0, 7_401.2, "corrupted"),
+        FrameTrace("n3>n1", "Vote", 5, 300, 7_404.0, None, "held"),
     )
 
 

@@ -11,13 +11,13 @@ from quorate.testkit.chaos.workloads.transactions.processes import ApplicationPr
 if TYPE_CHECKING:
     from quorate.testkit.databases.servers import Server
 
-FOR_S = (0.2, 3.0)
+FAULT_DURATION_S = (0.2, 3.0)
 """The range of a fault's duration. It includes values both shorter and longer than a transaction's timeout."""
 PAUSE_S = (0.2, 2.0)
 """The range of the pause between two faults."""
 
 
-class Disturbance:
+class Nemesis:
     """Injects one fault at a time, in addition to the faults on the nodes."""
 
     def __init__(
@@ -42,17 +42,17 @@ class Disturbance:
         until = loop.time() + duration_s
         while True:
             await asyncio.sleep(min(rng.uniform(*PAUSE_S), max(0.0, until - loop.time())))
-            for_s = rng.uniform(*FOR_S)
+            for_s = rng.uniform(*FAULT_DURATION_S)
             if loop.time() + for_s > until:
                 return
             is_kill = rng.random() < 0.6
             if self._servers and rng.random() < 0.4:
                 name = rng.choice(list(self._servers))
-                await self._disturb_server(name, self._servers[name], for_s, is_kill=is_kill)
+                await self._fault_server(name, self._servers[name], for_s, is_kill=is_kill)
             else:
-                await self._disturb_application(rng.choice(self._applications), for_s, is_kill=is_kill)
+                await self._fault_application(rng.choice(self._applications), for_s, is_kill=is_kill)
 
-    async def _disturb_application(self, application: ApplicationProcess, for_s: float, *, is_kill: bool) -> None:
+    async def _fault_application(self, application: ApplicationProcess, for_s: float, *, is_kill: bool) -> None:
         start_ms = self._begin(what := f"application {application.name}", for_s, is_kill=is_kill)
         try:
             if is_kill:
@@ -67,7 +67,7 @@ class Disturbance:
                 application.resume()
             self._end(what, start_ms, is_kill=is_kill)
 
-    async def _disturb_server(self, name: str, server: "Server", for_s: float, *, is_kill: bool) -> None:
+    async def _fault_server(self, name: str, server: "Server", for_s: float, *, is_kill: bool) -> None:
         start_ms = self._begin(what := f"database {name}", for_s, is_kill=is_kill)
         try:
             await asyncio.to_thread(server.kill if is_kill else server.pause)
