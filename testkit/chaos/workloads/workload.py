@@ -95,7 +95,6 @@ class Workload(RenamedMembers, ABC):
             QuorateError: The node did not respond.
         """
 
-    # Most workloads have no faults of their own.
     async def inject_faults(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
         """Injects faults into the workload's own components, such as databases, while the scenario's faults are active.
 
