@@ -64,7 +64,7 @@ class Upgrade:
             # No member knows the id, because all initial members were replaced under a release that had no cluster ids.
             self._network.identity.adopt_cluster_id(cluster_id_of(replica.core.configuration))
             self._network.repeat_handshakes()
-        replica.propose_internal(machine.mark(COMMANDS_VERSION))
+        replica.propose_own(machine.mark(COMMANDS_VERSION))
         try:
             async with asyncio.timeout(FINISH_TIMEOUT_S):
                 async for _ in replica.changes():

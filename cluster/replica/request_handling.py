@@ -449,9 +449,9 @@ class RequestHandler:
             if status.last == status.commit == self.applier.index:
                 commands = self._group_machine.opening(now_ms, status.term)
         for command in commands:
-            self.propose_internal(command)
+            self.propose_own(command)
 
-    def propose_internal(self, envelope: bytes) -> None:
+    def propose_own(self, envelope: bytes) -> None:
         """Proposes an envelope on behalf of the leader itself, without checks and without a response."""
         self.core.propose(envelope, self._new_origin())
         self.driver.wake()
