@@ -18,7 +18,7 @@ from quorate.clock import PreciseTiming
 from quorate.cluster.security.tls.names import Certificate, certificate_of
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.rpc import RESPONSE, WRITE_HIGH_WATER, pack
-from quorate.cluster.wire.tcp import Connect, connect, end_if_silent, resolve, split_address
+from quorate.cluster.wire.tcp import Connect, connect, resolve, set_keepalive, split_address
 from quorate.errors import BadRequest, to_wire
 from quorate.testkit.proxy.framing import ENCRYPTED, Frame, Framer, FramingError
 from quorate.testkit.proxy.link import Link
@@ -90,7 +90,7 @@ class RelayEnd(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_WATER)
         self.certificate = certificate_of(transport)
-        end_if_silent(transport, PEER_SILENT_S)
+        set_keepalive(transport, PEER_SILENT_S)
         if self._ended:
             self.reset()
 
