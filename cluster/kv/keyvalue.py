@@ -221,8 +221,8 @@ class KeyValueMachine:
                 return result_of(get_result(key, store.record_at(key, revision)), store.revision)
             case [codes.RANGE, start, end, limit, revision, int(flags)]:
                 start, end = checked_bound(start), checked_bound(end)
-                past = store.past(start, end, self._readable_revision(revision))
-                return result_of(range_result(store, start, end, checked_number(limit, "a limit"), flags, past), store.revision)
+                overlay = store.overlay_at(start, end, self._readable_revision(revision))
+                return result_of(range_result(store, start, end, checked_number(limit, "a limit"), flags, overlay), store.revision)
             case [codes.LEASE, id, with_keys]:
                 lease = self._lease(id)
                 keys = sorted(lease.keys) if with_keys else []

@@ -159,7 +159,7 @@ class Store:
         changed, previous = self.history.previous(key, revision)
         return previous if changed else record
 
-    def overlay(self, start: bytes, end: bytes, revision: int) -> "Overlay":
+    def overlay_at(self, start: bytes, end: bytes, revision: int) -> "Overlay":
         """Returns the overlay that restores a range to its state at `revision`."""
         return self.history.before(start, end, revision) if 0 < revision < self.revision else {}
 

@@ -78,7 +78,7 @@ def test_curl_trusts_the_nodes_and_the_page_shows_all_of_them(cluster):
 def test_commands_say_what_is_wrong_with_a_certificate(terminal, strangers):
     for command in (["status"], ["get", "x", "--timeout", "2"]):
         ended = terminal("--certificate", f"{strangers['ended']}.pem", *command)
-        assert (3, True) == (ended.code, "certificate may have ended" in ended.out + ended.err), ended
+        assert (3, True) == (ended.code, "certificate may have expired" in ended.out + ended.err), ended
     assert "is not trusted" in terminal("--authority", str(strangers["foreign"].with_name("authority.pem")), "status").out
     assert [0, 1] == [terminal("certificates", "show", *files).code for files in ([], [str(strangers["ended"].parent)])]
 

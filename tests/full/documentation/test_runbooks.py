@@ -89,7 +89,7 @@ async def certificates_and_secrets(operator: Operator) -> None:
     operator.run("echo the-leaked-password | tee leaked.password | quorate user password shop", codes=[0])
     operator.follow("A secret is lost", 1)
     as_shop = "env -u QUORATE_CERTIFICATE quorate --user shop --password-file {}.password get payroll"
-    assert "not known here" in operator.run(as_shop.format("leaked"), codes=[5])
+    assert "invalid token" in operator.run(as_shop.format("leaked"), codes=[5])
     assert "may not read" in operator.run(as_shop.format("shop"), codes=[5])
     operator.follow("A secret is lost", 2, again=2)
 
@@ -98,7 +98,7 @@ async def an_administrator_is_replaced(operator: Operator) -> None:
     cluster, title = operator.cluster, "An administrator's key is lost"
     operator.run("quorate certificates create lost --signed-by certificates --user ada", codes=[0])
     operator.run("quorate --certificate lost/ada.pem user add ada", codes=[0])
-    assert "take it out of access.administrators" in operator.run("quorate user remove ada", codes=[2])
+    assert "remove the name from access.administrators" in operator.run("quorate user remove ada", codes=[2])
 
     operator.follow(title)
     for name in cluster.names:
@@ -110,7 +110,7 @@ async def an_administrator_is_replaced(operator: Operator) -> None:
     assert "ada" in operator.follow(title, 2)
     operator.follow(title, 3, again=2)
 
-    assert "there is no user ada" in operator.run("quorate --certificate lost/ada.pem user list", codes=[5])
+    assert "user ada does not exist" in operator.run("quorate --certificate lost/ada.pem user list", codes=[5])
 
 
 async def nodes_fail(operator: Operator) -> None:

@@ -89,7 +89,7 @@ def test_a_wiped_node_is_taken_out_and_added_with_its_new_disk(typed: Command, s
 def test_a_node_that_still_has_its_disk_is_not_replaced(typed: Command, served: Served) -> None:
     ran = typed("member", "replace", "n2")
 
-    assert (5, True) == (ran.code, "still has the disk" in ran.err)
+    assert (5, True) == (ran.code, "still has its original disk" in ran.err)
     assert [] == served.cluster["n1"].asked("reconfigure")
 
 

@@ -232,7 +232,7 @@ def test_data_that_names_a_file_is_said_in_a_sentence(quorate: Command, tmp_path
     (tmp_path / "file").write_text("")
     ran = quorate("up", "--detach", "--data", f"{tmp_path}/file{below}")
 
-    assert (Exit.REFUSED, f"error: {tmp_path}/file{below}: a file stands there or on the way; give a directory with --data\n") == (
+    assert (Exit.REFUSED, f"error: {tmp_path}/file{below} or one of its parents is not a directory; specify a directory with --data\n") == (
         ran.code,
         ran.err,
     )

@@ -169,7 +169,7 @@ async def test_a_closed_one_refuses(tmp_path: Path) -> None:
     async with embedded(tmp_path / "data") as client:
         pass
 
-    with pytest.raises(Exception, match="its node has ended"):
+    with pytest.raises(Exception, match="its embedded node has stopped"):
         await client.put("k", "late")
 
 
@@ -204,4 +204,4 @@ async def test_a_program_that_is_started_elsewhere_is_warned_of_its_new_director
         warnings.append("".join(message for message in caplog.messages if "data directory" in message))
 
     assert [first == "other", False, True] == [bool(each) for each in warnings]
-    assert f"there is data in {tmp_path / first / 'data'}" in warnings[2]
+    assert f"existing data was found in {tmp_path / first / 'data'}" in warnings[2]

@@ -301,7 +301,7 @@ def test_a_state_that_is_rolled_back_ends_the_watches_that_were_told_of_more(wor
     world.settle()
 
     assert isinstance(told.error, Compacted)
-    assert "this node gave up its history above revision 3" in str(told.error)
+    assert "this node rolled back to revision 3" in str(told.error)
     assert [(4, b"k"), (5, b"k")] == told.seen
     assert [(4, b"k")] == again.seen
 

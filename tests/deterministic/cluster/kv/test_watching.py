@@ -232,7 +232,7 @@ async def test_progress_is_told_when_asked_for(served: Served, watching: GroupWa
     client.take()
 
     assert [(7, 3, ())] == [(id, batch.revision, batch.events) for id, batch in client.batches if batch.revision == 3][-1:]
-    with pytest.raises(BadRequest, match="no watch 8"):
+    with pytest.raises(BadRequest, match="watch 8 does not exist"):
         watching.progress(client.connection, 3, 8)
 
 

@@ -106,5 +106,5 @@ def test_what_a_newer_release_wrote_stops_the_nodes_that_apply_it_and_changes_no
         cluster.run_for(LIMIT)
         failures = [replica.failure for replica in cluster.replicas() if replica.failure]
 
-        assert len(failures) >= 2 and all("UnknownCommands: the log has" in failure for failure in failures)
+        assert len(failures) >= 2 and all("UnknownCommands: the log contains" in failure for failure in failures)
         assert before == cluster.states()

@@ -75,7 +75,7 @@ def test_a_node_that_has_not_caught_up_serves_its_administrators_alone():
     )
 
     assert "ada" == control.authorize(Request("ada", "", "status"), OPERATOR).name
-    with pytest.raises(Unavailable, match="has not learned who the users are"):
+    with pytest.raises(Unavailable, match="has not loaded the users"):
         control.authorize(Request("shop", "", "status"), OPERATOR)
 
 

@@ -65,7 +65,7 @@ def test_a_frame_that_swallows_heartbeats_ends_its_connection() -> None:
 
         assert 1 == len(stream.frames)
         assert wire.is_aborted
-        assert "was its length damaged?" in stream.closed_because
+        assert "its length field may be corrupt" in stream.closed_because
         stream.connection_lost(None)
 
     in_virtual_time(work())

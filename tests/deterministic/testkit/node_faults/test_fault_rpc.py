@@ -52,7 +52,7 @@ async def test_faults_of_the_disk_are_all_set_at_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wanted", "complaint"), [({"melt": 1}, "no disk fault 'melt'; known: fail_sync"), ({"fail_sync": "x"}, "takes a number")]
+    ("wanted", "complaint"), [({"melt": 1}, "unknown disk fault 'melt'; known faults: fail_sync"), ({"fail_sync": "x"}, "must be a number")]
 )
 async def test_a_fault_that_is_none_is_refused_and_changes_nothing(wanted: dict[str, object], complaint: str) -> None:
     node = Node(FaultyFiles(RealFiles()))
@@ -104,7 +104,7 @@ async def test_a_time_to_live_ends_by_itself_and_a_later_fault_brings_its_own() 
     await asyncio.sleep(0.002)  # the first one's time is over, and nothing may happen
 
     assert {"fail_sync": 6} == node.told()["disk"]
-    with pytest.raises(BadRequest, match="ttl_ms is 0"):
+    with pytest.raises(BadRequest, match="ttl_ms must be from 0"):
         node.ask("fault_disk", {}, -1, "")
 
 

@@ -173,7 +173,7 @@ async def test_nodes_go_on_without_the_proxy_with_whom_they_reach_and_find_it_ag
 
 
 def test_a_cluster_behind_a_proxy_does_not_grow(tmp_path: Path, engine: str) -> None:
-    with LocalCluster.create(tmp_path, engine=engine, proxied=True) as cluster, pytest.raises(LocalError, match="it cannot grow"):
+    with LocalCluster.create(tmp_path, engine=engine, proxied=True) as cluster, pytest.raises(LocalError, match="cannot add a node"):
         cluster.add_node()
 
 

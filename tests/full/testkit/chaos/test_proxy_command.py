@@ -41,7 +41,7 @@ def test_a_file_that_is_wrong_is_an_error_that_names_it(tmp_path: Path) -> None:
     ended = quorate("proxy", str(config))
 
     assert 2 == ended.returncode
-    assert f"{config}: nodes.n1.peer: an address is host:port" in ended.stderr
+    assert f"{config}: nodes.n1.peer: an address must be host:port" in ended.stderr
 
 
 def test_up_with_a_proxy_tells_its_address_and_down_leaves_nothing(tmp_path: Path) -> None:
@@ -53,7 +53,7 @@ def test_up_with_a_proxy_tells_its_address_and_down_leaves_nothing(tmp_path: Pat
         assert told["proxy"].startswith("127.0.0.1:")
         assert 0 == quorate("put", "greeting", "hello", "--data", place).returncode
         again = quorate("start", "--new", "--data", place)
-        assert "it cannot grow" in again.stderr
+        assert "cannot add a node" in again.stderr
     finally:
         down = quorate("down", "--wipe", "--yes", "--data", place)
 

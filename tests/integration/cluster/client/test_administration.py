@@ -67,7 +67,7 @@ async def test_a_member_gets_the_number_that_the_leader_calls_free_and_none_once
     cluster.free_number = None
 
     assert 9 == added.number
-    with pytest.raises(ChangeRefused, match="each of the 255 numbers was given"):
+    with pytest.raises(ChangeRefused, match="all 255 member numbers have been used"):
         await cluster.finish(client.add_member("n5", storage="disk", peer_address="a:1", client_address="a:2"))
 
 
@@ -154,7 +154,7 @@ async def test_a_change_without_an_answer_is_uncertain_and_not_repeated(cluster:
     cluster["n1"].crash()
     cluster.lead("n2")
 
-    with pytest.raises(Uncertain, match="look at the members"):
+    with pytest.raises(Uncertain, match="check the member list"):
         await cluster.finish(change)
     assert 0 == len(cluster["n2"].asked("reconfigure"))
 
@@ -174,7 +174,7 @@ async def test_a_snapshot_is_taken_on_the_node_asked(cluster: FakeCluster) -> No
     assert "s-n3" == (await client.snapshot("n3")).id
     cluster["n3"].crash()
     await spin()
-    with pytest.raises(Unavailable, match="does not answer"):
+    with pytest.raises(Unavailable, match="is not responding"):
         await cluster.finish(client.snapshot("n3"))
 
 
@@ -230,7 +230,7 @@ async def test_a_cluster_that_is_not_there_is_unavailable_and_names_every_endpoi
     with pytest.raises(Unavailable) as caught:
         await cluster.finish(client.start())
     for node in cluster.nodes.values():
-        assert f"{node.address}: refuses the connection" in caught.value.message
+        assert f"{node.address}: connection refused" in caught.value.message
 
 
 async def test_connecting_to_a_cluster_without_a_leader_waits_and_then_goes_on(cluster: FakeCluster) -> None:

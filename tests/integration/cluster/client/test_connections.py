@@ -173,8 +173,8 @@ async def test_a_name_that_cannot_be_looked_up_holds_up_no_other_node(cluster: F
         await cluster.finish(named.start(timeout=0.3))
 
     assert "no node can be reached: 0 of 2 nodes answer" in caught.value.message
-    assert "silent.test:7001: its name has not been resolved yet; does the name server answer?" in caught.value.message
-    assert "unknown.test:7001: its name cannot be resolved (Name or service not known)" in caught.value.message
+    assert "silent.test:7001: the host name has not been resolved yet; check that the DNS server is responding" in caught.value.message
+    assert "unknown.test:7001: cannot resolve the host name (Name or service not known)" in caught.value.message
 
 
 async def test_an_error_tells_a_process_that_says_nothing_from_a_cluster_without_a_leader(cluster: FakeCluster) -> None:

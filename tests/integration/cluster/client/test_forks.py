@@ -61,7 +61,7 @@ def test_parent_and_child_go_on_with_the_same_loop_and_no_answer_goes_astray(ser
     told = in_child(lambda: loop.run_until_complete(refusals(client)))
 
     assert isinstance(told, list)
-    assert [True] * 5 == ["connect anew in the child" in refusal for refusal in told], told
+    assert [True] * 5 == ["reconnect in the child" in refusal for refusal in told], told
     assert values == loop.run_until_complete(reading)
     assert values == loop.run_until_complete(read_all(client))
     loop.run_until_complete(client.close())
@@ -84,7 +84,7 @@ async def test_a_client_that_has_not_begun_before_the_fork_begins_after_it(clust
     for timeout_s in doubling(0.05, "the child's connection is refused"):
         name, text = in_child(lambda timeout_s=timeout_s: asyncio.run(client.start(timeout=timeout_s)))  # type: ignore[misc]
         assert "Unavailable" == name
-        if "refuses the connection" in text:
+        if "connection refused" in text:
             break
 
 

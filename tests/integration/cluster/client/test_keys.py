@@ -214,7 +214,7 @@ async def test_a_read_that_nobody_answers_is_unavailable(cluster: FakeCluster) -
     for node in cluster.nodes.values():
         node.holds.add("query")
 
-    with pytest.raises(Unavailable, match="no answer in time"):
+    with pytest.raises(Unavailable, match="the request timed out"):
         await cluster.finish(client.get("x"))
 
 

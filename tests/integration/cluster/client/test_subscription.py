@@ -22,7 +22,7 @@ async def test_a_method_is_called_once_at_the_leader() -> None:
         lost = asyncio.create_task(client.call("follow", 8, "news"))
         await until(lambda: cluster["n1"].held_count)
         cluster["n1"].drop_connections()
-        with pytest.raises(Uncertain, match=r"follow may have been carried out: .*; find out whether it was before asking again"):
+        with pytest.raises(Uncertain, match=r"follow may have been executed: .*; check whether it took effect before retrying"):
             await cluster.finish(lost)
         with pytest.raises(BadRequest, match="unknown method 'fellow'"):
             await cluster.finish(client.call("fellow"))
@@ -66,7 +66,7 @@ async def test_after_a_lost_connection_what_had_arrived_is_read_and_then_comes_a
             await spin()
 
             assert [1] == await anext(news)
-            with pytest.raises(Unavailable, match="is lost; subscribe anew"):
+            with pytest.raises(Unavailable, match=r"lost the connection .*; subscribe again"):
                 await anext(news)
 
 
@@ -81,7 +81,7 @@ async def test_a_quiet_node_that_leads_no_longer_is_an_error_and_one_that_leads_
             cluster.lead("n2")
             cluster["n1"].is_silent = is_silent
 
-            with pytest.raises(Unavailable, match="subscribe anew"):
+            with pytest.raises(Unavailable, match="subscribe again"):
                 await cluster.finish(reading)
 
 
@@ -94,5 +94,5 @@ async def test_a_reader_that_is_too_slow_is_told_so() -> None:
             await until(lambda: news._failure)
 
             assert list(range(BUFFERED_MAX)) == [(await anext(news))[0] for _ in range(BUFFERED_MAX)]
-            with pytest.raises(Overloaded, match="read faster"):
+            with pytest.raises(Overloaded, match="read them faster"):
                 await anext(news)

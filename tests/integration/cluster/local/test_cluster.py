@@ -319,7 +319,7 @@ def test_one_more_node_waits_to_be_added_and_is_no_founder(cluster: LocalCluster
 
 
 def test_a_second_cluster_in_one_directory_is_refused(cluster: LocalCluster) -> None:
-    with pytest.raises(LocalError, match="already holds a local cluster"):
+    with pytest.raises(LocalError, match="already contains a local cluster"):
         LocalCluster.create(cluster.directory.path)
 
 

@@ -92,7 +92,7 @@ def test_a_client_refuses_a_node_of_another_branch(tmp_path):
 
     with pytest.raises(ssl.SSLCertVerificationError):
         handshake_in_memory(TlsFiles(files.authority).context(is_server=False), files.context(is_server=True, verify=ssl.CERT_NONE))
-    with pytest.raises(BadRequest, match="another authority signed it"):
+    with pytest.raises(BadRequest, match="signed by a different CA"):
         node_tls(files)
 
 
@@ -128,10 +128,10 @@ async def test_nodes_with_one_wildcard_certificate_accept_each_other_and_no_node
         transport, _ = await n2.connect("n1", Echo, await resolve(*listener.sockets[0].getsockname()))
         await until(lambda: not listener.pending_count)
         n2.check_peer("n1", transport)
-        with pytest.raises(BadRequest, match="who says hello as n3"):
+        with pytest.raises(BadRequest, match="the peer claiming to be n3"):
             n2.check_peer("n3", transport)
         transport.abort()
-    with pytest.raises(BadRequest, match="a wildcard stands for exactly one label"):
+    with pytest.raises(BadRequest, match="a wildcard matches only the first label"):
         node_tls(files, "n3", hosts_of=hosts.get)
 
 
@@ -232,11 +232,11 @@ def test_files_are_read_as_tools_and_editors_save_them(tmp_path, form):
 
 CONVERTIBLE = {
     "in DER": ("certificate", N1.certificate.public_bytes(Encoding.DER)),
-    "a key in DER": ("key", N1.key_bytes(encoding=Encoding.DER)),
+    "a DER-encoded key": ("key", N1.key_bytes(encoding=Encoding.DER)),
     "PKCS#12": ("certificate", pkcs12.serialize_key_and_certificates(None, N1.key, N1.certificate, None, NoEncryption())),
     "PKCS#7 in DER": ("authority", pkcs7.serialize_certificates([OURS.certificate], Encoding.DER)),
     "PKCS#7": ("authority", pkcs7.serialize_certificates([OURS.certificate], Encoding.PEM).replace(b"PKCS7", b"CERTIFICATE")),
-    "still encoded in Base64": ("authority", base64.b64encode(OURS.pem)),
+    "still Base64-encoded": ("authority", base64.b64encode(OURS.pem)),
 }
 
 
@@ -258,8 +258,8 @@ def test_another_format_is_refused_with_a_command_that_converts_it(tmp_path, for
     ("content", "why"),
     [
         (b"", "it is empty"),
-        (N1.pem + OURS.pem[:200], "a BEGIN line without its END line"),
-        (N1.pem.replace(b"\n", rb"\n"), "as JSON does"),
+        (N1.pem + OURS.pem[:200], "a BEGIN line without a matching END line"),
+        (N1.pem.replace(b"\n", rb"\n"), "as in JSON"),
         (N1.pem.replace(b"CERTIFICATE", b"CERTIFICATE REQUEST"), "but a certificate request"),
         (b"x" * (5 << 20), "larger than 4 MiB"),
     ],
@@ -319,7 +319,7 @@ def test_a_new_certificate_does_not_outlive_its_issuers(tmp_path):
     assert root.ends_unix_s == create_under(tmp_path, [issue("issuing", root), root], life=timedelta(days=90)).contexts().own.ends_unix_s
 
 
-@pytest.mark.parametrize(("issuer", "why"), [(issue("old", days=-1), "CN=old expired on"), (N1, "CN=n1 is not an authority")])
+@pytest.mark.parametrize(("issuer", "why"), [(issue("old", days=-1), "CN=old expired on"), (N1, "CN=n1 is not a CA")])
 def test_an_issuer_that_cannot_sign_is_refused(tmp_path, issuer, why):
     with pytest.raises(BadRequest, match=why):
         create_under(tmp_path, [issuer])

@@ -82,7 +82,7 @@ async def test_a_request_that_was_under_way_when_its_user_was_removed_is_uncerta
         waiting = asyncio.create_task(shop.call("transactions_settled", gid, 60_000, repeatable=True))
         await n1.change(Change.REMOVE_USER, "shop")
 
-        with pytest.raises(Uncertain, match="may have been carried out"):
+        with pytest.raises(Uncertain, match="may have been executed"):
             await waiting
 
 

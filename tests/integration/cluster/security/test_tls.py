@@ -350,7 +350,7 @@ async def test_only_the_certificate_of_a_node_says_hello_as_that_node(tmp_path):
 async def test_a_client_with_tls_at_a_node_without_is_told_the_cause_and_counted(tmp_path):
     credentials = Credentials(authority=secure_settings(tmp_path / "certificates")["tls"]["authority"])
     async with running(config := alone(tmp_path)) as n1:
-        with pytest.raises(Unavailable, match=r'its tls\.mode may be "off"'):
+        with pytest.raises(Unavailable, match=r'may have tls\.mode = "off"'):
             await asyncio.to_thread(probe.status, config.client_address, credentials=credentials, timeout_s=PATIENCE_S)
 
         await until(lambda: [1] == [sample.value for sample in n1.node.samples() if "handshakes_failed" in sample.name])
@@ -360,7 +360,7 @@ async def test_a_client_with_tls_at_a_node_without_is_told_the_cause_and_counted
     ("files", "why"),
     [
         ({"key": "ada.key"}, "key values mismatch"),
-        ({"key": "readable.key"}, "everybody on this machine can read the key"),
+        ({"key": "readable.key"}, "is world-readable"),
         ({"key": "absent.key"}, "No such file"),
         ({"authority": "n1.key"}, "cannot be used as authority"),
         ({"certificate": "ada.pem", "key": "ada.key"}, "would refuse .* purpose"),

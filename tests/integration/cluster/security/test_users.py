@@ -29,11 +29,11 @@ async def test_who_cannot_log_in_is_told_why(tmp_path):
         shop = await n1.add("shop", APP)
         for credentials, why in [
             (Credentials(), "n1 requires TLS on this port; pass --authority FILE"),
-            (n1.nobody, "serves only its users"),
-            (n1.credentials("eve"), "there is no user eve"),
-            (n1.credentials(token="wrong"), "not known here"),
-            (n1.credentials(user="shop", password=shop.token), "not known here"),
-            (n1.credentials("ada", token=shop.token), "cannot be that of shop too"),
+            (n1.nobody, "requires authentication"),
+            (n1.credentials("eve"), "user eve does not exist"),
+            (n1.credentials(token="wrong"), "invalid token, user name or password"),
+            (n1.credentials(user="shop", password=shop.token), "invalid token, user name or password"),
+            (n1.credentials("ada", token=shop.token), "cannot also log in as shop"),
         ]:
             with pytest.raises(Forbidden, match=why):
                 await n1.client(credentials)
@@ -156,7 +156,7 @@ async def test_a_malformed_branch_of_a_transaction_does_not_hide_the_lease_in_th
     async with secured(tmp_path) as n1:
         shop, hers = await n1.user("shop", may("read,write")), (await n1.admin.lease(ttl=60)).id
 
-        with pytest.raises(Forbidden, match="of another user"):
+        with pytest.raises(Forbidden, match="another user's"):
             await shop.propose(packb([codes.TXN, [], [[codes.PUT, b"x", b"", hers, 0]], ["no operation"]]), timeout=PATIENCE_S)
 
 
@@ -172,7 +172,7 @@ async def test_a_session_gives_its_results_to_no_other_user(tmp_path):
             sessions.close(hers),
             sessions.expire(hers, hers + 1),
         ):
-            with pytest.raises(Forbidden, match="session of another user"):
+            with pytest.raises(Forbidden, match="another user's lease or session"):
                 await shop("propose", "default", envelope)
 
 

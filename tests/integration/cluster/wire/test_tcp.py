@@ -57,7 +57,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
 
 
 def look_ups() -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name == f"look-up of {SILENT}"]
+    return [thread for thread in threading.enumerate() if thread.name == f"lookup of {SILENT}"]
 
 
 @contextmanager
@@ -104,7 +104,7 @@ async def test_a_silent_name_holds_up_no_other(names: NameServer) -> None:
 async def test_a_lookup_that_takes_too_long_has_failed_and_the_next_begins_anew(names: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp, "LOOKUP_S_MAX", 0.001)
     for _ in range(3):
-        with pytest.raises(NotResolved, match="the name server does not answer"):
+        with pytest.raises(NotResolved, match="the DNS server is not responding"):
             await resolve(SILENT, 1)
 
     await until(lambda: len(names.asked) >= 3)
@@ -151,7 +151,7 @@ def test_a_process_ends_while_the_name_server_is_silent() -> None:
     ended = subprocess.run([sys.executable, "-c", dedent(program)], capture_output=True, text=True, timeout=PATIENCE_S)
 
     assert (0, "") == (ended.returncode, ended.stderr)
-    assert "no node can be reached" in ended.stdout and "does the name server answer?" in ended.stdout
+    assert "no node can be reached" in ended.stdout and "check that the DNS server is responding" in ended.stdout
 
 
 async def test_the_next_address_is_tried_while_the_first_is_silent(silent_port: int) -> None:

@@ -130,7 +130,7 @@ async def test_a_calibration_measures_both_paths(monkeypatch: pytest.MonkeyPatch
     ("text", "message"),
     [
         ("", "nodes: Field required"),
-        ("[nodes.n1]\npeer = 'x'\n", "nodes.n1.peer: an address is host:port"),
+        ("[nodes.n1]\npeer = 'x'\n", "nodes.n1.peer: an address must be host:port"),
         ("[nodes.leader]\npeer = 'x:1'\n", "reserved as a node selector"),
         ("[nodes.n1]\npeer = 'x:1'\n[links]\n'n1>n2' = 'x:2'\n", "no link 'n1>n2'"),
         ("[nodes.n1]\npeer = 'x:1'\n[links]\n'client>n1' = 'x:2'\n", "no link 'client>n1'"),
