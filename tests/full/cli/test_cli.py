@@ -54,7 +54,7 @@ def test_up_shows_the_cluster_and_status_agrees(started: Terminal) -> None:
     assert ["n1", "n2", "n3"] == [line.split()[0] for line in status.out.splitlines()[1:4]]
     assert "3 of 3 voters are up; 1 more can fail." in status.out
     up_again = started("up", "--detach")
-    assert (0, True) == (up_again.code, "All 3 nodes run already." in up_again.out)
+    assert (0, True) == (up_again.code, "The cluster is already running (3 nodes)." in up_again.out)
 
 
 def test_keys_by_hand(started: Terminal) -> None:
@@ -293,7 +293,7 @@ def test_a_fourth_node_joins_and_a_wiped_one_is_replaced(own: Terminal) -> None:
     wait_until(lambda: voters(own) == ["n1", "n2", "n3"], "n4 no longer votes")
     assert "Not a member: n4" in own("status").out
     own("kill", "n4")
-    assert "All 3 nodes run already.\n" == own("start").out
+    assert "The cluster is already running (3 nodes).\n" == own("start").out
     fifth = own.json("start", "--new", "--learner")
     assert isinstance(fifth, dict)
     assert (["n5"], "n5", False) == (fifth["started"], fifth["added"]["name"], fifth["added"]["promote"])

@@ -46,7 +46,7 @@ def test_ctrl_c_ends_with_what_was_found_so_far_and_leaves_no_process() -> None:
         out, err = command.communicate(timeout=ENDS_S)
 
     assert (130, "") == (command.returncode, err)
-    assert re.search(r"^raft: [\d,]+ seeds? from 0, then interrupted: all held; ", out, re.MULTILINE), out
+    assert re.search(r"^raft: [\d,]+ seeds? from 0, then interrupted: all passed; ", out, re.MULTILINE), out
     wait_until(lambda: not any(map(alive, workers)), "no process is left")
 
 

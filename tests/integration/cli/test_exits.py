@@ -68,7 +68,7 @@ def test_an_error_says_what_to_do_next_once() -> None:
     assert "error: busy\n  next: retry after a short delay" == explain(Overloaded("busy."))
     assert "error: gone\n  next: start n2" == explain(Unavailable("gone"), "start n2")
     assert "error: gone; start n2" == explain(Unavailable("gone; start n2"), "start n2")
-    assert explain(Uncertain("lost")).startswith("uncertain: lost\n  next: read the key")
+    assert explain(Uncertain("lost")).startswith("uncertain: lost\n  next: before retrying, read the key")
 
 
 def test_the_cluster_that_is_named_nearest_to_the_command_is_meant(tmp_path: Path) -> None:

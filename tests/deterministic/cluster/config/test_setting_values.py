@@ -163,7 +163,7 @@ def test_an_ambiguous_size_is_refused_unless_the_node_has_run_with_it(file: Path
         ("127.0.0.1:7201", "http://127.0.0.1:7201", "http.listen: .* is a URL"),
         ("127.0.0.1:7201", "127.0.0.1:7201,127.0.0.2:7201", "http.listen: .* exactly one"),
         ("127.0.0.1:7201", "0.0.0.0:7001", "http.listen: .* already used by client.listen"),
-        ("127.0.0.1:7001", "${HOST}:7001", "client.listen: .* not filled in"),
+        ("127.0.0.1:7001", "${HOST}:7001", "client.listen: .* unexpanded variable or placeholder"),
         ("127.0.0.1:7102", "localhost:7101", "members.n2.peer: .* also the address of members.n1.peer"),
         ("127.0.0.1:7102", "127.0.0.1:7002", "members.n2.client: .* also the address of members.n2.peer"),
         ("127.0.0.1:7102", "127.0.0.1:7201", "members.n2.peer: .* http.listen"),

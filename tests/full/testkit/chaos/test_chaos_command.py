@@ -68,7 +68,7 @@ def test_a_fault_whose_time_is_over_is_no_error_to_heal(terminal: ChaosTerminal)
     late = terminal("chaos", "heal", told["id"])
 
     assert told["ended"] is True
-    assert late.out in (f"{told['id']} had expired already.\n", f"{told['id']} is healed.\n")
+    assert late.out in (f"{told['id']} had already expired.\n", f"{told['id']} is healed.\n")
 
 
 def test_disks_and_clocks_are_broken_and_heal_says_which(terminal: ChaosTerminal) -> None:

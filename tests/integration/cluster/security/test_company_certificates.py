@@ -332,5 +332,5 @@ def test_the_commands_take_the_files_of_cfssl_and_a_wildcard_and_advise_the_righ
 
     assert (0, True) == (main(create), "together with their authority" in capsys.readouterr().err)
     assert (2, True) == (main(create), "--signed-by cfssl" in capsys.readouterr().err)
-    assert (1, True) == (main(["certificates", "show", "cfssl", "renewed"]), "*.nodes.example ends on" in capsys.readouterr().out)
+    assert (1, True) == (main(["certificates", "show", "cfssl", "renewed"]), "*.nodes.example expires on" in capsys.readouterr().out)
     assert (2, True) == (main([*create[:-1], "n1=n*.example"]), "the entire first label" in capsys.readouterr().err)

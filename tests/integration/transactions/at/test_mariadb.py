@@ -123,7 +123,7 @@ async def test_a_trigger_or_foreign_key_that_the_user_cannot_see_is_not_missed(s
     async with shop.tx:
         await shop.assert_refused("AT mode did not record", "UPDATE item SET n = 1")
         await shop.assert_refused("GRANT REFERENCES", "INSERT INTO item (id) VALUES (4)")
-        with pytest.raises(BadRequest, match="hides") as refusal:
+        with pytest.raises(BadRequest, match="does not show") as refusal:
             await shop.rolled_back("DELETE FROM item")
     await as_administrator(server, str(refusal.value).partition("run: ")[2])
     async with shop.tx:

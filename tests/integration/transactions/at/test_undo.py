@@ -129,7 +129,7 @@ async def test_a_row_that_others_have_changed_is_kept_and_parked_until_somebody_
         await change(shop, "UPDATE item SET n = 6 WHERE id = 2", lock_s=PATIENCE_S)
 
     assert [f"transaction {gid}: mixed"] == notes
-    assert "item 2: n is 5, and this transaction wrote 19 over 20" in note
+    assert "item 2: n is 5, but this transaction wrote 19 over 20" in note
     assert [(1, 10, "stool"), (2, 5, None), (3, 30, "table")] == left
     assert [(6,)] == await shop.rows("SELECT n FROM item WHERE id = 2")
 

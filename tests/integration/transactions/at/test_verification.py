@@ -41,7 +41,7 @@ async def test_the_undo_of_an_insert_does_not_cascade_into_rows_of_others(shop: 
         await shop.rows("SELECT id FROM item"),
         await shop.rows("SELECT * FROM part"),
     )
-    assert "item 2 is still there: part 100 refers to it" in str(deal.differences)
+    assert "item 2 still exists: part 100 references the row" in str(deal.differences)
 
 
 async def test_a_row_that_only_looks_restored_is_a_difference(shop: Shop) -> None:
@@ -53,7 +53,7 @@ async def test_a_row_that_only_looks_restored_is_a_difference(shop: Shop) -> Non
         )
 
     assert (Outcome.MIXED, Outcome.MIXED, [START[0], START[2]]) == (deposited.outcome, deleted.outcome, await shop.rows(ALL))
-    assert "item 1: n is 10, and this transaction wrote 5 over 10" in str(deposited.differences)
+    assert "item 1: n is 10, but this transaction wrote 5 over 10" in str(deposited.differences)
 
 
 async def test_a_column_that_a_trigger_maintains_is_not_taken_for_another_writers_change(shop: Shop) -> None:
@@ -83,7 +83,7 @@ async def test_a_trigger_that_only_the_undo_would_fire_is_refused_or_reported(sh
     await shop.execute(ITEM, HISTORY)
     async with shop.tx:
         deal = await shop.rolled_back("INSERT INTO item (id) VALUES (1)", meanwhile=logging_trigger(shop, "DELETE"))
-        await shop.assert_refused("trial of its undo failed", "INSERT INTO item (id) VALUES (2)")
+        await shop.assert_refused("dry run of its undo failed", "INSERT INTO item (id) VALUES (2)")
 
     assert (Outcome.MIXED, [(1,)], []) == (deal.outcome, await shop.rows("SELECT id FROM item"), await shop.rows("SELECT n FROM history"))
 

@@ -145,7 +145,7 @@ async def test_a_rollback_on_the_drivers_own_connection_is_detected(ledger: Ledg
         await spend(session)
 
     async with ledger.application(way) as application:
-        with pytest.raises(QuorateError, match=r"could not be checked beforehand|a trial of its undo failed"):
+        with pytest.raises(QuorateError, match=r"could not be checked beforehand|a dry run of its undo failed"):
             await application.commit(work)
 
     assert 100 == await ledger.balance()
