@@ -35,7 +35,7 @@ class Demo:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
         self._environment = {**inherited, "QUORATE_LOCAL": str(directory)}
 
-    def type(self, *words: str) -> str:
+    def run_command(self, *words: str) -> str:
         """Prints a command, runs it, and then prints and returns its output."""
         print(f"\n$ quorate {' '.join(words)}", flush=True)
         done = subprocess.run(
@@ -47,25 +47,25 @@ class Demo:
         return done.stdout
 
     def expect(self, expected: str, *words: str) -> None:
-        output = self.type(*words)
+        output = self.run_command(*words)
         if output.strip() != expected:
             raise SystemExit(f"quickstart: expected {expected!r}")
 
     def run(self) -> None:
         narrate("Start three nodes. Each is a separate process with its own data directory and ports.")
-        self.type("up", "--detach")
+        self.run_command("up", "--detach")
         narrate("A write is acknowledged once a majority of the nodes has it on disk.")
-        self.type("put", "greeting", "hello")
+        self.run_command("put", "greeting", "hello")
         self.expect("hello", "get", "greeting")
         narrate("Now a Python client writes continuously, and the leader is killed with kill -9.")
         cluster = LocalCluster.open(self.directory, attached=False)
         asyncio.run(crash_under_writes(cluster))
         narrate("The killed node is shown as down. The others keep serving, and no data is lost.")
-        self.type("status")
+        self.run_command("status")
         self.expect("hello", "get", "greeting")
         narrate("Restart the node. It catches up automatically.")
-        self.type("start")
-        self.type("status")
+        self.run_command("start")
+        self.run_command("status")
 
 
 def narrate(text: str) -> None:
@@ -155,7 +155,7 @@ def clean_up(demo: Demo) -> None:
     """Stops all nodes and removes the cluster directory, even if the demo failed."""
     if (demo.directory / "cluster.json").exists():
         try:
-            demo.type("down")
+            demo.run_command("down")
         finally:
             LocalCluster.open(demo.directory).kill()
     shutil.rmtree(demo.directory.parent, ignore_errors=True)

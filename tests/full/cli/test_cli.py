@@ -253,7 +253,7 @@ def test_data_survives_down_and_up(own: Terminal) -> None:
     assert (0, "Stopped n1.\n") == (down.code, down.out)
     assert {"directory": str(own.directory), "stopped": [], "removed": "nothing"} == own.json("down")
     assert 3 == own("status").code
-    assert "start it with `quorate up`" in own("get", "kept").err
+    assert "start the cluster with `quorate up`" in own("get", "kept").err
     wrong = own("up", "--nodes", "3")
     assert (2, True) == (wrong.code, "has 1 node, not 3" in wrong.err)
     assert 0 == own("up", "--detach").code

@@ -30,7 +30,7 @@ def test_a_reader_that_ends_early_is_an_error(cluster: LocalCluster) -> None:
     ran = shell(cluster, f"{QUORATE} backup - | head -c 10")
 
     assert 74 == ran.returncode
-    assert "standard output was closed before the backup was whole" in ran.stderr
+    assert "standard output was closed before the backup was complete" in ran.stderr
 
 
 def last_backups(cluster: LocalCluster) -> list[int]:
