@@ -54,7 +54,11 @@ def _query_node(credentials: "Credentials | None", address: str) -> NodeView:
 
 
 def _summarize_error(message: str, address: str) -> str:
-    for words, short in (("refuses", "down"), ("no answer", "no answer"), ("closed the connection without", "closes the connection")):
+    for words, short in (
+        ("refused the connection", "down"),
+        ("did not respond", "no answer"),
+        ("closed the connection without", "closes the connection"),
+    ):
         if words in message:
             return short
     return message.replace(address, "").strip(": ")

@@ -73,10 +73,10 @@ def test_a_log_with_another_end_is_left_out_and_named(quorate: Command, passed_o
 @pytest.mark.parametrize(
     ("header", "machine", "why"),
     [
-        (replace(HEADER, cluster="other"), "keyvalue", "n1 has the cluster 'shop', n2 has 'other'"),
-        (replace(HEADER, cluster_id="b"), "keyvalue", "n1 has the cluster id 'a', n2 has 'b'"),
-        (replace(HEADER, engine="zab"), "keyvalue", "n1 has the engine 'raft', n2 has 'zab'"),
-        (HEADER, "topics", "has the machine 'keyvalue' in n1, and 'topics' in n2"),
+        (replace(HEADER, cluster="other"), "keyvalue", "n1 has cluster 'shop', but n2 has 'other'"),
+        (replace(HEADER, cluster_id="b"), "keyvalue", "n1 has cluster id 'a', but n2 has 'b'"),
+        (replace(HEADER, engine="zab"), "keyvalue", "n1 has engine 'raft', but n2 has 'zab'"),
+        (HEADER, "topics", "uses state machine 'keyvalue' in n1, but 'topics' in n2"),
     ],
 )
 def test_backups_that_do_not_belong_together_are_refused(quorate: Command, header: BackupHeader, machine: str, why: str) -> None:

@@ -59,7 +59,7 @@ def test_only_members_in_step_count() -> None:
     text += "n3 is responding, but has stopped participating: restart it with `quorate start n3`."
     assert text == describe_state(stopped)
     assert "n1 is the leader; 1 of 3 voters are up; too few to commit anything." in describe_state(behind)
-    assert "n3 answers, but is 2,000 entries behind, and does not count until it has caught up." in describe_state(behind)
+    assert "n3 is responding, but is 2,000 entries behind, and does not count until it has caught up." in describe_state(behind)
 
 
 def test_a_voter_counts_by_its_own_report_of_every_group() -> None:
@@ -92,7 +92,7 @@ def test_without_a_leader_although_all_answer_a_node_says_why() -> None:
 
     assert (
         "No leader: 1 of 1 node is responding. n1 reports: waiting for n2. "
-        "An election takes about a second; if this stays, `quorate logs` shows more." == describe_state(view(waiting))
+        "An election takes about a second; if this persists, see `quorate logs`." == describe_state(view(waiting))
     )
 
 

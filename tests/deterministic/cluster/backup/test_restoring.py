@@ -161,7 +161,7 @@ def test_a_backup_of_a_newer_format_touches_nothing(tmp_path: Path) -> None:
 
 
 def test_the_new_cluster_has_the_same_machines(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="has the machine 'topics' in the backup, and 'keyvalue' in the configuration"):
+    with pytest.raises(ConfigError, match="uses state machine 'topics' in the backup, but 'keyvalue' in the configuration"):
         restore(BytesIO(backup("topics")).read, "b", config(tmp_path))
 
     assert [] == held(tmp_path)
@@ -169,7 +169,7 @@ def test_the_new_cluster_has_the_same_machines(tmp_path: Path) -> None:
 
 def test_a_directory_that_holds_anything_is_refused_and_stays_as_it_is(tmp_path: Path) -> None:
     (tmp_path / "identity.json").write_text("mine")
-    with pytest.raises(WrongDirectory, match="into an empty directory only"):
+    with pytest.raises(WrongDirectory, match="only into an empty directory"):
         restore(BytesIO(backup()).read, "b", config(tmp_path))
 
     assert "mine" == (tmp_path / "identity.json").read_text()
@@ -177,7 +177,7 @@ def test_a_directory_that_holds_anything_is_refused_and_stays_as_it_is(tmp_path:
 
 def test_a_node_does_not_start_empty_where_a_restoration_was_interrupted(tmp_path: Path) -> None:
     (tmp_path / "restored.backup.partial").touch()
-    with pytest.raises(WrongDirectory, match="`quorate restore` was interrupted here"):
+    with pytest.raises(WrongDirectory, match="`quorate restore` was interrupted; empty"):
         DataDirectory.open(tmp_path, cluster="new", node="n1", engine="raft")
 
 

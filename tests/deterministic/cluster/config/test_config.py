@@ -110,7 +110,7 @@ def test_a_node_needs_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"node": "n 1"}, ["node", "letters, digits"]),
         ({"timing": {"heartbeat_ms": 600}}, ["timing", "election_timeout_ms must be at least"]),
         ({"timing": {"lease_ms": 2_000}}, ["timing", "lease_ms must be greater than heartbeat_ms"]),
-        ({"node": "n9"}, ["n9 is not among them (n1, n2)", "join = true"]),
+        ({"node": "n9"}, ["n9 is not listed (n1, n2)", "join = true"]),
         ({"members": {"n2": {"number": 1}}}, ["every member must have a unique number"]),
         ({"members": {"n2": {"number": 256}}}, ["members.n2.number", "255"]),
     ],
@@ -180,7 +180,7 @@ def test_an_address_that_means_every_machine_is_not_told_to_others(path: Path) -
     assert ("127.0.0.1:7101", "127.0.0.1:7001") == (config.peer_address, config.client_address), "as `members` says"
     said = refused(path, node="n3", join=True, **wild)
     assert "peer.advertise: required, because 0.0.0.0:7101 is a wildcard address that other machines cannot dial" in said
-    assert "client.advertise: needed" in refused(path, node="n3", join=True, client={"listen": ":7001"})
+    assert "client.advertise: required" in refused(path, node="n3", join=True, client={"listen": ":7001"})
 
 
 def test_a_mistyped_variable_is_told_with_the_nearest_setting() -> None:
@@ -205,8 +205,8 @@ def test_what_kubernetes_sets_for_a_service_is_no_mistyped_variable() -> None:
     [
         (["log.colour=1"], "log.colour: no such setting"),
         (["machine=typewriter"], "unknown state machine 'typewriter'"),
-        (["peer.advertise=10.0.0.1:7101"], "members.n1.peer is 127.0.0.1:7101, but n1 itself tells others 10.0.0.1:7101"),
-        (["members.n2.peer=10.0.0.2:7101"], "127.0.0.1:7101 is not n1: set peer.advertise"),
+        (["peer.advertise=10.0.0.1:7101"], "members.n1.peer is 127.0.0.1:7101, but n1 advertises 10.0.0.1:7101"),
+        (["members.n2.peer=10.0.0.2:7101"], "cannot reach n1 at 127.0.0.1:7101; set peer.advertise"),
     ],
 )
 def test_a_check_fails_on_every_doubt(path: Path, capsys: pytest.CaptureFixture[str], settings: list[str], words: str) -> None:
@@ -225,7 +225,7 @@ def test_a_check_of_a_right_configuration_says_so_and_starts_nothing(
     monkeypatch.setenv("QUORATE_ENGIN", "zab")
 
     assert 2 == main(["node", "--check", "--config", str(path)])
-    assert "the nearest is QUORATE_ENGINE" in capsys.readouterr().err
+    assert "the closest match is QUORATE_ENGINE" in capsys.readouterr().err
 
 
 def test_groups_are_names_or_tables_and_take_what_they_leave_out_from_the_node(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,11 +251,11 @@ def test_groups_are_names_or_tables_and_take_what_they_leave_out_from_the_node(p
 @pytest.mark.parametrize(
     ("groups", "words"),
     [
-        (["orders", "orders"], "named twice: orders"),
+        (["orders", "orders"], "duplicate group names: orders"),
         (["default"], "always exists"),
-        ([".."], "begins with a letter"),
+        ([".."], "begin with a letter"),
         (["_orders"], "group names that begin with '_' are reserved for services"),
-        (["a/b"], "not 'a/b'"),
+        (["a/b"], "got 'a/b'"),
         (["größe"], "ASCII"),
         ([7], "string"),
         ({"orders": {"prio": 1}}, "groups.orders.prio: no such setting; accepted: machine, priority, target_priority"),

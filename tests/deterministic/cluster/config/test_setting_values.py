@@ -169,11 +169,11 @@ def test_an_ambiguous_size_is_refused_unless_the_node_has_run_with_it(file: Path
         ("127.0.0.1:7102", "127.0.0.1:7201", "members.n2.peer: .* http.listen"),
         ("127.0.0.1:7102", "127.0.0.1:0", "members.n2.peer: .* from 1 to 65535"),
         ("127.0.0.1:7102", "127.0.0.256:7102", "members.n2.peer: .* nor an IP address"),
-        ("127.0.0.1:7002", "0.0.0.0:7002", "members.n2.client: .* others can dial"),
+        ("127.0.0.1:7002", "0.0.0.0:7002", "members.n2.client: .* cannot be dialed by other machines"),
         ("127.0.0.1:7201", "127.1:7001", "http.listen: .* already used by client.listen"),
-        ("127.0.0.1:7002", "192.168.1:7002", "members.n2.client: 192.168.1 is read as 192.168.0.1"),
-        ("127.0.0.1:7002", "192.168.001.010:7002", "members.n2.client: .* is read as 192.168.1.8"),
-        ("127.0.0.1:7201", "[fe80::1]:7201", "http.listen: .* needs its interface"),
+        ("127.0.0.1:7002", "192.168.1:7002", "members.n2.client: 192.168.1 is interpreted as 192.168.0.1"),
+        ("127.0.0.1:7002", "192.168.001.010:7002", "members.n2.client: .* is interpreted as 192.168.1.8"),
+        ("127.0.0.1:7201", "[fe80::1]:7201", "http.listen: .* must include an interface"),
         ("127.0.0.1:7201", "[::ffff:127.0.0.1]:7201", "http.listen: .* write 127.0.0.1"),
         ("127.0.0.1:7002", "224.0.0.1:7002", "members.n2.client: .* multicast"),
         ("[members]", 'routes.n2 = "127.0.0.1:7101"\n[members]', "routes.n2: .* own peer address"),
@@ -208,7 +208,7 @@ def test_the_proxy_and_membership_changes_check_addresses_too(file: Path) -> Non
     file.write_text('control = "127.0.0.1:9000"\nnodes.n1.peer = "http://a:1"\nnodes.n2.peer = "b:1"\nlinks."n1>n2" = "127.0.0.1:9000"')
     with pytest.raises(ConfigError, match=r"links\.n1>n2: .* already used by control.*nodes\.n1\.peer: .* is a URL"):
         serving.load(file)
-    with pytest.raises(BadRequest, match=r"peer address: .* others can dial"):
+    with pytest.raises(BadRequest, match=r"peer address: .* cannot be dialed by other machines"):
         decode_change(["add", "n4", 4, "disk", True, "0.0.0.0:7104", "a:1"])
 
 

@@ -58,10 +58,10 @@ CASES = {
     "QuorateWritesRefused": (cluster(leader={"refuses_writes": True}), {}, "A majority of the voters is low on disk"),
     "QuorateStoreNearQuota": (cluster(store_bytes=81), {}, "The store is using 81%"),
     "QuorateQuotaExceeded": (cluster(is_over_quota=True), {}, "The storage quota is exceeded"),
-    "QuorateNoBackup": (cluster(last_backup_unix_ms=0, uptime_ms=601_000), {}, "Last backup: none is known"),
+    "QuorateNoBackup": (cluster(last_backup_unix_ms=0, uptime_ms=601_000), {}, "Last backup: none recorded"),
     "QuorateCertificateEnds": (alarming("certificates"), {}, "Certificates: &lt;i&gt;"),
     "QuorateTlsFilesUnusable": (alarming("new certificates"), {}, "New certificates"),
-    "QuorateHandshakesFail": (cluster(), counted(failed_handshake_count=31), "31 TLS handshakes failed at n1"),
+    "QuorateHandshakesFail": (cluster(), counted(failed_handshake_count=31), "31 TLS handshakes failed on n1"),
     "QuorateRequestsRefused": (cluster(), counted(refusal_count=31), "31 requests were denied"),
     "QuorateTransactionsStuck": (alarming("Transactions"), {}, "Transactions"),
 }

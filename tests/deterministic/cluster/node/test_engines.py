@@ -68,7 +68,7 @@ def test_the_modes_of_log_shipping_are_checked() -> None:
 
 
 def test_priorities_are_refused_where_they_would_do_nothing() -> None:
-    with pytest.raises(ValueError, match="zab elects the longest history, then the highest number"):
+    with pytest.raises(ValueError, match="zab elects the node with the longest history, then the one with the highest number"):
         config("zab", priority=3, target_priority=3)
     with pytest.raises(ValueError, match="logship has no elections, and primaries are promoted manually; remove priority"):
         config("logship", priority=3, target_priority=3)

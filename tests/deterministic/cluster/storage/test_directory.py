@@ -56,7 +56,7 @@ def test_the_last_incarnation_is_refused_rather_than_wrapped(tmp_path: Path) -> 
 
 def test_a_directory_of_another_cluster_engine_or_node_is_refused_saying_whose_it_is(tmp_path: Path) -> None:
     opened(tmp_path / "data").close()
-    with pytest.raises(WrongDirectory, match="belongs to cluster 'test', this node is configured for cluster 'production'"):
+    with pytest.raises(WrongDirectory, match="belongs to cluster 'test', but this node is configured for cluster 'production'"):
         opened(tmp_path / "data", cluster="production")
     with pytest.raises(WrongDirectory, match="belongs to engine 'raft'"):
         opened(tmp_path / "data", engine="zab")

@@ -51,5 +51,5 @@ def test_a_disk_without_the_default_group_gives_no_empty_backup(tmp_path: Path) 
 
     asyncio.run(begin_log())
 
-    with pytest.raises(WrongDirectory, match="holds no data to back up"):
+    with pytest.raises(WrongDirectory, match="contains no data to back up"):
         take_from_disk(tmp_path, BytesIO().write, None, taken_unix_ms=0)

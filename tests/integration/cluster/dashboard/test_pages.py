@@ -197,7 +197,7 @@ async def test_a_browser_logs_in_with_a_token_as_its_password_and_can_switch_the
         switch = link((await n1.http(n1.nobody, "/dashboard/keys", headers=basic))[1], "Switch user")
 
         assert 401 == (await n1.http(n1.nobody, switch, headers=basic))[0]
-        assert "<b>other</b> at" in (await n1.http(await n1.add("other", may("read")), switch))[1]
+        assert "<b>other</b> on" in (await n1.http(await n1.add("other", may("read")), switch))[1]
 
         browser = {"Sec-Fetch-Mode": "navigate"}
         status, text = await n1.http(n1.nobody, "/", headers=browser)

@@ -115,9 +115,9 @@ def test_a_group_gets_the_machine_of_the_service_that_it_names(install_tally: In
 @pytest.mark.parametrize(
     ("name", "value", "complaint"),
     [
-        ("tally", "tally:Missing", "service 'tally' .* cannot be imported: .*Missing.*; mend or uninstall"),
+        ("tally", "tally:Missing", "service 'tally' .* cannot be imported: .*Missing.*; fix or uninstall"),
         ("tally", "nowhere:TallyService", "cannot be imported: No module named 'nowhere'"),
-        ("tally", "tally:NoService", "is no subclass of quorate.services.Service"),
+        ("tally", "tally:NoService", "is not a subclass of quorate.services.Service"),
         ("count", "tally:TallyService", "has the name 'tally'; its entry point must have the same name"),
     ],
 )
@@ -131,9 +131,9 @@ def test_an_entry_point_that_names_no_service_is_told_with_the_cure(install_tall
 @pytest.mark.parametrize(
     ("value", "complaint"),
     [
-        ("TakesMethod", "there is a method 'ping' already"),
+        ("TakesMethod", "a method named 'ping' already exists"),
         ("LacksNeeds", "the method 'tally' does not specify who may call it"),
-        ("TakesRoute", "the route /health is that of the node already"),
+        ("TakesRoute", "the route /health is already used by the node"),
     ],
 )
 async def test_a_node_does_not_start_with_a_method_or_route_that_is_taken_or_unguarded(

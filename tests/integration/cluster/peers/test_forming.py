@@ -176,4 +176,4 @@ async def test_a_restored_node_that_meets_the_old_cluster_waits_for_its_own() ->
         found, missing = await forming("n1", made)._query_all()
 
     assert found is None
-    assert "restore it on n2 too" in missing[0]
+    assert "restore the backup on n2 too" in missing[0]
