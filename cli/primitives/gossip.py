@@ -104,7 +104,7 @@ async def _print_events(inspector: "GossipInspector") -> None:
     seen = Membership("", "", rng=Random())
     while True:
         for claim in await inspector.query():
-            seen.hear(claim)
+            seen.on_claim(claim)
         for event in seen.take_events():
             output.document(_event_json(event))
         await asyncio.sleep(REFRESH_S)

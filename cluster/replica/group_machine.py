@@ -142,14 +142,14 @@ class GroupMachine(Sessions):
             if group not in self.created_groups and (is_newest or group in OLDER_OWN_GROUPS):
                 yield create_group_envelope(group, self._members())
 
-    def _govern(self, kind: int, index: int, data: bytes) -> bytes:
+    def _apply_control(self, kind: int, index: int, data: bytes) -> bytes:
         if kind == VERSION and len(data) == _VERSION.size:
             _, version, machine_version = _VERSION.unpack(data)
             self._check_version(version, machine_version)
             self._begin_version(max(version, self.version), max(machine_version, self._machine_version))
             return _DONE
         if not self.version or kind <= EXPIRE:
-            return super()._govern(kind, index, data)
+            return super()._apply_control(kind, index, data)
         if kind != CREATE_GROUP:
             raise UnknownCommands(f"the log contains an envelope of kind {kind}, which this release does not support; {UPGRADE_ADVICE}")
         size = _CREATE_GROUP.unpack_from(data)[1]

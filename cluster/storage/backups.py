@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest, xxh3_128
 
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat
 from quorate.cluster.wire.codec import pack_value, unpack_value
-from quorate.protocols.core.values import LATE
+from quorate.protocols.core.values import OPTIONAL_TRAILING
 
 FORMAT = 1
 MAGIC = b"QUORBACK"
@@ -44,7 +44,7 @@ class BackupHeader:
     taken_unix_ms: int
     is_of_disk: bool
     """True if the backup was taken from a stopped node's disk. It may lack acknowledged writes, and may contain unacknowledged ones."""
-    cluster_id: str = field(default="", metadata=LATE)
+    cluster_id: str = field(default="", metadata=OPTIONAL_TRAILING)
 
 
 @dataclass(frozen=True, slots=True)

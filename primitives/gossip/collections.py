@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, MutableMapping, MutableSet
 
 from quorate.errors import BadRequest, TooLarge
 from quorate.primitives.gossip.format import Value, decode_value, encode_value
-from quorate.protocols.gossip import Store
+from quorate.protocols.gossip import GossipStore
 
 VALUE_BYTES_MAX = 64 << 10
 NAME_BYTES_MAX = 1 << 10
@@ -38,7 +38,7 @@ def key_of(name: str) -> bytes:
 
 
 class _Named:
-    def __init__(self, name: str, store: Store) -> None:
+    def __init__(self, name: str, store: GossipStore) -> None:
         key_of(name)
         self.name = name
         self._store = store

@@ -157,7 +157,7 @@ class Member:
 
 _MEMBER_TYPES = (str, int, str, bool, bool, str, str)
 
-LATE = {"late": True}
+OPTIONAL_TRAILING = {"late": True}
 """Metadata for a trailing field that older releases do not have. The field is omitted from the encoding while it has its default value."""
 
 
@@ -169,7 +169,7 @@ class Configuration:
     """The members, sorted by name."""
     index: int = 0
     """The index of the log entry that contains the configuration, or 0 for the bootstrap configuration."""
-    former: tuple[int, ...] = field(default=(), metadata=LATE)
+    former: tuple[int, ...] = field(default=(), metadata=OPTIONAL_TRAILING)
     """The numbers of former members, in ascending order.
 
     A number is never reused. A new member with the same number would count its incarnations from 1 again, so its proposals would have the
@@ -235,7 +235,7 @@ class Configuration:
         """A member number that has never been used, or None if all numbers have been used."""
         taken = {member.number for member in self.members}.union(self.former)
         highest = max(taken, default=0)
-        return highest + 1 if highest < NUMBER_MAX else next((one for one in range(1, NUMBER_MAX) if one not in taken), None)
+        return highest + 1 if highest < NUMBER_MAX else next((number for number in range(1, NUMBER_MAX) if number not in taken), None)
 
     def with_member(self, member: Member) -> "Configuration":
         """Returns a copy of the configuration that includes a member.

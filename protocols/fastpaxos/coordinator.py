@@ -16,21 +16,21 @@ from quorate.protocols.fastpaxos.stage import Stage
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.votes import Value, Vote, vote_of
 from quorate.protocols.fastpaxos.voting import FastVoting
-from quorate.protocols.multipaxos.changes import Changes
+from quorate.protocols.multipaxos.changes import WindowMembership
 from quorate.protocols.multipaxos.handover import Handover
 from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.shared.log import unpack_votes
 from quorate.protocols.shared.progress import REPLICATE, SNAPSHOT
 
 
-class Losers:
+class LoserDetector:
     """Detects losers during one ballot."""
 
     def __init__(self, state: FastState) -> None:
         self.state = state
         self._before: set[int] = set()
         """The losers at the previous check."""
-        self._look_at = 0
+        self._next_check_at = 0
 
     def remain(self, stage: Stage, *, is_idle: bool) -> bool:
         """Returns whether the round should end because of losers.
@@ -39,19 +39,19 @@ class Losers:
         at the previous check.
         """
         state = self.state
-        if not stage.data or not (is_idle or state.timer >= self._look_at):
+        if not stage.data or not (is_idle or state.timer >= self._next_check_at):
             return False
         slots, commit = stage.slots, state.commit
         losers = {origin for origin in stage.data if origin not in stage.proposed and slots.get(origin, commit + 1) <= commit}
         if is_idle:
             return bool(losers)
         before, self._before = self._before, losers
-        self._look_at = state.timer + state.figures.recovery_ticks
+        self._next_check_at = state.timer + state.fast_options.recovery_ticks
         return not losers.isdisjoint(before)
 
 
 # The backoff after a fast round that lost votes doubles at most this many times.
-PAUSE_DOUBLINGS_MAX = 6
+BACKOFF_DOUBLINGS_MAX = 6
 # Earlier failures are forgotten once a fast round has chosen this many slots.
 STEADY_SLOTS = 64
 # With fewer chosen slots per collision, going through the leader is faster. A redirect costs two delays, and a collision costs two or
@@ -62,7 +62,7 @@ CHANGES_MAX = 16
 
 
 @dataclass(slots=True)
-class Closing:
+class ClosingRound:
     """The acceptors' reports on a fast round that is being closed."""
 
     stage: int
@@ -81,7 +81,7 @@ class Coordinator:
         voting: FastVoting,
         proposer: Proposer,
         proposals: FastProposals,
-        membership: Changes,
+        membership: WindowMembership,
         handover: Handover,
     ) -> None:
         self.state = state
@@ -95,12 +95,12 @@ class Coordinator:
 
     def begin(self) -> None:
         """Resets the state for a new ballot, which has no fast round yet."""
-        self.told_at = 0
+        self.announced_at = 0
         self.message: Any | None = None
         """The most recent announcement."""
         self.open = False
         """True during a fast round, in which the acceptors assign the slots above `Leader.opened`."""
-        self.closing: Closing | None = None
+        self.closing: ClosingRound | None = None
         self.tails: dict[NodeId, int] = {}
         """The highest slot in which each acceptor has reported a vote in the current fast round."""
         self.since: int | None = None
@@ -112,7 +112,7 @@ class Coordinator:
 
         `collisions` and `steady` count what the current round has decided with and without a collision.
         """
-        self.losers = Losers(self.state)
+        self.losers = LoserDetector(self.state)
         self.recovered = 0
         """The last slot that was decided by a classic vote after a fast one."""
         self.adopted: dict[int, set[NodeId]] = {}
@@ -135,10 +135,10 @@ class Coordinator:
         if self.open:
             self._watch(me)
         if self.open:
-            if not self._wants(me) or self._is_used_up(me):
+            if not self._should_use_fast_round(me) or self._is_exhausted(me):
                 self._close(me)
         elif self.closing is None:
-            if self._wants(me) and self._may_begin(me):
+            if self._should_use_fast_round(me) and self._may_begin(me):
                 self._open(me)
             elif self.message is not None:
                 self._queue_own(me)
@@ -149,21 +149,21 @@ class Coordinator:
         self.proposals.blocked = self.open or self.closing is not None
         self._note_acknowledged(me)
         if self.adopted:
-            below = state.commit - 2 * state.figures.fast_window
+            below = state.commit - 2 * state.fast_options.fast_window
             while self.adopted and (slot := next(iter(self.adopted))) <= below:
                 del self.adopted[slot]  # The slots are in ascending order.
 
     # Choosing between fast and classic rounds
 
-    def _wants(self, me: Leader) -> bool:
+    def _should_use_fast_round(self, me: Leader) -> bool:
         """Returns whether a fast round is appropriate: the configuration is stable and a fast quorum of it is alive."""
         state, configuration = self.state, self.state.configuration
-        if not state.figures.fast or self.waiting_changes or self.handover.running is not None:
+        if not state.fast_options.fast or self.waiting_changes or self.handover.running is not None:
             return False
         settled = len(state.configurations) == 1 and configuration.index <= self.membership.in_effect
         if not settled or any(member.promote and not member.voter for member in configuration.members):
             return False
-        limit = state.timer - state.figures.live_ticks
+        limit = state.timer - state.fast_options.live_ticks
         alive = sum(
             name == state.node or (name in me.peers and me.peers[name].heard > limit and me.peers[name].state != SNAPSHOT)
             for name in configuration.voters
@@ -179,15 +179,15 @@ class Coordinator:
             and self.proposals.is_within_reach(me, me.opened + 1)
         )
 
-    def _is_used_up(self, me: Leader) -> bool:
+    def _is_exhausted(self, me: Leader) -> bool:
         assert self.message is not None, self.state
-        return me.opened >= self.message.through - self.state.figures.fast_window
+        return me.opened >= self.message.through - self.state.fast_options.fast_window
 
     def _open(self, me: Leader) -> None:
         """Starts phase 2a of a fast round."""
         state = self.state
         first = me.opened + 1
-        self._announce(me, first, first + state.figures.stage_slots + state.figures.fast_window)
+        self._announce(me, first, first + state.fast_options.stage_slots + state.fast_options.fast_window)
         self.open = True
         self.since, self.collisions, self.steady = None, 0, 0
         # This node's own waiting proposals move to the fast path. Other proposers resend theirs.
@@ -195,8 +195,8 @@ class Coordinator:
         me.waiting.clear()
         for token, data in waiting:
             me.uncommitted_bytes -= self.proposals.size(data)
-            if token in self.proposals.first_hand:
-                self.proposals.first_hand.discard(token)
+            if token in self.proposals.never_sent_fast:
+                self.proposals.never_sent_fast.discard(token)
                 self.proposer.add(data, token)
         self.proposals.sent_before.clear()
         state.note("fast_round", first=first)
@@ -207,17 +207,17 @@ class Coordinator:
         self.tails.clear()
         self.adopted.clear()
         self.proposals.sent_before.clear()
-        self.voting.hear(self.message)
-        self.tell(me)
+        self.voting.on_announcement(self.message)
+        self.broadcast_round(me)
 
-    def tell(self, me: Leader) -> None:
+    def broadcast_round(self, me: Leader) -> None:
         """Announces the current round to all peers. This is repeated with each periodic heartbeat, because the message may be lost."""
-        self.told_at = self.state.now
+        self.announced_at = self.state.now
         if self.message is not None:
             for name in me.peers:
                 self.state.send(name, self.message)
         if self.closing is not None:
-            self._ask_all(self.closing)
+            self._request_reports(self.closing)
 
     def _queue_own(self, me: Leader) -> None:
         """Queues this node's own losers for a slot in a classic round, like the losers that other nodes forward."""
@@ -268,21 +268,21 @@ class Coordinator:
             self.since = None
         elif self.since is None:
             self.since = state.timer
-        elif state.timer - self.since >= state.figures.recovery_ticks:
+        elif state.timer - self.since >= state.fast_options.recovery_ticks:
             state.note("votes_lost", slot=me.opened + 1)
-            self._pause()
+            self._back_off()
             self._close(me)
             return
-        if self.collisions >= state.figures.collisions_max:
+        if self.collisions >= state.fast_options.collisions_max:
             if self.steady < CHOSEN_PER_COLLISION * self.collisions:
                 state.note("collides_too_often", chosen=self.steady)
-                self._pause()
+                self._back_off()
             self._close(me)
 
-    def _pause(self) -> None:
+    def _back_off(self) -> None:
         """Falls back to classic rounds for a while (2.4). The backoff grows with the number of consecutive failed fast rounds."""
-        self.losses = min(self.losses + 1, PAUSE_DOUBLINGS_MAX)
-        self.fast_at = self.state.timer + (self.state.figures.pause_ticks << (self.losses - 1))
+        self.losses = min(self.losses + 1, BACKOFF_DOUBLINGS_MAX)
+        self.fast_at = self.state.timer + (self.state.fast_options.pause_ticks << (self.losses - 1))
 
     def _chosen(self, slot: int) -> tuple[int, set[NodeId]] | None:
         """Returns the origin that a fast quorum has chosen for the slot, with the acceptors that voted for it, or None."""
@@ -325,14 +325,14 @@ class Coordinator:
         """Performs coordinated recovery. If votes have collided, they serve as the phase 1b messages of the next round."""
         state, stage = self.state, self.voting.stage
         assert stage is not None, state
-        if state.figures.uncoordinated or not stage.has_collided(slot, state.governing(slot).voters, state.fast_rules):
+        if state.fast_options.uncoordinated or not stage.has_collided(slot, state.governing(slot).voters, state.fast_rules):
             return False
-        slots, told = self.voting.heard(slot)
+        slots, reports = self.voting.quorum_reports(slot)
         slots = range(slots.start, min(slots.stop, state.commit + state.options.alpha + 1))
-        if not slots or not told:
+        if not slots or not reports:
             return False
-        told = {name: {at: vote for at, vote in votes.items() if at in slots} for name, votes in told.items()}
-        picked = self.voting.pick(slots, told)
+        reports = {name: {at: vote for at, vote in votes.items() if at in slots} for name, votes in reports.items()}
+        picked = self.voting.pick(slots, reports)
         values: list[Entry] = []
         for at in slots:
             value = self._value(at, picked.get(at))
@@ -361,14 +361,14 @@ class Coordinator:
         """Starts phase 1a of the next round. Acceptors stop voting in this round, and a classic quorum reports its votes."""
         assert self.message is not None and self.open, self.state
         self.open = False
-        closing = self.closing = Closing(self.message.stage, me.opened + 1)
+        closing = self.closing = ClosingRound(self.message.stage, me.opened + 1)
         self.voting.close(Close(self.state.ballot, closing.stage, closing.first))
         for name in sorted(self.state.governing(closing.first).voters - {self.state.node}):
             closing.expected[name] = closing.first
-        self._ask_all(closing)
+        self._request_reports(closing)
         self.state.note("fast_round_ends", stage=closing.stage, opened=me.opened)
 
-    def _ask_all(self, closing: Closing) -> None:
+    def _request_reports(self, closing: ClosingRound) -> None:
         for name, first in closing.expected.items():
             if name not in closing.complete:
                 self.state.send(name, Close(self.state.ballot, closing.stage, first))
@@ -386,7 +386,7 @@ class Coordinator:
         else:
             closing.complete.add(sender)
 
-    def _finish(self, me: Leader, closing: Closing) -> None:
+    def _finish(self, me: Leader, closing: ClosingRound) -> None:
         """Decides every reported slot once a quorum has reported, and then resumes proposing."""
         state = self.state
         node, voters = state.node, state.governing(closing.first).voters
@@ -400,10 +400,10 @@ class Coordinator:
         reported = max((slot for name in quorum for slot in closing.votes.get(name, ())), default=0)
         end = state.fast_rules.closes_at(max([reported, *self.tails.values()]), me.opened)
         slots = range(me.opened + 1, end + 1)
-        told: dict[NodeId, dict[int, Vote]] = {
+        reports: dict[NodeId, dict[int, Vote]] = {
             name: {slot: vote_of(entry) for slot, entry in closing.votes.get(name, {}).items()} for name in quorum
         }
-        picked = self.voting.pick(slots, told) if slots else {}
+        picked = self.voting.pick(slots, reports) if slots else {}
         entries = {(slot, vote_of(entry).value): entry for name in quorum for slot, entry in closing.votes.get(name, {}).items()}
         for slot, value in picked.items():
             me.phase.reported[slot] = entries[slot, value]

@@ -8,7 +8,7 @@ from random import Random
 
 from quorate.protocols.core import FAST, Configuration, Effects, Entry, MembershipChange, Message, NodeId, Reason, Snapshot, Token
 from quorate.protocols.fastpaxos.coordinator import CHANGES_MAX, Coordinator
-from quorate.protocols.fastpaxos.leading import FastAcceptor, FastLeading, FastReads
+from quorate.protocols.fastpaxos.leading import FastAcceptor, FastLeaderHandler, FastReads
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, FastHeartbeatReply, FastPromised, Values, Voted
 from quorate.protocols.fastpaxos.options import FastPaxosOptions
 from quorate.protocols.fastpaxos.proposer import Proposer
@@ -16,7 +16,7 @@ from quorate.protocols.fastpaxos.proposing import FastPrepares, FastProposals
 from quorate.protocols.fastpaxos.rules import FastRules
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.voting import FastVoting, values_of
-from quorate.protocols.multipaxos.changes import Changes
+from quorate.protocols.multipaxos.changes import WindowMembership
 from quorate.protocols.multipaxos.election import Elections
 from quorate.protocols.multipaxos.engine import MultiPaxos
 from quorate.protocols.multipaxos.handover import Handover
@@ -53,16 +53,16 @@ class FastPaxos(MultiPaxos):
         self.prepares = prepares
         proposals = self.fast_proposals = FastProposals(state, acceptor, prepares, self.voting)
         self.proposals = proposals
-        leading = FastLeading(state, proposals)
+        leading = FastLeaderHandler(state, proposals)
         self.leading = leading
         reads = FastReads(state, leading)
         self.reads = reads
-        self.membership = Changes(state, leading, proposals)
+        self.membership = WindowMembership(state, leading, proposals)
         self.handover = Handover(state)
         self.turn = Turn(state, acceptor, proposals, leading, reads, self.membership, self.handover)
         self.coordinator = Coordinator(state, self.voting, self.proposer, proposals, self.membership, self.handover)
         leading.coordinator = reads.coordinator = self.coordinator
-        self.told = (0, 0)
+        self.announced_commit = (0, 0)
         """The highest commit index that a leader has announced, as (ballot, slot)."""
         self.snapshots: list[Snapshot] = []
         """The local snapshots whose slots must not be compacted yet."""
@@ -75,7 +75,7 @@ class FastPaxos(MultiPaxos):
         match state.role, message:
             case _, Any():
                 if self._follow(sender, message.ballot):
-                    self.voting.hear(message)
+                    self.voting.on_announcement(message)
             case _, Close():
                 if self._follow(sender, message.ballot):
                     self.voting.on_close(sender, message)
@@ -96,7 +96,7 @@ class FastPaxos(MultiPaxos):
                 super().receive(sender, message)
                 commit = message.index if isinstance(message, Chosen) else message.commit
                 if message.ballot == state.ballot:
-                    self.told = max(self.told, (state.ballot, commit))
+                    self.announced_commit = max(self.announced_commit, (state.ballot, commit))
             case _:
                 super().receive(sender, message)
 
@@ -119,7 +119,7 @@ class FastPaxos(MultiPaxos):
         # A node that sends values has received Any, so its message can substitute for the coordinator's.
         stage = self.voting.stage
         if stage is None or message.stage > stage.number:
-            stage = self.voting.hear(Any(message.ballot, message.stage, message.first, message.through))
+            stage = self.voting.on_announcement(Any(message.ballot, message.stage, message.first, message.through))
         if stage is None or stage.number != message.stage:
             return
         if stage.is_fast:
@@ -145,7 +145,7 @@ class FastPaxos(MultiPaxos):
         if not fast or self.handover.running is not None:
             super().propose(data, token)
             if isinstance(role, Leader) and role.waiting and role.waiting[-1][0] == token:
-                self.fast_proposals.first_hand.add(token)
+                self.fast_proposals.never_sent_fast.add(token)
         elif len(data) > state.options.entry_bytes_max:
             state.refuse(token, Reason.TOO_LARGE, state.leader, f"{len(data)} bytes exceeds the limit of {state.options.entry_bytes_max}")
         else:
@@ -170,25 +170,29 @@ class FastPaxos(MultiPaxos):
 
     def _drop_covered(self) -> None:
         """Compacts the slots that a snapshot covers, once no node can need to know which origins won them."""
-        state, stage, (ballot, told) = self.fast_state, self.voting.stage, self.told
+        state, stage, (ballot, announced_commit) = self.fast_state, self.voting.stage, self.announced_commit
         if isinstance(state.role, Leader):
             known = state.commit
         else:
             # The leader of a fast round may know less than this node, and will request its votes.
-            known = max(0 if stage is None else stage.first - 1, told if ballot == state.ballot else 0)
-        window = state.figures.fast_window
-        able = [one for one in self.snapshots if one.index <= known and state.fast_rules.may_drop(one.index, state.commit, window)]
-        if able:
-            self.snapshots = [one for one in self.snapshots if one.index > able[-1].index]
+            known = max(0 if stage is None else stage.first - 1, announced_commit if ballot == state.ballot else 0)
+        window = state.fast_options.fast_window
+        droppable = [
+            candidate
+            for candidate in self.snapshots
+            if candidate.index <= known and state.fast_rules.may_drop(candidate.index, state.commit, window)
+        ]
+        if droppable:
+            self.snapshots = [candidate for candidate in self.snapshots if candidate.index > droppable[-1].index]
             self.voting.note_chosen()
-            super().compact(able[-1])
+            super().compact(droppable[-1])
 
     def received(self, sender: NodeId, snapshot: Snapshot) -> None:
         before = self.state.snapshot
         super().received(sender, snapshot)
         if self.state.snapshot is not before:
-            self.voting.pass_over()
-            self.proposer.pass_over()
+            self.voting.on_snapshot_installed()
+            self.proposer.on_snapshot_installed()
 
     # Role changes happen only here
 
@@ -229,5 +233,5 @@ class FastPaxos(MultiPaxos):
 
     def _settle(self) -> None:
         if self.voting.chosen:
-            self.fast_proposals.first_hand.difference_update(self.voting.chosen)
+            self.fast_proposals.never_sent_fast.difference_update(self.voting.chosen)
             self.proposer.settle()

@@ -10,7 +10,7 @@ from quorate.protocols.fastpaxos.messages import FastHeartbeatReply
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.voting import FastVoting
 from quorate.protocols.multipaxos.acceptor import Acceptor
-from quorate.protocols.multipaxos.leading import Leading
+from quorate.protocols.multipaxos.leading import PaxosLeaderHandler
 from quorate.protocols.multipaxos.messages import Accept, Heartbeat
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Follower, Leader
@@ -31,11 +31,11 @@ class FastAcceptor(Acceptor):
         self.voting.note_proposed(last)
 
     def heartbeat_reply(self, me: Follower, message: Heartbeat) -> Message:
-        self.voting.tell_again()
+        self.voting.repeat_votes()
         return FastHeartbeatReply(self.state.ballot, message.round, me.upto, self.state.known_durable, *self.voting.tail)
 
 
-class FastLeading(Leading):
+class FastLeaderHandler(PaxosLeaderHandler):
     """Tracks a leader's peers, and sends them its announcements and values."""
 
     coordinator: Coordinator
@@ -53,15 +53,15 @@ class FastLeading(Leading):
     def start_round(self, me: Leader, round_: int) -> None:
         super().start_round(me, round_)
         state, coordinator = self.state, self.coordinator
-        if state.now >= coordinator.told_at + state.options.heartbeat_ticks:
-            coordinator.tell(me)
-            coordinator.voting.tell_again()
+        if state.now >= coordinator.announced_at + state.options.heartbeat_ticks:
+            coordinator.broadcast_round(me)
+            coordinator.voting.repeat_votes()
 
     def replicate(self, me: Leader, batch: list[Entry], packed: bytes) -> None:
         coordinator = self.coordinator
         if any(peer.commit_sent < coordinator.recovered for peer in me.peers.values()):
             # The proposer cannot determine that its value was chosen, and is waiting for the commit index.
-            me.commit_told_at = min(me.commit_told_at, self.state.now - self.state.options.commit_ticks)
+            me.commit_sent_at = min(me.commit_sent_at, self.state.now - self.state.options.commit_ticks)
         whole = not batch or (batch[-1].index - batch[0].index + 1 == len(batch) and not any(entry.kind & FAST for entry in batch))
         if whole:
             super().replicate(me, batch, packed)
@@ -88,4 +88,4 @@ class FastReads(Reads[Leader]):
                 waiting.index = max(waiting.index, self.coordinator.read_floor(me))
             if waiting.index > self.state.commit:
                 break
-            self._answer(self.rounds.popleft())
+            self._complete(self.rounds.popleft())

@@ -19,7 +19,7 @@ GIVE_UP_TIMEOUTS = 10
 
 
 @dataclass(slots=True)
-class Pending:
+class PendingValue:
     """A value of this node that is not known to be chosen yet."""
 
     data: bytes
@@ -35,10 +35,10 @@ class Proposer:
     def __init__(self, state: FastState, voting: FastVoting) -> None:
         self.state = state
         self.voting = voting
-        self.pending: dict[Token, Pending] = {}
+        self.pending: dict[Token, PendingValue] = {}
         self.bytes = 0
-        self._looked_for: tuple[int, int] | None = None
-        self._look_at = 0
+        self._checked_round: tuple[int, int] | None = None
+        self._next_check_at = 0
         self._fresh: list[Token] = []
 
     def add(self, data: bytes, token: Token) -> None:
@@ -47,7 +47,7 @@ class Proposer:
             self.state.refuse(token, Reason.OVERLOADED, self.state.leader)
             return
         self.bytes += size
-        self.pending[token] = Pending(data, self.state.timer)
+        self.pending[token] = PendingValue(data, self.state.timer)
         self._fresh.append(token)
 
     def settle(self) -> None:
@@ -57,7 +57,7 @@ class Proposer:
                 self._drop(origin)
             self.voting.chosen.clear()
 
-    def pass_over(self) -> None:
+    def on_snapshot_installed(self) -> None:
         """Abandons all pending values after a snapshot was installed. The snapshot may contain any of them, so their outcome is
         uncertain.
         """
@@ -76,24 +76,24 @@ class Proposer:
         """
         state, current = self.state, (stage.ballot, stage.number)
         fresh, self._fresh = self._fresh, []
-        if current == self._looked_for and state.timer < self._look_at:
+        if current == self._checked_round and state.timer < self._next_check_at:
             return [token for token in fresh if token in self.pending]
         due: list[Token] = []
         lost = state.fast_rules.may_propose_again(state.commit, stage.first)
-        for token, one in list(self.pending.items()):
-            if state.timer - one.since >= GIVE_UP_TIMEOUTS * state.options.election_ticks:
+        for token, pending in list(self.pending.items()):
+            if state.timer - pending.since >= GIVE_UP_TIMEOUTS * state.options.election_ticks:
                 self._drop(token)
                 state.note("value_given_up", origin=token)
-            elif one.sent_for == current:
-                if state.timer - one.sent_at >= state.figures.repropose_ticks:
+            elif pending.sent_for == current:
+                if state.timer - pending.sent_at >= state.fast_options.repropose_ticks:
                     due.append(token)
-            elif one.sent_for is None or lost:
-                if one.sent_for is not None:
+            elif pending.sent_for is None or lost:
+                if pending.sent_for is not None:
                     state.note("value_proposed_again", origin=token)
                 due.append(token)
-        self._look_at = state.timer + max(1, state.figures.repropose_ticks // 2)
+        self._next_check_at = state.timer + max(1, state.fast_options.repropose_ticks // 2)
         # Until losers may be resent, the check is repeated in every turn.
-        self._looked_for = current if lost else None
+        self._checked_round = current if lost else None
         return due
 
     def flush(self) -> None:
@@ -128,9 +128,9 @@ class Proposer:
         """Marks the values as sent for this round, and returns them as entries."""
         values: list[Entry] = []
         for token in tokens:
-            one = self.pending[token]
-            one.sent_for, one.sent_at = (stage.ballot, stage.number), self.state.timer
-            values.append(Entry(0, stage.ballot, token, Kind.COMMAND, one.data))
+            pending = self.pending[token]
+            pending.sent_for, pending.sent_at = (stage.ballot, stage.number), self.state.timer
+            values.append(Entry(0, stage.ballot, token, Kind.COMMAND, pending.data))
         return values
 
     def _messages(self, stage: Stage, values: list[Entry]) -> list[Values]:

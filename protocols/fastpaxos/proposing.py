@@ -49,7 +49,7 @@ class FastProposals(Proposals):
         """The values that have waited for or received a slot since the last fast round. They were sent for a fast round and may arrive
         again.
         """
-        self.first_hand: set[Token] = set()
+        self.never_sent_fast: set[Token] = set()
         """This node's own proposals that were never sent for a fast round. Each gets at most one slot."""
 
         self.fast_chosen: set[int] = set()
@@ -70,7 +70,7 @@ class FastProposals(Proposals):
             return False
         if me.waiting and me.waiting[0][0] in self.sent_before and slot > me.phase.end:
             # As in a fast round, a value that has votes elsewhere may get a slot only within the fast window.
-            return slot <= self.state.commit + self.fast_state.figures.fast_window and self.is_within_reach(me, slot)
+            return slot <= self.state.commit + self.fast_state.fast_options.fast_window and self.is_within_reach(me, slot)
         return self.is_within_reach(me, slot)
 
     def open_all(self, me: Leader) -> None:
@@ -92,9 +92,9 @@ class FastProposals(Proposals):
             high += 1
         quorum = [name for name in sorted(configuration.voters) if phase.complete.get(name, 0)]
         votes = {name: self.reports.votes.get(name, {}) for name in quorum}
-        told = {name: {slot: vote_of(entry) for slot, entry in known.items()} for name, known in votes.items()}
+        reports = {name: {slot: vote_of(entry) for slot, entry in known.items()} for name, known in votes.items()}
         entries = {(slot, vote_of(entry).value): entry for known in votes.values() for slot, entry in known.items()}
-        for slot, value in self.voting.pick(range(low, high + 1), told).items():
+        for slot, value in self.voting.pick(range(low, high + 1), reports).items():
             phase.reported[slot] = entries[slot, value]
         self.picked_to = high
 
@@ -130,14 +130,14 @@ class FastProposals(Proposals):
         """
         state, log = self.state, self.state.log
         for token, _ in me.waiting:
-            if token in self.first_hand:
+            if token in self.never_sent_fast:
                 state.refuse(token, Reason.NOT_LEADER, state.leader)
-                self.first_hand.discard(token)
+                self.never_sent_fast.discard(token)
         entries = [log.get(slot) for slot in range(state.commit + 1, me.opened + 1)]
-        own = [entry for entry in entries if entry is not None and entry.kind == Kind.COMMAND and entry.origin in self.first_hand]
+        own = [entry for entry in entries if entry is not None and entry.kind == Kind.COMMAND and entry.origin in self.never_sent_fast]
         self.acceptor.orphans.add(own, {ballot})
         state.drop_proposed_configurations()
-        self.first_hand.clear()
+        self.never_sent_fast.clear()
         self.sent_before.clear()
         self.picked_to = 0
         self.fast_chosen.clear()

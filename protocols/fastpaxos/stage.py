@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from quorate.protocols.core import Entry, NodeId
 from quorate.protocols.fastpaxos.rules import FastRules
 
-Table = dict[int, dict[NodeId, int]]
+VoteTable = dict[int, dict[NodeId, int]]
 """The origin voted for, by slot and acceptor. Zero means that the acceptor has not voted in that slot and will not do so in this round."""
-NOBODY: Mapping[NodeId, int] = {}
+NO_VOTES: Mapping[NodeId, int] = {}
 
 
 @dataclass(slots=True)
@@ -40,8 +40,8 @@ class Stage:
     """The origins that were chosen in a slot from `first` on."""
     proposed: set[int] = field(default_factory=set)
     """The origins that this node has seen the coordinator propose after a collision."""
-    votes: Table = field(default_factory=dict)
-    again: Table = field(default_factory=dict)
+    votes: VoteTable = field(default_factory=dict)
+    recovery_votes: VoteTable = field(default_factory=dict)
     """The votes of the recovery round."""
     voted: dict[NodeId, set[int]] = field(default_factory=dict)
     """The origins that each acceptor has voted for in the fast round, each in one slot."""
@@ -55,7 +55,7 @@ class Stage:
     def record(self, acceptor: NodeId, stage: int, first: int, origins: Sequence[int], above: int) -> None:
         """Records the durable votes that an acceptor has announced, for the slots above `above`."""
         first_round = stage == self.number
-        table = self.votes if first_round else self.again
+        table = self.votes if first_round else self.recovery_votes
         if first_round:
             self.voted.setdefault(acceptor, set()).update(origins)
         for slot, origin in enumerate(origins, first):
@@ -72,8 +72,8 @@ class Stage:
     def chosen_at(self, slot: int, voters: Collection[NodeId], rules: FastRules) -> tuple[int, Mapping[NodeId, int]] | None:
         """Returns the origin that a fast quorum of `voters` has chosen for the slot, with all votes of the round that chose it, or None."""
         needed = rules.fast_quorum(len(voters))
-        for table in (self.votes, self.again):
-            row = table.get(slot, NOBODY)
+        for table in (self.votes, self.recovery_votes):
+            row = table.get(slot, NO_VOTES)
             if len(row) >= needed:
                 for origin, count in _counts(row, voters).items():
                     if count >= needed:
@@ -85,19 +85,19 @@ class Stage:
 
         An acceptor that has voted for a value in another slot will not vote for it in this one.
         """
-        row = self.votes.get(slot, NOBODY)
+        row = self.votes.get(slot, NO_VOTES)
         silent = [name for name in voters if name not in row]
         if len(silent) == len(voters):
             return False
         able = [count + sum(origin not in self.voted.get(name, ()) for name in silent) for origin, count in _counts(row, voters).items()]
         return max([len(silent), *able]) < rules.fast_quorum(len(voters))
 
-    def heard_all(self, low: int, voters: Collection[NodeId], needed: int) -> tuple[int, list[NodeId]]:
+    def complete_prefix(self, low: int, voters: Collection[NodeId], needed: int) -> tuple[int, list[NodeId]]:
         """Returns the highest slot up to which `needed` acceptors have announced all their votes from `low` on, and those acceptors."""
         ends: dict[NodeId, int] = {}
         for name in voters:
             slot = low
-            while name in self.votes.get(slot, NOBODY):
+            while name in self.votes.get(slot, NO_VOTES):
                 slot += 1
             ends[name] = slot - 1
         end = sorted(ends.values(), reverse=True)[needed - 1]
@@ -105,8 +105,8 @@ class Stage:
 
     def prune(self, slot: int) -> None:
         """Drops the votes up to `slot`, which are no longer needed."""
-        for table in (self.votes, self.again):
-            for old in [one for one in table if one <= slot]:
+        for table in (self.votes, self.recovery_votes):
+            for old in [index for index in table if index <= slot]:
                 del table[old]
 
 

@@ -11,10 +11,10 @@ from quorate.protocols.fastpaxos.messages import FastPromised
 from quorate.protocols.fastpaxos.options import FastPaxosOptions
 from quorate.protocols.fastpaxos.rules import FastRules
 from quorate.protocols.multipaxos.messages import Promised
-from quorate.protocols.multipaxos.state import State
+from quorate.protocols.multipaxos.state import PaxosState
 
 
-class FastState(State):
+class FastState(PaxosState):
     """The state of one node. `fast_options` and `fast_rules` are the same objects as `options` and `rules`, with their Fast Paxos types."""
 
     def __init__(
@@ -31,7 +31,7 @@ class FastState(State):
     ) -> None:
         kept = None if promise is None else Promised(promise.ballot, promise.chosen, promise.number)
         super().__init__(node, members, options, rules, rng, incarnation, kept, snapshot, entries)
-        self.figures = options
+        self.fast_options = options
         self.fast_rules = rules
         self.stage = promise.stage if promise else 0
         """The lowest fast round of the current ballot in which this acceptor may vote. Only the incarnation that entered it may

@@ -39,9 +39,9 @@ class FastVoting:
         """The origins that were chosen since the proposer last checked."""
         self._pruned = state.commit
         cast = [(entry.term, stage_of(entry) & ~1, entry.index) for entry in state.log.entries if entry.kind & FAST]
-        self._kept = max((one for one in cast if one[0] == state.ballot), default=(0, 0, 0))
+        self._last_vote_before_restart = max((vote for vote in cast if vote[0] == state.ballot), default=(0, 0, 0))
         """The local acceptor's last fast vote before the restart, as (ballot, stage, highest slot)."""
-        self._told_at = 0
+        self._announced_at = 0
 
     @property
     def stage(self) -> Stage | None:
@@ -53,7 +53,7 @@ class FastVoting:
     def tail(self) -> tuple[int, int]:
         """The last fast round in which the local acceptor voted and its highest slot, as (stage, slot)."""
         stage = self.stage
-        kept = self._kept[1:] if self._kept[0] == self.state.ballot else (0, 0)
+        kept = self._last_vote_before_restart[1:] if self._last_vote_before_restart[0] == self.state.ballot else (0, 0)
         if stage is None or stage.number == kept[0]:
             return kept
         return stage.number, stage.tail
@@ -66,7 +66,7 @@ class FastVoting:
 
     # Acceptor
 
-    def hear(self, message: Any | Values) -> Stage | None:
+    def on_announcement(self, message: Any | Values) -> Stage | None:
         """Handles the announcement of a fast round, from the coordinator or relayed by a proposer. Returns the current round."""
         state, stage = self.state, self.stage
         if message.ballot != state.ballot or (stage is not None and message.stage <= stage.number):
@@ -107,7 +107,7 @@ class FastVoting:
             return
         self.note_chosen()
         rules, waiting = state.fast_rules, stage.waiting
-        last = min(stage.through, state.commit + state.figures.fast_window)
+        last = min(stage.through, state.commit + state.fast_options.fast_window)
         while waiting:
             value = waiting[0]
             origin = value.origin
@@ -192,9 +192,9 @@ class FastVoting:
         self.fresh.clear()
         after_sync = self.state.fast_rules.voted_after_sync()
         for number, first, origins in runs:
-            self._tell(Voted(self.state.ballot, number, first, tuple(origins)), after_sync=after_sync)
+            self._announce_votes(Voted(self.state.ballot, number, first, tuple(origins)), after_sync=after_sync)
 
-    def _tell(self, message: Voted, *, after_sync: bool) -> None:
+    def _announce_votes(self, message: Voted, *, after_sync: bool) -> None:
         state = self.state
         for name in state.configuration.names:
             if name == state.node:
@@ -204,18 +204,18 @@ class FastVoting:
             else:
                 state.send(name, message)
 
-    def tell_again(self) -> None:
+    def repeat_votes(self) -> None:
         """Repeats the votes for slots that are not known to be chosen, because the earlier announcement may have been lost."""
         state, stage = self.state, self.stage
-        if stage is None or state.timer < self._told_at + state.options.heartbeat_ticks:
+        if stage is None or state.timer < self._announced_at + state.options.heartbeat_ticks:
             return
-        self._told_at = state.timer
-        for number, table in ((stage.number, stage.votes), (stage.number + 1, stage.again)):
+        self._announced_at = state.timer
+        for number, table in ((stage.number, stage.votes), (stage.number + 1, stage.recovery_votes)):
             known = {slot: row[state.node] for slot, row in table.items() if slot > state.commit and state.node in row}
             slots = sorted(known)
             if slots:
                 origins = tuple(known.get(slot, NO_ORIGIN) for slot in range(slots[0], slots[-1] + 1))
-                self._tell(Voted(stage.ballot, number, slots[0], origins), after_sync=False)
+                self._announce_votes(Voted(stage.ballot, number, slots[0], origins), after_sync=False)
 
     def own_votes(self, durable: list[Entry]) -> None:
         """Records that these local fast votes are durable."""
@@ -286,11 +286,11 @@ class FastVoting:
                     if slot >= stage.first:
                         stage.chosen.add(origin)
         self.noted = state.commit
-        if stage is not None and state.commit - self._pruned > state.figures.fast_window:
-            stage.prune(state.commit - WINDOWS_KEPT * state.figures.fast_window)
+        if stage is not None and state.commit - self._pruned > state.fast_options.fast_window:
+            stage.prune(state.commit - WINDOWS_KEPT * state.fast_options.fast_window)
             self._pruned = state.commit
 
-    def pass_over(self) -> None:
+    def on_snapshot_installed(self) -> None:
         """Stops voting in this fast round, because an installed snapshot has replaced slots whose origins are now unknown."""
         if self._stage is not None:
             self._stage.votes_here = False
@@ -299,7 +299,7 @@ class FastVoting:
 
     # Recovery
 
-    def heard(self, low: int) -> tuple[range, dict[NodeId, Mapping[int, Vote]]]:
+    def quorum_reports(self, low: int) -> tuple[range, dict[NodeId, Mapping[int, Vote]]]:
         """Returns the slots from `low` on for which a classic quorum has announced all its votes, together with those votes.
 
         A vote in a fast round is also a promise to cast no other vote in it, so it serves as a phase 1b message for the next round (2.2).
@@ -307,18 +307,18 @@ class FastVoting:
         stage, state = self.stage, self.state
         assert stage is not None, state
         voters = state.governing(low).voters
-        end, quorum = stage.heard_all(low, voters, state.fast_rules.recovery_quorum(len(voters)))
+        end, quorum = stage.complete_prefix(low, voters, state.fast_rules.recovery_quorum(len(voters)))
         slots = range(low, end + 1)
         round_ = (stage.ballot, stage.number)
-        told: dict[NodeId, Mapping[int, Vote]] = {
+        reports: dict[NodeId, Mapping[int, Vote]] = {
             name: {slot: Vote(round_, (stage.ballot, origin)) for slot in slots if (origin := stage.votes[slot][name])} for name in quorum
         }
-        return slots, told if slots else {}
+        return slots, reports if slots else {}
 
-    def pick(self, slots: range, told: Mapping[NodeId, Mapping[int, Vote]]) -> dict[int, Value]:
+    def pick(self, slots: range, reports: Mapping[NodeId, Mapping[int, Vote]]) -> dict[int, Value]:
         """Returns the values that may be proposed for these slots, given a quorum's reports."""
         state = self.state
-        return pick(slots, told, len(state.governing(slots[0]).voters), self.origins_below(slots[0]), state.fast_rules)
+        return pick(slots, reports, len(state.governing(slots[0]).voters), self.origins_below(slots[0]), state.fast_rules)
 
     def origins_below(self, slot: int) -> set[int]:
         """Returns the origins that were chosen, or proposed in this ballot, for a slot below `slot`."""
@@ -331,17 +331,17 @@ class FastVoting:
         allow.
         """
         state, stage = self.state, self.stage
-        if stage is None or not stage.votes_here or not state.figures.uncoordinated:
+        if stage is None or not stage.votes_here or not state.fast_options.uncoordinated:
             return
         low = state.commit + 1
         voters = state.governing(low).voters
         if low in stage.recovered_slots or not stage.has_collided(low, voters, state.fast_rules):
             return
-        slots, told = self.heard(low)
+        slots, reports = self.quorum_reports(low)
         if not slots:
             return
-        last = state.commit + state.figures.fast_window
-        for slot, (_, origin) in self.pick(slots, told).items():
+        last = state.commit + state.fast_options.fast_window
+        for slot, (_, origin) in self.pick(slots, reports).items():
             value = self.value(slot, origin)
             classic = proposed_in(state.log.get(slot), stage.ballot)
             fresh = not classic and slot not in stage.recovered_slots and origin not in stage.recovered

@@ -32,7 +32,7 @@ receive first doubts its own health and extends its timeouts (suspicion.py).
 from quorate.protocols.gossip.membership import Event, GossipOptions, NameTaken, PeerChanged, PeerDied, PeerJoined, PeerLeft
 from quorate.protocols.gossip.messages import Claim, Packet, Peer, Status
 from quorate.protocols.gossip.node import TICK_MS, Effects, GossipNode, Send
-from quorate.protocols.gossip.store import Cell, Kind, Store
+from quorate.protocols.gossip.store import Cell, GossipStore, Kind
 
 __all__ = [
     "TICK_MS",
@@ -42,6 +42,7 @@ __all__ = [
     "Event",
     "GossipNode",
     "GossipOptions",
+    "GossipStore",
     "Kind",
     "NameTaken",
     "Packet",
@@ -52,5 +53,4 @@ __all__ = [
     "PeerLeft",
     "Send",
     "Status",
-    "Store",
 ]

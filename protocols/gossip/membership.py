@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
+from quorate.protocols.gossip.broadcasts import BroadcastQueue
 from quorate.protocols.gossip.messages import Claim, Peer, Status
-from quorate.protocols.gossip.news import NewsQueue
 from quorate.protocols.gossip.store import hash_of
 from quorate.protocols.gossip.suspicion import Awareness, Suspicion, suspicion_ms
 
@@ -16,7 +16,7 @@ MEMBERS_MAX = 10_000
 
 At the limit, a new member replaces one that is down. If none is down, the new member is ignored.
 """
-RIVALS_MAX = 100
+NAME_CONFLICTS_MAX = 100
 """The maximum number of other processes with this node's name that are reported to the application."""
 
 
@@ -136,13 +136,13 @@ class Membership:
         self.now_ms = 0
         self.view = _fingerprint(self.claim)
         """A hash of the live members, which is equal on two nodes that see the same members."""
-        self._claims = NewsQueue()
+        self._claims = BroadcastQueue()
         self._claims.put(name, self.claim)
         self._events: list[Event] = []
         self._suspicions: dict[str, Suspicion] = {}
         self._down_ms: dict[str, int] = {}
         """The time at which each member went down."""
-        self._rivals: set[int] = set()
+        self._name_conflicts: set[int] = set()
         """The boot IDs of the processes with this node's name that have already been reported."""
 
     def __repr__(self) -> str:
@@ -174,16 +174,16 @@ class Membership:
     def is_leaving(self) -> bool:
         return self.claim.status is Status.LEFT
 
-    def hear(self, claim: Claim) -> None:
+    def on_claim(self, claim: Claim) -> None:
         if claim.name == self.name:
             if claim.order > self.claim.order and not self.is_leaving:
-                self._answer(claim)
+                self._refute(claim)
             return
         known = self.members.get(claim.name)
         if known is None and not (claim.is_live and self._has_room()):
             return
         if known is None or claim.order > known.order:
-            self._believe(claim, known)
+            self._apply_claim(claim, known)
         elif claim.order == known.order and claim.status is Status.SUSPECT and self._suspicions[claim.name].confirm(claim.by):
             # Queued separately from the first suspicion, because every node needs to see several confirmations.
             self._claims.put((claim.name, claim.by), claim)
@@ -194,7 +194,7 @@ class Membership:
             self._forget(next(iter(self._down_ms)))
         return len(self.members) < MEMBERS_MAX
 
-    def _believe(self, claim: Claim, known: Claim | None) -> None:
+    def _apply_claim(self, claim: Claim, known: Claim | None) -> None:
         self.view ^= _fingerprint(claim) ^ (_fingerprint(known) if known is not None else 0)
         self.members[claim.name] = claim
         self._claims.put(claim.name, claim)
@@ -222,11 +222,11 @@ class Membership:
 
     def _suspect(self, name: str) -> None:
         """Suspects a member that has not responded to this node."""
-        self.hear(replace(self.members[name], status=Status.SUSPECT, by=self.name))
+        self.on_claim(replace(self.members[name], status=Status.SUSPECT, by=self.name))
 
     def _end_suspicions(self) -> None:
         for name in [name for name, suspicion in self._suspicions.items() if suspicion.is_over(self.now_ms)]:
-            self.hear(replace(self.members[name], status=Status.DEAD, by=self.name))
+            self.on_claim(replace(self.members[name], status=Status.DEAD, by=self.name))
 
     def _forget_old(self) -> None:
         """Forgets the members that have been down for `kept_ms`."""
@@ -236,7 +236,7 @@ class Membership:
     def _forget(self, name: str) -> None:
         del self._down_ms[name], self.members[name]
 
-    def _answer(self, claim: Claim) -> None:
+    def _refute(self, claim: Claim) -> None:
         """Refutes a claim that overrides this node's own. Either this node is suspected, or another process has or had the same name."""
         own, replaces = self.claim, 0
         if claim.boot == own.boot:
@@ -244,8 +244,8 @@ class Membership:
         else:
             replaces = claim.boot
             if claim.replaces == own.boot:  # The other process has refuted this one's claim, so it is running.
-                if claim.boot not in self._rivals and len(self._rivals) < RIVALS_MAX:
-                    self._rivals.add(claim.boot)
+                if claim.boot not in self._name_conflicts and len(self._name_conflicts) < NAME_CONFLICTS_MAX:
+                    self._name_conflicts.add(claim.boot)
                     self._events.append(NameTaken(claim.peer))
                 elif claim.boot > own.boot:
                     return  # One of the two processes has to yield.

@@ -138,11 +138,11 @@ class Packet(Message):
     messages: tuple[Message, ...]
 
 
-News = Claim | Cell | Heartbeat
+Broadcast = Claim | Cell | Heartbeat
 """The messages that spread by gossip."""
 
 
-def size_of(message: News) -> int:
+def size_of(message: Broadcast) -> int:
     """Returns an upper bound on the size of the message in a packet, in bytes."""
     if isinstance(message, Heartbeat):
         return 24 + len(message.name.encode())

@@ -9,15 +9,16 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from quorate.protocols.core import Message
+from quorate.protocols.gossip.broadcasts import BROADCAST_BYTES_MAX, BroadcastQueue
 from quorate.protocols.gossip.membership import Event, GossipOptions, Membership
 from quorate.protocols.gossip.messages import (
     Ack,
+    Broadcast,
     Claim,
     Delta,
     Heartbeat,
     Look,
     Nack,
-    News,
     Packet,
     Ping,
     PingRequest,
@@ -25,8 +26,7 @@ from quorate.protocols.gossip.messages import (
     Sync,
     size_of,
 )
-from quorate.protocols.gossip.news import NEWS_BYTES_MAX, NewsQueue
-from quorate.protocols.gossip.store import Cell, Store
+from quorate.protocols.gossip.store import Cell, GossipStore
 from quorate.protocols.gossip.suspicion import PhiAccrual, transmissions_max
 
 TICK_MS = 100
@@ -49,7 +49,7 @@ SYNC_MEMBERS = 100
 traffic constant.
 """
 COLLECT_MS = 60_000
-FAREWELLS = 2
+LEAVE_SYNC_COUNT = 2
 """The number of members to which a leaving node sends its state. It is more than one because a recipient may be dead."""
 
 
@@ -84,7 +84,7 @@ class Probe:
 class Relay:
     """A ping that was sent on behalf of `requester`. `number` is the sequence number of the original request."""
 
-    asker: str
+    requester: str
     number: int
     name: str
     until_ms: int
@@ -108,10 +108,10 @@ class GossipNode(Membership):
         options: GossipOptions | None = None,
     ) -> None:
         super().__init__(name, address, rng=rng, tags=tags, options=options)
-        self.store = Store(self.claim.boot)
+        self.store = GossipStore(self.claim.boot)
         self._join = [each for each in join if each != address]
-        self._cells = NewsQueue()
-        self._heartbeats = NewsQueue()
+        self._cells = BroadcastQueue()
+        self._heartbeats = BroadcastQueue()
         self._heartbeat_number = 0
         self._detectors: dict[int, PhiAccrual] = {}
         """The failure detector of each member, by boot ID."""
@@ -119,10 +119,10 @@ class GossipNode(Membership):
         self._last_tick_ms: int | None = None
         self._number = rng.getrandbits(32)
         """The sequence number of the last ping."""
-        self._has_farewell = False
+        self._is_leave_synced = False
         self._round: list[str] = []
         """The members still to be probed in this round, in reverse order."""
-        self._hurried: set[str] = set()
+        self._prioritized: set[str] = set()
         """The members that were moved to the front of this round."""
         self._is_neighbours_turn = False
         self._probe: Probe | None = None
@@ -143,15 +143,15 @@ class GossipNode(Membership):
 
     def leave(self) -> None:
         super().leave()
-        for peer in self._some(transmissions_max(self.options.transmissions, self.live_count)):
+        for peer in self._sample_live(transmissions_max(self.options.transmissions, self.live_count)):
             self._send(peer.address, self.claim)  # Sent immediately, because there may be no further tick.
-        for peer in self._some(FAREWELLS):
+        for peer in self._sample_live(LEAVE_SYNC_COUNT):
             self._sync(peer.address)
 
     @property
     def has_left(self) -> bool:
         """True once a remaining member has received this node's state, or no other member is alive."""
-        return self.is_leaving and (self._has_farewell or not self.live())
+        return self.is_leaving and (self._is_leave_synced or not self.live())
 
     def tick(self, now_ms: int) -> None:
         """Advances time and runs the timers that are due. `now_ms` may come from any monotonic clock."""
@@ -160,19 +160,19 @@ class GossipNode(Membership):
         self._last_tick_ms = now_ms
         self._end_suspicions()
         self._end_relays()
-        self._go_on_probing()
+        self._advance_probe()
         if self.options.phi and self.now_ms >= self._heartbeat_due_ms:
             self._heartbeat_due_ms = self.now_ms + self.options.probe_ms
-            self._beat()
+            self._send_heartbeat()
         if self.now_ms >= self._gossip_due_ms:
             self._gossip_due_ms = self.now_ms + self.options.gossip_ms
             self._gossip()
         if self.now_ms >= self._sync_due_ms:
             self._sync_due_ms = self.now_ms + self.options.sync_ms * max(SYNC_MEMBERS, len(self.members)) // SYNC_MEMBERS
-            for peer in self._some(1):
+            for peer in self._sample_live(1):
                 self._sync(peer.address)
         if self.now_ms >= self._reunion_due_ms:
-            self._reunite()
+            self._reconnect()
         if self.now_ms >= self._collect_due_ms:
             self._collect_due_ms = self.now_ms + COLLECT_MS
             self._forget_old()
@@ -186,12 +186,12 @@ class GossipNode(Membership):
         for message in packet.messages:
             match message:
                 case Claim():
-                    self.hear(message)
+                    self.on_claim(message)
                 case Cell():
                     self.store.merge(message)
                 case Heartbeat():
                     detector = self._detectors.get(message.boot)
-                    if detector is not None and detector.hear(self.now_ms, message.number):
+                    if detector is not None and detector.record_heartbeat(self.now_ms, message.number):
                         self._heartbeats.put(message.name, message)
                 case Ping():
                     self._on_ping(sender, message, is_stream)
@@ -213,34 +213,34 @@ class GossipNode(Membership):
 
     # --- Failure detection ---
 
-    def _go_on_probing(self) -> None:
+    def _advance_probe(self) -> None:
         probe, options = self._probe, self.options
         if probe is not None:
             waited_ms = self.now_ms - probe.began_ms
             if waited_ms >= self.awareness.stretch(options.probe_ms):
-                self._give_up(probe)
+                self._fail_probe(probe)
             elif not probe.is_indirect and waited_ms >= self.awareness.stretch(options.timeout_ms):
-                self._ask_others(probe)
+                self._probe_indirectly(probe)
         if self._probe is None and self.now_ms >= self._probe_due_ms:
             self._begin_probe()
 
     def _begin_probe(self) -> None:
-        name = self._next_to_ask()
+        name = self._next_probe_target()
         if name is None:
             return
         peer = self.members[name]
         self._probe = Probe(name, self._next_number(), self.now_ms)
         self._probe_due_ms = self.now_ms + self.awareness.stretch(self.options.probe_ms)
         # Every probe of a suspect includes the suspicion, so that the suspect can refute it immediately.
-        accusation = [peer] if peer.status is Status.SUSPECT else []
-        self._send(peer.address, Ping(self._probe.number, name, self._root), *accusation)
+        suspicion = [peer] if peer.status is Status.SUSPECT else []
+        self._send(peer.address, Ping(self._probe.number, name, self._root), *suspicion)
 
     def _forget(self, name: str) -> None:
         super()._forget(name)
         if self._probe is not None and self._probe.name == name:
             self._probe = None
 
-    def _next_to_ask(self) -> str | None:
+    def _next_probe_target(self) -> str | None:
         """Returns the next member to probe, alternating between a random member and the successor by name.
 
         Every member is therefore probed by some node within two probe intervals. With only random targets, one member in twenty would wait
@@ -254,33 +254,33 @@ class GossipNode(Membership):
             self._round.pop()
         if not self._round:
             self._round = names
-            self._hurried.clear()
+            self._prioritized.clear()
             self.rng.shuffle(self._round)
         return self._round.pop() if self._round else None
 
-    def _ask_soon(self, name: str) -> None:
+    def _prioritize(self, name: str) -> None:
         """Moves a member to the front of the round, at most once per round, so that others are still probed under heavy packet loss."""
-        if name not in self._hurried:
-            self._hurried.add(name)
+        if name not in self._prioritized:
+            self._prioritized.add(name)
             self._round.append(name)
 
-    def _ask_others(self, probe: Probe) -> None:
+    def _probe_indirectly(self, probe: Probe) -> None:
         """Requests indirect probes, and also pings over a stream in case only datagrams are being lost."""
         target = self.members[probe.name]
-        helpers = self._some(self.options.helpers, other_than=probe.name)
+        helpers = self._sample_live(self.options.helpers, other_than=probe.name)
         probe.is_indirect, probe.helpers = True, len(helpers)
         for helper in helpers:
             self._send(helper.address, PingRequest(probe.number, probe.name, target.address))
         self._send(target.address, Ping(probe.number, probe.name, self._root), is_stream=True)
 
-    def _give_up(self, probe: Probe) -> None:
+    def _fail_probe(self, probe: Probe) -> None:
         self._probe = None
         # If helpers do not even send a Nack, this node may be the faulty one.
         self.awareness.change(max(0, probe.helpers - probe.nacks) if probe.helpers else 1)
         if self._is_live(probe.name) and not self.options.phi:
             self._suspect(probe.name)
 
-    def _beat(self) -> None:
+    def _send_heartbeat(self) -> None:
         """Sends a heartbeat, and suspects the members whose heartbeats are overdue."""
         self._heartbeat_number += 1
         self._heartbeats.put(self.name, Heartbeat(self.name, self.claim.boot, self._heartbeat_number))
@@ -298,7 +298,7 @@ class GossipNode(Membership):
     def _on_ack(self, ack: Ack) -> None:
         relay = self._relays.pop(ack.number, None)
         if relay is not None:
-            self._send(relay.asker, Ack(relay.number, ack.root))
+            self._send(relay.requester, Ack(relay.number, ack.root))
         elif self._probe is not None and self._probe.number == ack.number:
             if ack.root != self._root:
                 self._repair(self.members[self._probe.name].address)
@@ -314,55 +314,55 @@ class GossipNode(Membership):
     def _end_relays(self) -> None:
         for number in [number for number, relay in self._relays.items() if self.now_ms >= relay.until_ms]:
             relay = self._relays.pop(number)
-            self._send(relay.asker, Nack(relay.number))
+            self._send(relay.requester, Nack(relay.number))
             if relay.name in self.members and self.members[relay.name].status is Status.ALIVE:
-                self._ask_soon(relay.name)  # This confirms a suspicion sooner.
+                self._prioritize(relay.name)  # This confirms a suspicion sooner.
 
     # --- Dissemination ---
 
     def _gossip(self) -> None:
         self._gather_cells()
         if len(self._claims) or len(self._cells) or len(self._heartbeats):
-            for peer in self._some(self.options.fanout):
+            for peer in self._sample_live(self.options.fanout):
                 self._send(peer.address)
 
     def _gather_cells(self) -> None:
-        for cell in self.store.news:
+        for cell in self.store.updates:
             self._cells.put((cell.kind, cell.name, cell.key, cell.owner), cell)
-        self.store.news.clear()
+        self.store.updates.clear()
 
     def _send(self, to: str, *messages: Message, is_stream: bool = False) -> None:
         """Sends the messages, and piggybacks as many pending updates as fit."""
         count = transmissions_max(self.options.transmissions, self.live_count)
-        room_bytes = NEWS_BYTES_MAX - sum(size_of(message) for message in messages if isinstance(message, Claim))
-        news: list[News] = []
+        room_bytes = BROADCAST_BYTES_MAX - sum(size_of(message) for message in messages if isinstance(message, Claim))
+        updates: list[Broadcast] = []
         for queue in (self._claims, self._cells, self._heartbeats):
             taken = queue.take(room_bytes, count)
             room_bytes -= sum(map(size_of, taken))
-            news += taken
-        packet = Packet((*messages, *news))
+            updates += taken
+        packet = Packet((*messages, *updates))
         if packet.messages:
             self._sends.append(Send(to, packet, is_stream))
 
     # --- Anti-entropy ---
 
     def _sync(self, address: str) -> None:
-        self._send(address, self._all(is_answer=False), is_stream=True)
+        self._send(address, self._full_state(is_answer=False), is_stream=True)
 
-    def _all(self, *, is_answer: bool) -> Sync:
+    def _full_state(self, *, is_answer: bool) -> Sync:
         return Sync(is_answer, (self.claim, *self.members.values()), self.store.digest(), self.store.hashes())
 
     def _on_sync(self, sender: str, sync: Sync) -> None:
         for claim in sync.claims:
             # The sender may have been partitioned from a member that this node can reach, so that member gets time to refute the claim.
             is_doubtful = claim.status is Status.DEAD and self._is_live(claim.name)
-            self.hear(replace(claim, status=Status.SUSPECT) if is_doubtful else claim)
+            self.on_claim(replace(claim, status=Status.SUSPECT) if is_doubtful else claim)
         reached, cells = self.store.missing(sync.digest, sync.hashes)
         delta = [Delta(reached, cells)] if cells or reached != sync.digest else []
-        answer = [] if sync.is_answer else [self._all(is_answer=True)]
+        answer = [] if sync.is_answer else [self._full_state(is_answer=True)]
         if answer or delta:
             self._send(sender, *answer, *delta, is_stream=True)
-        self._has_farewell |= self.is_leaving and sync.is_answer
+        self._is_leave_synced |= self.is_leaving and sync.is_answer
 
     def _repair(self, address: str) -> None:
         """Starts a Sync with a member whose state differs, unless one was started recently."""
@@ -370,7 +370,7 @@ class GossipNode(Membership):
             self._repair_due_ms = self.now_ms + max(REPAIR_MS, REPAIR_MS_PER_MEMBER * len(self.members))
             self._sync(address)
 
-    def _reunite(self) -> None:
+    def _reconnect(self) -> None:
         """Contacts a dead member or a join address. Without this, the two sides of a healed partition would never find each other."""
         live = {peer.address for peer in self.live()}
         # A node without peers retries more often, because its first peer may be about to start.
@@ -390,7 +390,7 @@ class GossipNode(Membership):
     def _is_live(self, name: str) -> bool:
         return name in self.members and self.members[name].is_live
 
-    def _some(self, count: int, *, other_than: str = "") -> list[Claim]:
+    def _sample_live(self, count: int, *, other_than: str = "") -> list[Claim]:
         """Returns up to `count` other live members, chosen at random."""
         live = [peer for peer in self.live() if peer.name != other_than]
         return self.rng.sample(live, min(count, len(live)))

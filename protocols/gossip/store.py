@@ -26,13 +26,13 @@ from quorate.protocols.core import Message
 
 LEAVES = 256
 HASH_BYTES = 8
-KEPT_S = 86_400
+TOMBSTONE_TTL_S = 86_400
 """How long a tombstone is kept. A replica that was disconnected for longer may resurrect deleted items."""
 DELTA_BYTES_MAX = 1 << 20
 """The maximum size of the cells in one exchange. The rest are sent in the next exchange, a second later."""
 COUNT_MAX = 1 << 62
 """The maximum absolute total that one writer may add to one counter. The total has to fit in 64 bits."""
-NEWS_MAX = 10_000
+UPDATES_MAX = 10_000
 """The maximum number of changed cells that wait to be broadcast. The next comparison finds any others."""
 
 Digest = tuple[tuple[int, int], ...]
@@ -74,12 +74,12 @@ class Cell(Message):
         return self.rank, self.value is None, self.stamp, self.writer
 
 
-class Store:
+class GossipStore:
     """One replica of the store. `writer` must be a number that no other replica uses or has ever used."""
 
     def __init__(self, writer: int) -> None:
         self.writer = writer
-        self.news: list[Cell] = []
+        self.updates: list[Cell] = []
         """The versions that are new to this replica. The caller broadcasts them and clears the list."""
         self.size_bytes = 0
         """The total size of all keys and values, including tombstones."""
@@ -161,42 +161,42 @@ class Store:
 
     def merge(self, cell: Cell) -> bool:
         """Merges a cell from another replica, and returns whether it changed the store."""
-        place = cell.kind, cell.name, cell.key, cell.owner
+        cell_id = cell.kind, cell.name, cell.key, cell.owner
         address = hash_of(f"{cell.kind}/{cell.name}/{cell.owner}/".encode() + cell.key)
         leaf = address % LEAVES
-        known = self._leaves[leaf].get(place)
+        known = self._leaves[leaf].get(cell_id)
         if known is not None and cell.order <= known.order:
             return False
-        if cell.value is None and cell.age_s >= KEPT_S:
+        if cell.value is None and cell.age_s >= TOMBSTONE_TTL_S:
             return False
         self._stamp = max(self._stamp, cell.stamp)
-        self._leaves[leaf][place] = cell
+        self._leaves[leaf][cell_id] = cell
         self._tables.setdefault((cell.kind, cell.name), {}).setdefault(cell.key, {})[cell.owner] = cell
         self.size_bytes += _size(cell) - (_size(known) if known is not None else 0)
         self._hashes[leaf] ^= _version_hash(address, cell) ^ (_version_hash(address, known) if known is not None else 0)
         if cell.value is None:
-            self._removed_s[place] = self._now_s - cell.age_s
+            self._removed_s[cell_id] = self._now_s - cell.age_s
         else:
-            self._removed_s.pop(place, None)
-        if len(self.news) < NEWS_MAX:
-            self.news.append(cell)
+            self._removed_s.pop(cell_id, None)
+        if len(self.updates) < UPDATES_MAX:
+            self.updates.append(cell)
         return True
 
     def missing(self, digest: Digest, hashes: bytes) -> tuple[Digest, tuple[Cell, ...]]:
         """Returns what the store with this digest and these hashes is missing, as its digest after merging and the cells to send."""
         own, size = self.hashes(), HASH_BYTES
-        places = range(0, LEAVES * size, size)
-        differing = [leaf for leaf, at in zip(self._leaves, places) if hashes[at : at + size] != own[at : at + size]]
+        offsets = range(0, LEAVES * size, size)
+        differing = [leaf for leaf, at in zip(self._leaves, offsets) if hashes[at : at + size] != own[at : at + size]]
         if digest == self.digest():
             cells = [cell for leaf in differing for cell in leaf.values()]
-            return digest, self._dated(cells[: _count_within(cells, DELTA_BYTES_MAX)])
+            return digest, self._with_ages(cells[: _count_within(cells, DELTA_BYTES_MAX)])
         reached = dict(digest)
         cells = [cell for leaf in differing for cell in leaf.values() if cell.stamp > reached.get(cell.writer, 0)]
         cells.sort(key=lambda cell: cell.stamp)
         count = _count_within(cells, DELTA_BYTES_MAX)
         if count == len(cells):
-            return self.digest(), self._dated(cells)
-        return tuple((writer, min(stamp, cells[count].stamp - 1)) for writer, stamp in self.digest()), self._dated(cells[:count])
+            return self.digest(), self._with_ages(cells)
+        return tuple((writer, min(stamp, cells[count].stamp - 1)) for writer, stamp in self.digest()), self._with_ages(cells[:count])
 
     def reach(self, reached: Digest) -> None:
         """Records that all writes of these writers up to these stamps have been merged."""
@@ -206,18 +206,18 @@ class Store:
     def collect(self, now_s: int) -> None:
         """Advances time, and drops expired tombstones and writers that have no cells left."""
         self._now_s = now_s
-        old = [place for place, removed_s in self._removed_s.items() if now_s - removed_s >= KEPT_S]
-        for place in old:
-            self._forget(place)
+        old = [cell_id for cell_id, removed_s in self._removed_s.items() if now_s - removed_s >= TOMBSTONE_TTL_S]
+        for cell_id in old:
+            self._forget(cell_id)
         if old:
             writers = {cell.writer for leaf in self._leaves for cell in leaf.values()}
             self._reached = {writer: stamp for writer, stamp in self._reached.items() if writer in writers}
 
-    def _forget(self, place: tuple[Kind, str, bytes, int]) -> None:
-        kind, name, key, owner = place
-        del self._removed_s[place]
+    def _forget(self, cell_id: tuple[Kind, str, bytes, int]) -> None:
+        kind, name, key, owner = cell_id
+        del self._removed_s[cell_id]
         leaf = hash_of(f"{kind}/{name}/{owner}/".encode() + key) % LEAVES
-        self.size_bytes -= _size(self._leaves[leaf].pop(place))
+        self.size_bytes -= _size(self._leaves[leaf].pop(cell_id))
         table = self._tables[kind, name]
         del table[key][owner]
         if not table[key]:
@@ -225,7 +225,7 @@ class Store:
         if not table:
             del self._tables[kind, name]
 
-    def _dated(self, cells: Iterable[Cell]) -> tuple[Cell, ...]:
+    def _with_ages(self, cells: Iterable[Cell]) -> tuple[Cell, ...]:
         """Returns the cells with the age of each tombstone filled in, so that all replicas drop a tombstone at about the same time."""
         return tuple(cell if cell.value is not None else replace(cell, age_s=self._age_s(cell)) for cell in cells)
 
@@ -240,8 +240,8 @@ class Store:
         return self._stamp
 
     def _write(self, cell: Cell) -> None:
-        is_news = self.merge(cell)
-        assert is_news, cell
+        changed = self.merge(cell)
+        assert changed, cell
         self._reached[self.writer] = cell.stamp
 
 

@@ -74,7 +74,7 @@ class PhiAccrual:
         """A lower bound on the deviation, so that one late heartbeat after a very regular period is not treated as a failure."""
         self._intervals_ms = deque([expected_ms], INTERVALS_MAX)
 
-    def hear(self, now_ms: int, number: int) -> bool:
+    def record_heartbeat(self, now_ms: int, number: int) -> bool:
         """Records a heartbeat. Returns False for an old heartbeat, which does not show that the member is still alive."""
         if number <= self._number:
             return False

@@ -7,8 +7,8 @@ epoch, and may serve fetches while its own log is still being synced.
 from random import Random
 
 from quorate.protocols.core import Configuration, Entry, InvalidMessage, Message, NodeId, Snapshot
-from quorate.protocols.kraft.fetching import Fetching
-from quorate.protocols.kraft.leading import Leading
+from quorate.protocols.kraft.fetching import KRaftFollowerHandler
+from quorate.protocols.kraft.leading import KRaftLeaderHandler
 from quorate.protocols.kraft.messages import (
     BeginQuorumEpoch,
     Diverging,
@@ -37,8 +37,8 @@ class KRaft(TermCore[Fetcher]):
     rules = Rules()
     """The safety rules. Ablation tests replace them in a subclass."""
     from_leader = (Fetched, Diverging, SnapshotId, BeginQuorumEpoch)
-    leading: Leading
-    following: Fetching
+    leading: KRaftLeaderHandler
+    following: KRaftFollowerHandler
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class KRaft(TermCore[Fetcher]):
         state = KRaftState(node, members, options, self.rules, Follower(), rng, incarnation, promise, snapshot, entries)
         commits, snapshots = CommitTracker(state, new_fetcher), Snapshots(state)
         handover = Handover(state, lambda to: state.send(to, EndQuorumEpoch(state.term, (to,))))
-        leading, following = Leading(state, commits), Fetching(state, snapshots)
+        leading, following = KRaftLeaderHandler(state, commits), KRaftFollowerHandler(state, snapshots)
         super().__init__(state, commits, snapshots, handover, leading, following, Follower)
 
     # Events
@@ -72,7 +72,7 @@ class KRaft(TermCore[Fetcher]):
         match message:
             case Fetch() | Fetched() | Diverging() | SnapshotId() | FetchSnapshot() | BeginQuorumEpoch() | EndQuorumEpoch() | Fenced():
                 if message.epoch == self.state.term or self.is_of_our_term(sender, message.epoch, message):
-                    self._act(sender, message)
+                    self._dispatch(sender, message)
             case _:
                 self.hear(sender, message)
 
@@ -80,7 +80,7 @@ class KRaft(TermCore[Fetcher]):
         if isinstance(message, Fetch | BeginQuorumEpoch):
             self.state.send_after_sync(sender, Fenced(self.state.term))
 
-    def _act(self, sender: NodeId, message: Message) -> None:
+    def _dispatch(self, sender: NodeId, message: Message) -> None:
         """Dispatches a message of the current epoch according to the node's role."""
         state = self.state
         if isinstance(message, self.from_leader) and not isinstance(state.role, Leader):
@@ -114,7 +114,7 @@ class KRaft(TermCore[Fetcher]):
         after.
         """
         if message.preferred and message.preferred[0] == self.state.node:
-            self.succession.on_dismissed()
+            self.succession.on_handover()
         else:
             self._lose_leader()
 

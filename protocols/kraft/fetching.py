@@ -16,7 +16,7 @@ from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.shared.voting import core
 
 
-class Fetching(core.Following):
+class KRaftFollowerHandler(core.FollowerHandler):
     """Keeps a follower's log in sync with the leader's."""
 
     def __init__(self, state: KRaftState, snapshots: Snapshots) -> None:
@@ -38,13 +38,13 @@ class Fetching(core.Following):
         if before is not None and before.offset < log.last:
             # A late response to an earlier fetch arrived first, so the outstanding fetch requests records that are already here. If
             # responses take longer than the retry interval, waiting for its response would halve the throughput.
-            me.unanswered = False
-        if before is None or not me.unanswered or state.timer - me.fetched_at >= state.options.fetch_retry_ticks:
+            me.is_fetch_pending = False
+        if before is None or not me.is_fetch_pending or state.timer - me.fetched_at >= state.options.fetch_retry_ticks:
             self.fetch_count += 1
             # The incarnation prevents a fetch from before a restart from being mistaken for a newer one.
             id_ = (state.incarnation << COUNTER_BITS) | self.fetch_count
             me.fetched_at = state.timer
-            me.unanswered = True
+            me.is_fetch_pending = True
             fetch = Fetch(state.term, id_, log.last, log.last_term, durable, state.commit, me.round, room)
         elif durable > before.durable or (room and not before.room):
             fetch = replace(before, durable=durable, room=room)
@@ -63,20 +63,20 @@ class Fetching(core.Following):
             self.unsynced_bytes -= unsynced.popleft()[1]
         return max(0, self.state.options.window_bytes - self.unsynced_bytes)
 
-    def _answered(self, me: Follower, id_: int, round_: int) -> None:
+    def _record_response(self, me: Follower, id_: int, round_: int) -> None:
         me.round = max(me.round, round_)
         if me.fetch is not None and me.fetch.id == id_:
-            me.unanswered = False
+            me.is_fetch_pending = False
 
     def on_begin(self, me: Follower) -> None:
         """Treats any outstanding fetch as lost, because the leader sends BeginQuorumEpoch only to followers whose fetch it does
         not have.
         """
-        me.unanswered = False
+        me.is_fetch_pending = False
 
     def on_fetched(self, me: Follower, sender: NodeId, message: Fetched) -> None:
         state, log = self.state, self.state.log
-        self._answered(me, message.id, message.round)
+        self._record_response(me, message.id, message.round)
         offset = message.offset
         if not state.rules.meets(log, offset, message.last_epoch):
             return  # A late response. The preceding entry has been truncated or compacted here.
@@ -95,7 +95,7 @@ class Fetching(core.Following):
 
     def on_diverging(self, me: Follower, sender: NodeId, message: Diverging, own_terms: set[int]) -> None:
         state, log = self.state, self.state.log
-        self._answered(me, message.id, message.round)
+        self._record_response(me, message.id, message.round)
         if not state.rules.concerns(log, message.offset, message.last_epoch):
             return
         index = state.rules.truncation_point(log, message.diverging_epoch, message.end_offset)
@@ -109,7 +109,7 @@ class Fetching(core.Following):
 
     def on_snapshot_id(self, me: Follower, sender: NodeId, message: SnapshotId) -> None:
         state = self.state
-        self._answered(me, message.id, message.round)
+        self._record_response(me, message.id, message.round)
         if message.index > state.commit:
             state.send(sender, FetchSnapshot(state.term, message.snapshot))
 
@@ -120,4 +120,4 @@ class Fetching(core.Following):
             self.unsynced.clear()
             self.unsynced_bytes = 0
         if following is not None:
-            following.unanswered = False
+            following.is_fetch_pending = False

@@ -16,7 +16,7 @@ from quorate.protocols.shared.voting import core
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 
 
-class Leading(core.Leading[Fetcher]):
+class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     """Serves the fetches of a leader's followers."""
 
     def __init__(self, state: KRaftState, commits: CommitTracker[Fetcher]) -> None:
@@ -33,10 +33,10 @@ class Leading(core.Leading[Fetcher]):
                 f"a fetch must not have a negative offset or epoch, got offset {message.offset} and epoch {message.last_epoch}"
             )
         if peer is None:
-            self._tell_removed(me, sender, message)
+            self._notify_removed(me, sender, message)
             return
-        me.hear(peer, message.round, self.state.timer)
-        peer.begun = True
+        me.record_reply(peer, message.round, self.state.timer)
+        peer.knows_leader = True
         meets = state.rules.meets(state.log, message.offset, message.last_epoch)
         match = min(message.durable, message.offset)
         if state.rules.counts_offset(meets=meets) and match > peer.match:
@@ -57,19 +57,21 @@ class Leading(core.Leading[Fetcher]):
         full = state.options.fetch_bytes_max
         if batch and len(packed) <= full:
             shared[batch[0].index, full] = packed
-        tells = state.now >= me.commit_told_at + state.options.commit_ticks
+        may_send_commit = state.now >= me.commit_sent_at + state.options.commit_ticks
         for name, peer in me.peers.items():
             fetch = peer.parked
             if fetch is None:
                 continue
             if state.rules.meets(state.log, fetch.offset, fetch.last_epoch):
-                done = self._send_records(me, name, fetch, shared, tells=tells)
+                done = self._send_records(me, name, fetch, shared, may_send_commit=may_send_commit)
             else:
-                done = self._send_back(me, name, peer, fetch)
+                done = self._send_divergence_or_snapshot(me, name, peer, fetch)
             if done:
                 peer.parked = None
 
-    def _send_records(self, me: KRaftLeader, name: NodeId, fetch: Fetch, shared: dict[tuple[int, int], bytes], *, tells: bool) -> bool:
+    def _send_records(
+        self, me: KRaftLeader, name: NodeId, fetch: Fetch, shared: dict[tuple[int, int], bytes], *, may_send_commit: bool
+    ) -> bool:
         """Sends new records, a new high watermark or a new round, and returns whether anything was sent."""
         state, log = self.state, self.state.log
         records = b""
@@ -81,13 +83,13 @@ class Leading(core.Leading[Fetcher]):
                 found = shared[first, wanted] = pack(log.slice_bytes(first, wanted))
             records = found
         elif me.round <= fetch.round:
-            if not tells or min(state.commit, fetch.offset) <= fetch.high_watermark:
+            if not may_send_commit or min(state.commit, fetch.offset) <= fetch.high_watermark:
                 return False
-            me.commit_told_at = state.now
+            me.commit_sent_at = state.now
         state.send(name, Fetched(state.term, fetch.id, fetch.offset, fetch.last_epoch, state.commit, me.round, records))
         return True
 
-    def _send_back(self, me: KRaftLeader, name: NodeId, peer: Fetcher, fetch: Fetch) -> bool:
+    def _send_divergence_or_snapshot(self, me: KRaftLeader, name: NodeId, peer: Fetcher, fetch: Fetch) -> bool:
         """Tells a follower whose last entry is not in the leader's log to truncate or to fetch a snapshot. Returns whether a response was
         sent.
         """
@@ -98,9 +100,9 @@ class Leading(core.Leading[Fetcher]):
             state.send(name, Diverging(state.term, fetch.id, fetch.offset, fetch.last_epoch, epoch, end, me.round))
             return True
         assert snapshot is not None and snapshot.index >= log.base, state
-        if peer.snapshot_told == snapshot.index and me.round <= fetch.round:
+        if peer.announced_snapshot == snapshot.index and me.round <= fetch.round:
             return False
-        peer.snapshot_told = snapshot.index
+        peer.announced_snapshot = snapshot.index
         state.send(name, SnapshotId(state.term, fetch.id, snapshot.id, snapshot.index, me.round))
         return True
 
@@ -128,9 +130,9 @@ class Leading(core.Leading[Fetcher]):
         self.commits.open_round(me, round_)
         for name, peer in me.peers.items():
             if peer.parked is None and state.timer - peer.heard >= 2 * state.options.heartbeat_ticks:
-                peer.begun = False
+                peer.knows_leader = False
             # This has its own timer, because when reads start a round in every turn, none of the rounds is a periodic one.
-            if not peer.begun and state.timer >= peer.begin_at:
+            if not peer.knows_leader and state.timer >= peer.begin_at:
                 peer.begin_at = state.timer + state.options.heartbeat_ticks
                 state.send(name, BeginQuorumEpoch(state.term))
 
@@ -138,13 +140,13 @@ class Leading(core.Leading[Fetcher]):
         """Handles a lost connection. The peer's fetch, or the response to it, was probably lost."""
         peer = me.peers.get(name)
         if peer is not None:
-            peer.begun = False
+            peer.knows_leader = False
             # If the peer's data is restored from an older copy, it reuses the fetch IDs of an earlier incarnation.
             peer.id = 0
 
     # Removal
 
-    def _tell_removed(self, me: KRaftLeader, name: NodeId, fetch: Fetch) -> None:
+    def _notify_removed(self, me: KRaftLeader, name: NodeId, fetch: Fetch) -> None:
         """Sends a removed member the high watermark of its own log, which eventually covers its removal. It receives no records."""
         state = self.state
         if state.rules.meets(state.log, fetch.offset, fetch.last_epoch) and min(state.commit, fetch.offset) > fetch.high_watermark:
@@ -153,7 +155,7 @@ class Leading(core.Leading[Fetcher]):
     def dismiss(self, me: KRaftLeader, name: NodeId, peer: Fetcher) -> None:
         """Responds to the parked fetch of a member whose removal has been committed."""
         if peer.parked is not None:
-            self._tell_removed(me, name, peer.parked)
+            self._notify_removed(me, name, peer.parked)
 
     def resign(self, me: KRaftLeader) -> None:
         """Announces that this leader's own removal has been committed, and then ends the epoch."""

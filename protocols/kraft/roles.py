@@ -14,7 +14,7 @@ from quorate.protocols.shared.voting.state import Leader, TermState
 class Follower(state.Follower):
     fetch: Fetch | None = None
     """The last fetch that was sent."""
-    unanswered: bool = False
+    is_fetch_pending: bool = False
     fetched_at: int = 0
     """The timer tick at which the current fetch ID was first sent."""
     round: int = 0
@@ -34,11 +34,11 @@ class Fetcher:
     """The ID of the follower's newest fetch."""
     parked: Fetch | None = None
     """The newest fetch, while it is waiting for a response."""
-    begun: bool = False
+    knows_leader: bool = False
     """True if the follower has fetched in this epoch and no message has been lost since, so it knows the leader."""
     begin_at: int = 0
     """The timer tick from which BeginQuorumEpoch may be sent again."""
-    snapshot_told: int = 0
+    announced_snapshot: int = 0
     """The last index of the snapshot that was most recently announced to the follower."""
     transfer: SnapshotTransfer = field(default_factory=SnapshotTransfer)
 

@@ -7,15 +7,15 @@ that are only on its own disk, so the guarantee of this mode holds only until th
 """
 
 from quorate.protocols.logship.roles import Primary
-from quorate.protocols.logship.shipping import Shipping
-from quorate.protocols.logship.state import State
+from quorate.protocols.logship.shipping import LogShipper
+from quorate.protocols.logship.state import LogshipState
 from quorate.protocols.shared.progress import CatchUp
 
 
-class Committing:
+class Committer:
     """Advances a primary's commit index."""
 
-    def __init__(self, state: State, shipping: Shipping) -> None:
+    def __init__(self, state: LogshipState, shipping: LogShipper) -> None:
         self.state = state
         self.shipping = shipping
 

@@ -18,15 +18,15 @@ from quorate.protocols.core import (
     Status,
     Token,
 )
-from quorate.protocols.logship.committing import Committing
-from quorate.protocols.logship.following import Following
+from quorate.protocols.logship.committing import Committer
+from quorate.protocols.logship.following import ReplicaHandler
 from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped, StartOver, TakeOver, Tenure
 from quorate.protocols.logship.options import LogshipOptions
 from quorate.protocols.logship.roles import Primary, Replica
 from quorate.protocols.logship.rules import Rules
-from quorate.protocols.logship.shipping import Shipping
-from quorate.protocols.logship.state import State
-from quorate.protocols.logship.succession import Succession
+from quorate.protocols.logship.shipping import LogShipper
+from quorate.protocols.logship.state import LogshipState
+from quorate.protocols.logship.transitions import RoleTransitions
 from quorate.protocols.shared.leader_based import NodeCore
 from quorate.protocols.shared.membership import LogMembership
 from quorate.protocols.shared.state import check_term
@@ -51,13 +51,13 @@ class Logship(NodeCore):
         snapshot: Snapshot | None,
         entries: list[Entry],
     ) -> None:
-        self.state: State = State(node, members, options, self.rules, tenure, snapshot, entries)
-        self.shipping = Shipping(self.state)
-        self.committing = Committing(self.state, self.shipping)
-        self.following = Following(self.state)
-        self.succession = Succession(self.state, self.shipping)
+        self.state: LogshipState = LogshipState(node, members, options, self.rules, tenure, snapshot, entries)
+        self.shipping = LogShipper(self.state)
+        self.committing = Committer(self.state, self.shipping)
+        self.following = ReplicaHandler(self.state)
+        self.transitions = RoleTransitions(self.state, self.shipping)
         self.membership = LogMembership(self.state, self.shipping)
-        self.succession.begin(fresh=tenure is None and snapshot is None and not entries)
+        self.transitions.begin(fresh=tenure is None and snapshot is None and not entries)
 
     @property
     def status(self) -> Status:
@@ -73,13 +73,13 @@ class Logship(NodeCore):
     def tick(self, elapsed: int = 1) -> None:
         state = self.state
         state.pass_time(elapsed)
-        self.succession.tick()
+        self.transitions.tick()
 
     def receive(self, sender: NodeId, message: Message) -> None:
         match message:
             case Ship() | Shipped() | Mismatch() | Heartbeat() | HeartbeatReply() | StartOver() | TakeOver():
                 if message.generation == self.state.generation or self._is_of_our_generation(sender, message.generation, message):
-                    self._act(sender, message)
+                    self._dispatch(sender, message)
             case _:
                 self.state.note("message_unknown", sender=sender, type=type(message).__name__)
 
@@ -96,11 +96,11 @@ class Logship(NodeCore):
         return True
 
     def _follow(self, generation: int, primary: NodeId | None) -> None:
-        self.succession.follow(generation, primary)
+        self.transitions.follow(generation, primary)
         # The outcome of a change that was appended here can no longer be determined, so its caller receives no response.
         self.membership.pending.clear()
 
-    def _act(self, sender: NodeId, message: Message) -> None:
+    def _dispatch(self, sender: NodeId, message: Message) -> None:
         """Dispatches a message of the current generation according to the node's role."""
         role = self.state.role
         if isinstance(message, _FROM_PRIMARY) and isinstance(role, Replica) and role.primary != sender:
@@ -113,7 +113,7 @@ class Logship(NodeCore):
             case Replica() as me, StartOver():
                 self.following.on_start_over(me, message)
             case Replica(), TakeOver():
-                self.succession.on_take_over(message)
+                self.transitions.on_take_over(message)
             case Primary() as me, Shipped():
                 self.shipping.on_shipped(me, sender, message)
             case Primary() as me, Mismatch():
@@ -135,7 +135,7 @@ class Logship(NodeCore):
         if isinstance(state.role, Primary):
             state.role.counting_due = state.role.counting_due or more
         else:
-            self.succession.advance()
+            self.transitions.advance()
 
     # Requests
 
@@ -146,10 +146,10 @@ class Logship(NodeCore):
             state.refuse(token, Reason.NOT_LEADER, state.leader)
             return
         assert isinstance(me, Primary)
-        if me.handing is not None:
+        if me.switchover is not None:
             state.refuse(token, Reason.NOT_LEADER, None)
         else:
-            state.take_in(me, state.generation, data, token)
+            state.append_proposal(me, state.generation, data, token)
 
     def read(self, token: Token, *, lease: bool = False) -> None:
         """Serves a read from the primary's own state without contacting other nodes, so a replaced primary may serve stale data.
@@ -169,18 +169,18 @@ class Logship(NodeCore):
         state, me = self.state, self.state.role
         match change:
             case ForcePrimary(name):
-                self.succession.promote_by_hand(name, token)
+                self.transitions.force_promotion(name, token)
             case RemoveMember(name) if isinstance(me, Primary) and name == state.node:
                 state.refuse(
                     token, Reason.BAD_CHANGE, state.node, f"{name} is the primary and would have no successor; transfer leadership first"
                 )
-            case _ if isinstance(me, Primary) and me.handing is not None:
-                state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"a leadership transfer to {me.handing.to} is in progress")
+            case _ if isinstance(me, Primary) and me.switchover is not None:
+                state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"a leadership transfer to {me.switchover.to} is in progress")
             case _:
                 self.membership.reconfigure(change, token)
 
     def transfer(self, to: NodeId, token: Token) -> None:
-        self.succession.hand_over(to, token)
+        self.transitions.hand_over(to, token)
 
     # Snapshots
 
@@ -188,7 +188,7 @@ class Logship(NodeCore):
         state = self.state
         if state.is_covered(snapshot):
             return
-        if state.log.term_at(snapshot.index) != snapshot.term or snapshot.index > state.handed:
+        if state.log.term_at(snapshot.index) != snapshot.term or snapshot.index > state.delivered:
             state.note("snapshot_void", index=snapshot.index)  # The state was rolled back while the snapshot was being written.
             return
         state.compact(snapshot)
@@ -223,14 +223,14 @@ class Logship(NodeCore):
             self.membership.settle(before)
             if state.configurations[-1].index <= state.commit and len(me.peers) >= len(state.configuration.members):
                 self.shipping.forget_removed(me)
-        if me.handing is None:
+        if me.switchover is None:
             self.membership.promote_caught_up(me)
         else:
-            self.succession.advance_hand_over(me)
+            self.transitions.advance_hand_over(me)
         if me.reads and state.rules.may_read(state.commit, me.first_index):
             out.reads += [ReadReady(token, state.commit) for token in me.reads]
             me.reads.clear()
         state.write_own(me)
         if state.role is me:
-            self.shipping.beat(me)
+            self.shipping.send_heartbeats(me)
             self.shipping.replicate(me, out.entries, out.packed)

@@ -7,14 +7,14 @@ whose log differs truncates it, rolls back its state and logs the loss.
 from quorate.protocols.core import NodeId, Snapshot
 from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped, StartOver
 from quorate.protocols.logship.roles import UNALIGNED, Replica
-from quorate.protocols.logship.state import State
+from quorate.protocols.logship.state import LogshipState
 from quorate.protocols.shared.log import unpack_run
 
 
-class Following:
+class ReplicaHandler:
     """Keeps a replica's log in sync with the primary's."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: LogshipState) -> None:
         self.state = state
 
     def on_ship(self, me: Replica, sender: NodeId, message: Ship) -> None:
@@ -28,7 +28,7 @@ class Following:
         if not state.rules.previous_matches(log, previous, message.previous_term):
             if 0 < log.base == previous:
                 self._start_over(me)
-            self._deny(me, sender, previous)
+            self._reject(me, sender, previous)
             return
         matched = previous
         if message.entries:
@@ -41,7 +41,7 @@ class Following:
                     state.truncate(new[0].index - 1)
                     if log.last < new[0].index - 1:
                         # The truncation also discarded the preceding entries.
-                        self._deny(me, sender, previous)
+                        self._reject(me, sender, previous)
                         return
                 state.blobs.keep(b"" if known else message.entries, new[0].index, matched)
                 log.extend(new)
@@ -69,7 +69,7 @@ class Following:
         if me.ack is None or match > me.ack:
             me.ack = match
 
-    def _deny(self, me: Replica, sender: NodeId, previous: int) -> None:
+    def _reject(self, me: Replica, sender: NodeId, previous: int) -> None:
         """Rejects entries. The reply has the conflicting generation and its first index, so that the primary can skip a generation at a
         time.
         """

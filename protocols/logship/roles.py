@@ -28,7 +28,7 @@ class Replica:
 
 
 @dataclass(slots=True)
-class Heir:
+class PendingPrimary:
     """A node that becomes the primary as soon as its generation is durable."""
 
     by_hand: bool
@@ -41,14 +41,14 @@ class Retired:
     """A former primary that has handed over permanently. It repeats `TakeOver` until it learns of the next generation."""
 
     heir: NodeId
-    told_at: int
+    notified_at: int
     token: Token | None = None
     deadline: int = 0
     """The timer tick at which the operator is told that the successor has not taken over yet."""
 
 
 @dataclass(slots=True)
-class HandingOver:
+class Switchover:
     """A switchover in progress. The primary accepts no new proposals until the successor has the whole log."""
 
     to: NodeId
@@ -80,7 +80,7 @@ class Primary(LeaderRole):
     waiting_since: int | None = None
     """The timer tick since which a locally durable entry has been waiting for an acknowledgement."""
     reads: list[Token] = field(default_factory=list)
-    handing: HandingOver | None = None
+    switchover: Switchover | None = None
 
 
-Role = Replica | Heir | Retired | Primary
+Role = Replica | PendingPrimary | Retired | Primary

@@ -8,22 +8,22 @@ batch next. Heartbeat replies reveal lost messages.
 from quorate.protocols.core import Entry, Message, NodeId
 from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped, StartOver
 from quorate.protocols.logship.roles import Primary
-from quorate.protocols.logship.state import State
+from quorate.protocols.logship.state import LogshipState
 from quorate.protocols.shared.log import pack
-from quorate.protocols.shared.membership import Followers
-from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, Pushing
+from quorate.protocols.shared.membership import FollowerTracker
+from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, PushReplication
 
 
-class Shipping(Pushing, Followers[Primary]):
+class LogShipper(PushReplication, FollowerTracker[Primary]):
     """Replicates the primary's log to its replicas."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: LogshipState) -> None:
         super().__init__(state, state.options.silence_ticks)
-        self.state: State = state
+        self.state: LogshipState = state
 
     # Peers
 
-    def meet_peers(self, me: Primary) -> None:
+    def track_peers(self, me: Primary) -> None:
         """Starts tracking every other member of the current configuration."""
         state = self.state
         last, timer = state.log.last, state.timer
@@ -32,13 +32,13 @@ class Shipping(Pushing, Followers[Primary]):
                 me.peers[name] = Peer(next=last + 1, heard=timer, catch_up=CatchUp(last, timer))
 
     def on_changed(self, me: Primary) -> None:
-        self.meet_peers(me)
+        self.track_peers(me)
         me.counting_due = True
 
     def forget(self, me: Primary, name: NodeId) -> None:
         me.peers.pop(name, None)
 
-    def lacks(self, me: Primary, name: NodeId) -> str:
+    def lag_reason(self, me: Primary, name: NodeId) -> str:
         state, peer = self.state, me.peers[name]
         if peer.catch_up.done(peer.match, state.log.last, state.timer, state.options.silence_ticks):
             return ""
@@ -49,7 +49,7 @@ class Shipping(Pushing, Followers[Primary]):
         state, members = self.state, self.state.configuration.names
         for name, peer in list(me.peers.items()):
             if name not in members:
-                self._say(name, Heartbeat(state.generation, min(peer.match, state.commit), me.round))
+                self._send(name, Heartbeat(state.generation, min(peer.match, state.commit), me.round))
                 del me.peers[name]
 
     # Replies
@@ -87,7 +87,7 @@ class Shipping(Pushing, Followers[Primary]):
         if late or peer.state == SNAPSHOT:
             return
         if message.index > previous:
-            self._on_base_told(peer, sender, message)
+            self._on_base_reported(peer, sender, message)
             return
         if previous <= peer.match:
             if message.term or message.index > 1 or message.round <= me.shipped_in.get(sender, 0):
@@ -102,7 +102,7 @@ class Shipping(Pushing, Followers[Primary]):
                 meeting = last + 1
         peer.become_probe(max(peer.match + 1, min(meeting, previous)))
 
-    def _on_base_told(self, peer: Peer, sender: NodeId, message: Mismatch) -> None:
+    def _on_base_reported(self, peer: Peer, sender: NodeId, message: Mismatch) -> None:
         """Handles a replica whose log begins above the probed index, by probing where it begins.
 
         If the primary's log does not reach that index, the replica's history differs and can never match, because all future entries belong
@@ -113,7 +113,7 @@ class Shipping(Pushing, Followers[Primary]):
         if base <= state.log.last:
             peer.become_probe(max(peer.match + 1, message.index))
         elif message.term < state.generation:
-            self._say(sender, StartOver(state.generation, base, message.term))
+            self._send(sender, StartOver(state.generation, base, message.term))
 
     def on_heartbeat_reply(self, me: Primary, sender: NodeId, message: HeartbeatReply) -> None:
         peer = me.peers.get(sender)
@@ -131,19 +131,19 @@ class Shipping(Pushing, Followers[Primary]):
         if arrived is not None:
             if arrived >= self.state.log.base:
                 # An empty message at that index requests the acknowledgement again.
-                self._say(sender, self._ship(me, arrived, arrived, b""))
+                self._send(sender, self._ship(me, arrived, arrived, b""))
             else:
                 peer.become_probe(peer.match + 1)
 
     # Sending
 
-    def _say(self, to: NodeId, message: Message) -> None:
+    def _send(self, to: NodeId, message: Message) -> None:
         if self.state.rules.ships_after_sync():
             self.state.send_after_sync(to, message)
         else:
             self.state.send(to, message)
 
-    def beat(self, me: Primary) -> None:
+    def send_heartbeats(self, me: Primary) -> None:
         """Sends a heartbeat to all replicas if one is due. It carries the commit index, and the replies reveal gaps."""
         state = self.state
         if state.now < me.heartbeat_at:
@@ -152,7 +152,7 @@ class Shipping(Pushing, Followers[Primary]):
         me.round += 1
         for name, peer in me.peers.items():
             known = min(peer.match, state.commit)
-            self._say(name, Heartbeat(state.generation, known, me.round))
+            self._send(name, Heartbeat(state.generation, known, me.round))
             peer.mark(me.round, known)
 
     def replicate(self, me: Primary, batch: list[Entry], packed: bytes) -> None:
@@ -182,7 +182,7 @@ class Shipping(Pushing, Followers[Primary]):
                 end = first - 1 + len(entries)
                 found = shared[first] = self._ship(me, first - 1, end, pack(entries)), end
             message, end = found
-            self._say(name, message)
+            self._send(name, message)
             peer.sent(end, len(message.entries), me.round)
             if peer.state != REPLICATE or peer.next > log.last:
                 return

@@ -7,14 +7,14 @@ and a primary recomputes it.
 from quorate.protocols.core import NOTHING, Configuration, Entry, Message, NodeId, Note, Progress, Snapshot, Status
 from quorate.protocols.logship.messages import Tenure
 from quorate.protocols.logship.options import LogshipOptions
-from quorate.protocols.logship.roles import Heir, Primary, Replica, Retired, Role
+from quorate.protocols.logship.roles import PendingPrimary, Primary, Replica, Retired, Role
 from quorate.protocols.logship.rules import Rules
-from quorate.protocols.shared.log import Blobs
+from quorate.protocols.shared.log import ReceivedBlobs
 from quorate.protocols.shared.progress import progress_of
 from quorate.protocols.shared.state import LogState
 
 
-class State(LogState[Primary]):
+class LogshipState(LogState[Primary]):
     """The state of one node. All components may read it, but only `RoleTransitions` changes the role."""
 
     def __init__(
@@ -30,7 +30,7 @@ class State(LogState[Primary]):
         super().__init__(node, members, rules.log_type, snapshot, entries)
         self.options: LogshipOptions = options
         self.rules: Rules = rules
-        self.blobs = Blobs()
+        self.blobs = ReceivedBlobs()
         """The blobs that a replica received in this turn, which can be written to the log without being packed again."""
         self.generation = tenure.generation if tenure else 0
         self.primary: NodeId = tenure.primary if tenure else ""
@@ -76,7 +76,7 @@ class State(LogState[Primary]):
             case Primary():
                 name = "leader"
                 progress = progress_of(role.peers, log.last, self.timer, self.options.silence_ticks)
-            case Heir():
+            case PendingPrimary():
                 name = "candidate"
             case Retired():
                 name = "retired"
@@ -144,7 +144,7 @@ class State(LogState[Primary]):
             self._roll_back(snapshot)
         else:
             self.out.snapshot = snapshot
-            self.commit = self.handed = snapshot.index
+            self.commit = self.delivered = snapshot.index
 
     def _reset(self, index: int, term: int, snapshot: Snapshot | None) -> None:
         self.blobs.clear()
@@ -156,7 +156,7 @@ class State(LogState[Primary]):
         """Rolls back a state machine that has applied discarded entries. It restarts from `to` and receives the later entries again."""
         self.out.rollback = True
         self.out.snapshot = NOTHING if to is None else to
-        self.commit = self.handed = 0 if to is None else to.index
+        self.commit = self.delivered = 0 if to is None else to.index
 
     # Effects
 

@@ -6,21 +6,21 @@ See "Paxos Made Simple", sections 2.2 and 2.3, and section 3 for phase 1 over al
 from quorate.protocols.core import FAST, NUMBER_MAX, Entry, InvalidMessage, Message, NodeId, Reason, Snapshot, first_term, proposed_again
 from quorate.protocols.multipaxos.messages import Accept, Accepted, Chosen, Heartbeat, HeartbeatReply, Preempted, Prepare, Promise
 from quorate.protocols.multipaxos.roles import Follower, Leader
-from quorate.protocols.multipaxos.state import State
-from quorate.protocols.shared.log import Blobs, pack, packed_size, unpack_received
+from quorate.protocols.multipaxos.state import PaxosState
+from quorate.protocols.shared.log import ReceivedBlobs, pack, packed_size, unpack_received
 from quorate.protocols.shared.progress import SnapshotTransfer
-from quorate.protocols.shared.snapshots import Orphans
+from quorate.protocols.shared.snapshots import TruncatedProposals
 
 
 class Acceptor:
     """Handles the ballots of other nodes."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: PaxosState) -> None:
         self.state = state
-        self.blobs = Blobs()
+        self.blobs = ReceivedBlobs()
         """The blobs of this turn's accepts, which can be written to the log without being packed again."""
-        self.orphans = Orphans()
-        self.helped: dict[NodeId, SnapshotTransfer] = {}
+        self.orphans = TruncatedProposals()
+        self.snapshot_transfers: dict[NodeId, SnapshotTransfer] = {}
         """The snapshot transfers to nodes that are not followers of this node."""
 
     # Phase 1
@@ -47,20 +47,20 @@ class Acceptor:
         """Tells the owner of `ballot` which ballot has preempted it."""
         self.state.send_after_sync(to, Preempted(self.state.ballot, ballot))
 
-    def help(self, to: NodeId) -> None:
+    def send_snapshot(self, to: NodeId) -> None:
         """Streams the snapshot to a pre-candidate that is missing slots which this node has compacted.
 
         There may be no leader to send it, and no other node that can become the leader, because the governing configuration may appear only
         in the snapshot.
         """
-        snapshot, transfer = self.state.snapshot, self.helped.get(to, SnapshotTransfer())
+        snapshot, transfer = self.state.snapshot, self.snapshot_transfers.get(to, SnapshotTransfer())
         if snapshot is not None and self.state.timer >= transfer.retry_at:
             transfer.begin(self.state, to, snapshot)
-            self.helped[to] = transfer
+            self.snapshot_transfers[to] = transfer
 
     def on_transferred(self, to: NodeId, *, ok: bool) -> None:
-        if to in self.helped:
-            self.helped[to].end(self.state, ok=ok)
+        if to in self.snapshot_transfers:
+            self.snapshot_transfers[to].end(self.state, ok=ok)
 
     # Phase 2
 
@@ -119,7 +119,7 @@ class Acceptor:
                 raise InvalidMessage(f"a member number must be between 1 and {NUMBER_MAX}, got {message.number}")
             state.number = message.number
             state.unsaved = True
-        self.believe(me, message.commit)
+        self.adopt_commit(me, message.commit)
         reply = self.heartbeat_reply(me, message)
         if state.promise_durable:
             state.send(sender, reply)
@@ -130,9 +130,9 @@ class Acceptor:
         return HeartbeatReply(self.state.ballot, message.round, me.upto, self.state.known_durable)
 
     def on_chosen(self, me: Follower, message: Chosen) -> None:
-        self.believe(me, message.index)
+        self.adopt_commit(me, message.index)
 
-    def believe(self, me: Follower, commit: int) -> None:
+    def adopt_commit(self, me: Follower, commit: int) -> None:
         """Adopts a commit index that the leader has limited to what this node acknowledged.
 
         If the local log ends before that index, it has lost acknowledged votes. Its remaining votes may then differ from the chosen values.
@@ -176,7 +176,7 @@ class Acceptor:
         if replaced:
             state.log.reset(snapshot.index, snapshot.term)
             self.blobs.clear()
-            self.orphans.pass_over(snapshot.index)
+            self.orphans.on_snapshot_installed(snapshot.index)
             state.configurations = [snapshot.configuration]
             state.snapshot = state.out.snapshot = snapshot
             state.commit = snapshot.index

@@ -10,17 +10,17 @@ from dataclasses import replace
 from quorate.protocols.core import Configuration, Entry
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Leader
-from quorate.protocols.multipaxos.state import State
-from quorate.protocols.shared.membership import Followers, Membership
+from quorate.protocols.multipaxos.state import PaxosState
+from quorate.protocols.shared.membership import FollowerTracker, Membership
 from quorate.protocols.shared.quorum import majority
 
 
-class Changes(Membership[Leader]):
+class WindowMembership(Membership[Leader]):
     """Handles the membership changes that this node is asked to make, and reports their outcomes."""
 
-    def __init__(self, state: State, followers: Followers[Leader], proposals: Proposals) -> None:
+    def __init__(self, state: PaxosState, followers: FollowerTracker[Leader], proposals: Proposals) -> None:
         super().__init__(state, followers)
-        self.state: State = state
+        self.state: PaxosState = state
         self.proposals = proposals
 
     @property
@@ -48,7 +48,7 @@ class Changes(Membership[Leader]):
         if len(known) == 1 or latest.index <= self.in_effect:
             return latest
         early = latest.voters - known[-2].voters
-        return replace(latest, members=tuple(replace(one, voter=False) if one.name in early else one for one in latest.members))
+        return replace(latest, members=tuple(replace(member, voter=False) if member.name in early else member for member in latest.members))
 
     def _is_known(self, me: Leader, configuration: Configuration) -> bool:
         """Returns whether a quorum of the configuration has recorded on disk that all slots of its predecessors are chosen.

@@ -8,8 +8,8 @@ exponential backoff. The timers are in protocols/shared/election_timer.
 from quorate.protocols.core import NodeId
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.messages import Ask, AskReply
-from quorate.protocols.multipaxos.roles import Asking
-from quorate.protocols.multipaxos.state import State
+from quorate.protocols.multipaxos.roles import PreCandidate
+from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.shared.election_timer import ElectionTimer
 from quorate.protocols.shared.quorum import granted_count, majority
 
@@ -20,12 +20,12 @@ BACKOFF_DOUBLINGS_MAX = 5
 class Elections(ElectionTimer):
     """Requests and grants the pre-votes of one node."""
 
-    def __init__(self, state: State, acceptor: Acceptor) -> None:
+    def __init__(self, state: PaxosState, acceptor: Acceptor) -> None:
         self.preemptions = 0
         """The number of consecutive preemptions since this node last heard from a leader."""
         options = state.options
         super().__init__(state, state.rules, options.quick_tries, options.backoff_ticks_max, starts_quickly=options.starts_quickly)
-        self.state: State = state
+        self.state: PaxosState = state
         self.acceptor = acceptor
         self.reported_at: int | None = None
         """The timer tick at which another part of a long report was sent or received."""
@@ -42,7 +42,7 @@ class Elections(ElectionTimer):
     def leader_found(self) -> None:
         self.preemptions = 0
 
-    def report_moved(self) -> None:
+    def on_report_progress(self) -> None:
         """Records progress in a phase 1 whose reports are sent in several parts."""
         self.reported_at = self.state.timer
 
@@ -52,7 +52,7 @@ class Elections(ElectionTimer):
 
     def ignores(self, *, hand_over: bool) -> bool:
         """Returns whether a higher ballot is ignored. A ballot that results from a leadership transfer never is."""
-        return not hand_over and (self.is_sticky() or self.promises.bind)
+        return not hand_over and (self.is_sticky() or self.promises.is_binding)
 
     # Pre-vote
 
@@ -60,9 +60,9 @@ class Elections(ElectionTimer):
         """Returns whether this node is an acceptor of the next slot and is not bound by a lease promise."""
         state = self.state
         ours = state.decides(state.present) and state.present.has_voter(state.node, state.options.storage)
-        return ours and (hand_over or not self.promises.bind)
+        return ours and (hand_over or not self.promises.is_binding)
 
-    def ask(self, me: Asking) -> bool:
+    def ask(self, me: PreCandidate) -> bool:
         """Sends a pre-vote request to all other acceptors. Returns whether this node's own vote is already a majority."""
         state = self.state
         message = Ask(state.ballot, state.commit)
@@ -71,7 +71,7 @@ class Elections(ElectionTimer):
         me.votes[state.node] = 1
         return self.has_won(me)
 
-    def has_won(self, me: Asking) -> bool:
+    def has_won(self, me: PreCandidate) -> bool:
         voters = self.state.present.voters
         return granted_count(me.votes, voters) >= majority(len(voters))
 
@@ -87,7 +87,7 @@ class Elections(ElectionTimer):
         able = state.rules.can_report(message.commit + 1, state.log.base)
         granted = free and able
         if free and not able:
-            self.acceptor.help(sender)
+            self.acceptor.send_snapshot(sender)
         reply = AskReply(state.ballot, message.asked, granted)
         if state.promise_durable:
             state.send(sender, reply)
@@ -101,6 +101,6 @@ class Elections(ElectionTimer):
         The lower-ranked node yields, but never twice in a row, because the other node may be able to send but not to receive.
         """
         state = self.state
-        if not isinstance(state.role, Asking) or self.yielded:
+        if not isinstance(state.role, PreCandidate) or self.yielded:
             return False
         return (message.commit, sender) > (state.commit, state.node)

@@ -8,10 +8,10 @@ from random import Random
 
 from quorate.protocols.core import Configuration, Effects, Entry, InvalidMessage, Message, NodeId, Progress, Reason, Snapshot, Status, Token
 from quorate.protocols.multipaxos.acceptor import Acceptor
-from quorate.protocols.multipaxos.changes import Changes
+from quorate.protocols.multipaxos.changes import WindowMembership
 from quorate.protocols.multipaxos.election import Elections
 from quorate.protocols.multipaxos.handover import Handover
-from quorate.protocols.multipaxos.leading import Leading
+from quorate.protocols.multipaxos.leading import PaxosLeaderHandler
 from quorate.protocols.multipaxos.messages import (
     Accept,
     Accepted,
@@ -30,9 +30,9 @@ from quorate.protocols.multipaxos.messages import (
 from quorate.protocols.multipaxos.options import MultiPaxosOptions
 from quorate.protocols.multipaxos.preparing import Prepares
 from quorate.protocols.multipaxos.proposing import Proposals
-from quorate.protocols.multipaxos.roles import Asking, Follower, Leader, Preparing
+from quorate.protocols.multipaxos.roles import Follower, Leader, PreCandidate, Preparing
 from quorate.protocols.multipaxos.rules import Rules
-from quorate.protocols.multipaxos.state import State
+from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.multipaxos.turn import Turn
 from quorate.protocols.shared.leader_based import LeaderBasedCore
 from quorate.protocols.shared.log import HEADER_SIZE
@@ -58,21 +58,21 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         snapshot: Snapshot | None,
         entries: list[Entry],
     ) -> None:
-        self.state: State = State(node, members, options, self.rules, rng, incarnation, promise, snapshot, entries)
+        self.state: PaxosState = PaxosState(node, members, options, self.rules, rng, incarnation, promise, snapshot, entries)
         self.acceptor = Acceptor(self.state)
         self.elections = Elections(self.state, self.acceptor)
         self.prepares = Prepares(self.state, self.acceptor)
         self.proposals = Proposals(self.state, self.acceptor, self.prepares)
-        self.leading = Leading(self.state, self.proposals)
+        self.leading = PaxosLeaderHandler(self.state, self.proposals)
         self.reads = Reads(self.state, self.leading)
-        self.membership: Changes = Changes(self.state, self.leading, self.proposals)
+        self.membership: WindowMembership = WindowMembership(self.state, self.leading, self.proposals)
         self.handover: Handover = Handover(self.state)
         self.turn = Turn(self.state, self.acceptor, self.proposals, self.leading, self.reads, self.membership, self.handover)
 
     @property
     def status(self) -> Status:
         state, log, role, members = self.state, self.state.log, self.state.role, self.membership.in_force
-        names = {Leader: "leader", Preparing: "candidate", Asking: "precandidate", Follower: "follower"}
+        names = {Leader: "leader", Preparing: "candidate", PreCandidate: "precandidate", Follower: "follower"}
         name = names[type(role)]
         if name == "follower" and state.node not in members.voters:
             name = "learner"
@@ -111,7 +111,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             case Preparing() as me, Promise() if message.ballot == state.ballot:
                 if self.prepares.on_promise(me.phase, sender, message, hand_over=me.hand_over):
                     if sender not in me.phase.complete:
-                        self.elections.report_moved()
+                        self.elections.on_report_progress()
                     self._on_promises(me)
             case Leader() as me, Promise() if message.ballot == state.ballot:
                 self.prepares.on_promise(me.phase, sender, message, hand_over=False)
@@ -176,7 +176,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                 self._become_follower(ballot, None)
                 state.note("promised", to=sender)
             else:
-                self.elections.report_moved()
+                self.elections.on_report_progress()
             if not isinstance(state.role, Follower) or state.role.leader is None:
                 self.elections.await_outcome()
             self.acceptor.promise(sender, message)
@@ -236,7 +236,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
 
     def compact(self, snapshot: Snapshot) -> None:
         state = self.state
-        assert snapshot.index <= state.handed and snapshot.index <= state.log.durable, (state, snapshot)
+        assert snapshot.index <= state.delivered and snapshot.index <= state.log.durable, (state, snapshot)
         if state.is_covered(snapshot):
             return
         if not state.rules.may_compact(snapshot, state.options.alpha):
@@ -249,7 +249,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             return  # A leader never needs a snapshot.
         if self.acceptor.install(snapshot):
             # The snapshot covers all values that were chosen here but not yet delivered.
-            self.state.handed = self.state.commit
+            self.state.delivered = self.state.commit
 
     def transferred(self, to: NodeId, snapshot: Snapshot, ok: bool) -> None:
         if isinstance(self.state.role, Leader):
@@ -265,8 +265,8 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         if not elections.may_prepare():
             self._become_follower(self.state.ballot, None)
             elections.restart_timer_quickly()
-        elif self.rules.asks_before_preparing():
-            self._become_asking()
+        elif self.rules.uses_pre_vote():
+            self._become_precandidate()
         else:
             self._become_preparing(hand_over=False)
 
@@ -279,7 +279,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
     def _on_ask_reply(self, sender: NodeId, message: AskReply) -> None:
         state, me = self.state, self.state.role
         state.note_ballot(message.ballot)
-        if not isinstance(me, Asking) or message.asked != state.ballot:
+        if not isinstance(me, PreCandidate) or message.asked != state.ballot:
             return
         if message.granted:
             me.votes[sender] = me.votes.get(sender, 0) + 1
@@ -328,9 +328,9 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         if leader != known or not isinstance(before, Follower):
             state.note("became_follower", leader=leader)
 
-    def _become_asking(self) -> None:
+    def _become_precandidate(self) -> None:
         state = self.state
-        me = state.role = Asking()
+        me = state.role = PreCandidate()
         self.elections.restart_timer_quickly()
         state.note("asking", commit=state.commit)
         if self.elections.ask(me):
@@ -352,7 +352,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         me = state.role = Leader(phase=before.phase, opened=state.commit, heartbeat_at=state.now, governs_from=state.present.index)
         phase = me.phase
         phase.reported = {slot: entry for slot, entry in phase.reported.items() if slot > state.commit}
-        self.leading.meet_peers(me)
+        self.leading.track_peers(me)
         self.leading.follow_governing(me)
         self.reads.become_leader()
         state.note("became_leader", first=state.commit + 1, reported=phase.end)

@@ -3,16 +3,16 @@
 from quorate.protocols.core import Configuration, NodeId
 from quorate.protocols.multipaxos.messages import TakeOver
 from quorate.protocols.multipaxos.roles import Leader
-from quorate.protocols.multipaxos.state import State
+from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.shared.handover import LeadershipTransfer
 
 
 class Handover(LeadershipTransfer):
     """Carries out a leadership transfer in Multi-Paxos."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: PaxosState) -> None:
         super().__init__(state)
-        self.state: State = state
+        self.state: PaxosState = state
 
     def configuration(self) -> Configuration:
         return self.state.present
@@ -27,8 +27,8 @@ class Handover(LeadershipTransfer):
         peer = me.peers.get(running.to)
         if peer is None or peer.match < me.opened:
             return
-        if running.told is None or state.timer - running.told >= state.options.heartbeat_ticks:
-            running.told = state.timer
+        if running.notified is None or state.timer - running.notified >= state.options.heartbeat_ticks:
+            running.notified = state.timer
             self.dismiss(me, running.to)
 
     def dismiss(self, me: Leader, to: NodeId) -> None:

@@ -9,26 +9,26 @@ from quorate.protocols.core import Entry, NodeId, proposed_again
 from quorate.protocols.multipaxos.messages import Accept, Accepted, Chosen, Heartbeat, HeartbeatReply
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Leader
-from quorate.protocols.multipaxos.state import State
+from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.shared.log import pack, packed_size
-from quorate.protocols.shared.membership import Followers
-from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, Pushing
+from quorate.protocols.shared.membership import FollowerTracker
+from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, PushReplication
 from quorate.protocols.shared.quorum import reached
-from quorate.protocols.shared.reads import Rounds
+from quorate.protocols.shared.reads import HeartbeatRounds
 
 
-class Leading(Pushing, Rounds[Leader], Followers[Leader]):
+class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTracker[Leader]):
     """Tracks a leader's peers and replicates values to them."""
 
-    def __init__(self, state: State, proposals: Proposals) -> None:
+    def __init__(self, state: PaxosState, proposals: Proposals) -> None:
         super().__init__(state, state.options.election_ticks)
-        self.state: State = state
+        self.state: PaxosState = state
         self.proposals = proposals
 
-    def meet_peers(self, me: Leader) -> None:
+    def track_peers(self, me: Leader) -> None:
         """Starts tracking the members of every current and future configuration. A removed member is tracked until it decides no slot."""
         state = self.state
-        me.met_at = state.configuration.index
+        me.tracked_configuration = state.configuration.index
         bits = {member.name: 1 << member.number for configuration in state.configurations for member in configuration.members}
         for name, bit in bits.items():
             if me.bits.get(name, bit) != bit:
@@ -42,7 +42,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
 
     def on_changed(self, me: Leader) -> None:
         """Starts tracking the members of a newly proposed configuration, which receive values before it governs."""
-        self.meet_peers(me)
+        self.track_peers(me)
 
     def forget(self, me: Leader, name: NodeId) -> None:
         me.peers.pop(name, None)
@@ -50,7 +50,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
         me.phase.complete.pop(name, None)
         me.phase.expected.pop(name, None)
 
-    def lacks(self, me: Leader, name: NodeId) -> str:
+    def lag_reason(self, me: Leader, name: NodeId) -> str:
         state, peer = self.state, me.peers[name]
         if peer.catch_up.done(peer.match, me.opened, state.timer, state.options.election_ticks):
             return ""
@@ -62,8 +62,8 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
         Reads wait as long as phase 1 has not been completed for the next slot.
         """
         state = self.state
-        if state.configuration.index > me.met_at:
-            self.meet_peers(me)
+        if state.configuration.index > me.tracked_configuration:
+            self.track_peers(me)
         present = state.present
         if present.index != me.governs_from:
             me.governs_from = present.index
@@ -78,7 +78,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
         if peer is None:
             return
         state = self.state
-        me.hear(peer, message.round, self.state.timer)
+        me.record_reply(peer, message.round, self.state.timer)
         upto = min(message.upto, me.opened)
         if peer.acked(upto):
             peer.catch_up.advance(upto, me.opened, state.timer, state.options.election_ticks)
@@ -94,7 +94,7 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
         peer = me.peers.get(sender)
         if peer is None:
             return
-        me.hear(peer, message.round, self.state.timer)
+        me.record_reply(peer, message.round, self.state.timer)
         me.known[sender] = max(me.known.get(sender, 0), message.known)
         if peer.has_lost_log(message.round, message.last):
             self.state.note("follower_lost_log", peer=sender, last=message.last)
@@ -151,16 +151,16 @@ class Leading(Pushing, Rounds[Leader], Followers[Leader]):
         """The accepts built so far and their last slots, by first slot. Most followers need the same accept."""
         if batch and batch[-1].index == me.opened and len(packed) <= state.options.accept_bytes_max:
             shared[batch[0].index] = Accept(state.ballot, commit, me.round, packed), me.opened
-        tells = state.now >= me.commit_told_at + state.options.commit_ticks
+        may_send_commit = state.now >= me.commit_sent_at + state.options.commit_ticks
         for name, peer in me.peers.items():
             if peer.state == SNAPSHOT and state.timer >= peer.transfer.retry_at:
                 self.on_transferred(me, name, peer.transfer.index, ok=False)
             if peer.next <= me.opened or peer.state != REPLICATE:
                 self._feed(me, name, peer, shared)
             known = min(peer.match, commit)
-            if known > peer.commit_sent and tells:
+            if known > peer.commit_sent and may_send_commit:
                 peer.commit_sent = known
-                me.commit_told_at = state.now
+                me.commit_sent_at = state.now
                 state.send(name, Chosen(state.ballot, known))
 
     def _feed(self, me: Leader, name: NodeId, peer: Peer, shared: dict[int, tuple[Accept, int]]) -> None:

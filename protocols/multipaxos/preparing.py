@@ -9,7 +9,7 @@ from quorate.protocols.core import Configuration, Entry, NodeId
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.messages import Prepare, Promise
 from quorate.protocols.multipaxos.roles import Leader, PhaseOne, Preparing
-from quorate.protocols.multipaxos.state import State
+from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.shared.log import unpack_votes
 from quorate.protocols.shared.quorum import majority
 
@@ -17,7 +17,7 @@ from quorate.protocols.shared.quorum import majority
 class Prepares:
     """Runs phase 1 for this node's own ballots."""
 
-    def __init__(self, state: State, acceptor: Acceptor) -> None:
+    def __init__(self, state: PaxosState, acceptor: Acceptor) -> None:
         self.state = state
         self.acceptor = acceptor
 

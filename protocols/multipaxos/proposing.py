@@ -9,7 +9,7 @@ from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, NodeId
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.preparing import Prepares
 from quorate.protocols.multipaxos.roles import Leader
-from quorate.protocols.multipaxos.state import State
+from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.shared.log import HEADER_SIZE
 from quorate.protocols.shared.quorum import majority
 
@@ -17,7 +17,7 @@ from quorate.protocols.shared.quorum import majority
 class Proposals:
     """Proposes values in this node's own ballot."""
 
-    def __init__(self, state: State, acceptor: Acceptor, prepares: Prepares) -> None:
+    def __init__(self, state: PaxosState, acceptor: Acceptor, prepares: Prepares) -> None:
         self.state = state
         self.acceptor = acceptor
         self.prepares = prepares

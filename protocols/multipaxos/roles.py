@@ -23,7 +23,7 @@ class Follower:
 
 
 @dataclass(slots=True)
-class Asking:
+class PreCandidate:
     """A node that checks whether it could prepare a ballot, without creating one yet."""
 
     votes: dict[NodeId, int] = field(default_factory=dict)
@@ -79,10 +79,10 @@ class Leader(Leadership):
     bits: dict[NodeId, int] = field(default_factory=dict)
     took_effect: int = 0
     """The index of the latest configuration that is known to have taken effect."""
-    met_at: int = -1
+    tracked_configuration: int = -1
     """The index of the latest configuration whose members are tracked in `peers`."""
     governs_from: int = 0
     """The index of the configuration that governed the first unchosen slot at the last check."""
 
 
-Role = Follower | Asking | Preparing | Leader
+Role = Follower | PreCandidate | Preparing | Leader

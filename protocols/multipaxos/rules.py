@@ -79,7 +79,7 @@ class Rules(ElectionRules):
         """Reported values are proposed again before any new value (P2c; section 3)."""
         return True
 
-    def is_oneself(self, number: int, own: int) -> bool:
+    def is_same_acceptor(self, number: int, own: int) -> bool:
         """A node that lost its disk returns under the same name, but it is a different acceptor from any that had this name before."""
         return number == own
 
@@ -128,7 +128,7 @@ class Rules(ElectionRules):
 
     # Elections
 
-    def asks_before_preparing(self) -> bool:
+    def uses_pre_vote(self) -> bool:
         """Pre-vote: a node creates a new ballot only if a majority would promise it (thesis 9.6)."""
         return True
 

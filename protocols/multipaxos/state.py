@@ -15,10 +15,10 @@ from quorate.protocols.multipaxos.roles import Follower, Leader, Role
 from quorate.protocols.multipaxos.rules import Rules
 from quorate.protocols.multipaxos.slots import Slots
 from quorate.protocols.shared.leadership import ElectedState
-from quorate.protocols.shared.state import check_term, lived_before
+from quorate.protocols.shared.state import check_term, may_have_restarted
 
 
-class State(ElectedState[Leader]):
+class PaxosState(ElectedState[Leader]):
     """The state of one node. All components may read it, but only the engine changes the role."""
 
     def __init__(
@@ -38,7 +38,7 @@ class State(ElectedState[Leader]):
         self.rules: Rules = rules
         self.rng = rng
         self.incarnation = incarnation
-        self.restarted = lived_before(members, promise, snapshot, entries)
+        self.restarted = may_have_restarted(members, promise, snapshot, entries)
         base, base_term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
         # The margin below a snapshot is not kept across a restart, because votes that the snapshot replaced may not be for the chosen
         # values.
@@ -98,7 +98,7 @@ class State(ElectedState[Leader]):
         disk.
         """
         member = configuration.get(self.node)
-        return member is not None and member.voter and self.rules.is_oneself(member.number, self.number)
+        return member is not None and member.voter and self.rules.is_same_acceptor(member.number, self.number)
 
     @property
     def governed(self) -> int:

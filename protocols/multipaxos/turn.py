@@ -5,13 +5,13 @@ All events of a turn share one log batch and one accept per follower, and the va
 
 from quorate.protocols.core import FAST, Effects, original
 from quorate.protocols.multipaxos.acceptor import Acceptor
-from quorate.protocols.multipaxos.changes import Changes
+from quorate.protocols.multipaxos.changes import WindowMembership
 from quorate.protocols.multipaxos.handover import Handover
-from quorate.protocols.multipaxos.leading import Leading
+from quorate.protocols.multipaxos.leading import PaxosLeaderHandler
 from quorate.protocols.multipaxos.messages import Chosen
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Follower, Leader
-from quorate.protocols.multipaxos.state import State
+from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.shared.log import pack
 from quorate.protocols.shared.reads import Reads
 
@@ -21,12 +21,12 @@ class Turn:
 
     def __init__(
         self,
-        state: State,
+        state: PaxosState,
         acceptor: Acceptor,
         proposals: Proposals,
-        leading: Leading,
+        leading: PaxosLeaderHandler,
         reads: Reads[Leader],
-        membership: Changes,
+        membership: WindowMembership,
         handover: Handover,
     ) -> None:
         self.state = state
@@ -48,7 +48,7 @@ class Turn:
         self.settle()
         removed = not state.decides(state.present) and state.present.index <= self.membership.in_effect
         if removed:
-            self._hand_on(me)
+            self._transfer_after_removal(me)
         elif self.handover.running is None:
             self.membership.promote_caught_up(me)
         self.proposals.open_all(me)
@@ -75,7 +75,7 @@ class Turn:
             packed = self.acceptor.blobs.take(entries[0].index, entries[-1].index)
             state.out.packed = pack(entries) if packed is None else packed
 
-    def _hand_on(self, me: Leader) -> None:
+    def _transfer_after_removal(self, me: Leader) -> None:
         """Lets the most up-to-date acceptor take over without waiting for a timeout, after this leader's removal (thesis 3.10, 4.2.2)."""
         best = max(sorted(self.state.present.voters), key=lambda name: me.peers[name].match)
         self.handover.dismiss(me, best)
@@ -107,9 +107,11 @@ class Turn:
         """Ends the batch and returns its effects, or None if there are none."""
         state, out = self.state, self.state.out
         state.log.entries.free()
-        if state.commit > state.handed:
-            out.committed = [entry if entry.kind < FAST else original(entry) for entry in state.log.slice(state.handed + 1, state.commit)]
-            state.handed = state.commit
+        if state.commit > state.delivered:
+            out.committed = [
+                entry if entry.kind < FAST else original(entry) for entry in state.log.slice(state.delivered + 1, state.commit)
+            ]
+            state.delivered = state.commit
         if state.unsaved or state.known_due or out.snapshot is not None:
             out.promise = state.promise()
             state.mark_known(out.serial)

@@ -7,8 +7,8 @@ and may send appends while its own log is still being synced.
 from random import Random
 
 from quorate.protocols.core import Configuration, Entry, InvalidMessage, Message, NodeId, Snapshot
-from quorate.protocols.raft.following import Following
-from quorate.protocols.raft.leading import Leading
+from quorate.protocols.raft.following import RaftFollowerHandler
+from quorate.protocols.raft.leading import RaftLeaderHandler
 from quorate.protocols.raft.messages import Append, Appended, Commit, HardState, Heartbeat, HeartbeatReply, Rejected, TimeoutNow
 from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.roles import Follower, RaftState
@@ -27,8 +27,8 @@ class Raft(TermCore[Peer]):
     rules = Rules()
     """The safety rules. Ablation tests replace them in a subclass."""
     from_leader = (Append, Heartbeat, Commit)
-    leading: Leading
-    following: Following
+    leading: RaftLeaderHandler
+    following: RaftFollowerHandler
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class Raft(TermCore[Peer]):
         state = RaftState(node, members, options, self.rules, Follower(), rng, incarnation, promise, snapshot, entries)
         commits, snapshots = CommitTracker(state, new_peer), Snapshots(state)
         handover = Handover(state, lambda to: state.send(to, TimeoutNow(state.term)))
-        leading, following = Leading(state, commits, handover), Following(state, snapshots)
+        leading, following = RaftLeaderHandler(state, commits, handover), RaftFollowerHandler(state, snapshots)
         super().__init__(state, commits, snapshots, handover, leading, following, Follower)
 
     # Events
@@ -67,7 +67,7 @@ class Raft(TermCore[Peer]):
         match message:
             case Append() | Appended() | Heartbeat() | HeartbeatReply() | Commit() | Rejected() | TimeoutNow():
                 if message.term == self.state.term or self.is_of_our_term(sender, message.term, message):
-                    self._act(sender, message)
+                    self._dispatch(sender, message)
             case _:
                 self.hear(sender, message)
 
@@ -78,7 +78,7 @@ class Raft(TermCore[Peer]):
         elif isinstance(message, Heartbeat):
             state.send_after_sync(sender, HeartbeatReply(state.term, 0, 0))
 
-    def _act(self, sender: NodeId, message: Message) -> None:
+    def _dispatch(self, sender: NodeId, message: Message) -> None:
         """Dispatches a message of the current term according to the node's role."""
         state = self.state
         if isinstance(message, self.from_leader) and not isinstance(state.role, Leader):
@@ -97,7 +97,7 @@ class Raft(TermCore[Peer]):
             case Leader() as me, Rejected():
                 self.leading.on_rejected(me, sender, message)
             case Follower(leader=leader), TimeoutNow() if leader == sender:
-                self.succession.on_dismissed()
+                self.succession.on_handover()
             case Leader(), Append() | Heartbeat() | Commit():
                 raise InvalidMessage(f"{sender} claims to be the leader of term {state.term}, but this node is its leader")
             case _:

@@ -11,7 +11,7 @@ from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.shared.voting import core
 
 
-class Following(core.Following):
+class RaftFollowerHandler(core.FollowerHandler):
     """Keeps a follower's log in sync with the leader's."""
 
     def __init__(self, state: RaftState, snapshots: Snapshots) -> None:
@@ -26,7 +26,7 @@ class Following(core.Following):
             self._acknowledge(me, state.commit, message.round)
             return
         if not state.rules.previous_matches(log, previous, message.previous_term):
-            self._reject(sender, message)
+            self._reject_append(sender, message)
             return
         matched = previous
         if message.entries:
@@ -54,7 +54,7 @@ class Following(core.Following):
         if round_ > me.ack_round:
             me.ack_round = round_
 
-    def _reject(self, sender: NodeId, message: Append) -> None:
+    def _reject_append(self, sender: NodeId, message: Append) -> None:
         """Rejects an append. The reply has the conflicting term and its first index, so that the leader can skip a whole term at a time
         (3.5).
         """
@@ -70,7 +70,7 @@ class Following(core.Following):
     def on_heartbeat(self, sender: NodeId, message: Heartbeat) -> None:
         """Replies immediately. The reply acknowledges no entries, so it does not have to wait for the disk (10.2.1)."""
         state = self.state
-        self._believe(message.commit)
+        self._adopt_commit(message.commit)
         reply = HeartbeatReply(state.term, message.round, state.log.last)
         if state.promise_durable:
             state.send(sender, reply)
@@ -78,9 +78,9 @@ class Following(core.Following):
             state.send_after_sync(sender, reply)
 
     def on_commit(self, message: Commit) -> None:
-        self._believe(message.index)
+        self._adopt_commit(message.index)
 
-    def _believe(self, commit: int) -> None:
+    def _adopt_commit(self, commit: int) -> None:
         """Adopts a commit index that the leader has limited to what this node acknowledged.
 
         If the local log ends before that index, it has lost acknowledged entries. Its remaining entries may then differ from the committed

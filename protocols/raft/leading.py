@@ -8,18 +8,18 @@ from quorate.protocols.core import Entry, NodeId
 from quorate.protocols.raft.messages import Append, Appended, Commit, Heartbeat, HeartbeatReply, Rejected
 from quorate.protocols.raft.roles import RaftLeader, RaftState
 from quorate.protocols.shared.log import pack
-from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, Peer, Pushing
+from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, Peer, PushReplication
 from quorate.protocols.shared.voting import core
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.handover import Handover
 
 
-class Leading(Pushing, core.Leading[Peer]):
+class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
     """Replicates the leader's log to its followers."""
 
     def __init__(self, state: RaftState, commits: CommitTracker[Peer], handover: Handover[Peer]) -> None:
-        Pushing.__init__(self, state, state.options.election_ticks)
-        core.Leading.__init__(self, commits)
+        PushReplication.__init__(self, state, state.options.election_ticks)
+        core.LeaderHandler.__init__(self, commits)
         self.state: RaftState = state
         self.handover = handover
 
@@ -33,7 +33,7 @@ class Leading(Pushing, core.Leading[Peer]):
         if message.match > state.log.last:
             state.note("ack_beyond_log", sender=sender, match=message.match, last=state.log.last)
             return
-        me.hear(peer, message.round, self.state.timer)
+        me.record_reply(peer, message.round, self.state.timer)
         if peer.acked(message.match):
             me.counting_due = True
             peer.catch_up.advance(message.match, state.log.last, state.timer, state.options.election_ticks)
@@ -47,7 +47,7 @@ class Leading(Pushing, core.Leading[Peer]):
         peer = me.peers.get(sender)
         if peer is None:
             return
-        me.hear(peer, message.round, self.state.timer)
+        me.record_reply(peer, message.round, self.state.timer)
         previous = message.previous_index
         late = previous != peer.next - 1 if peer.state == PROBE else previous >= peer.next
         # A rejection of acknowledged entries is either stale or comes from a follower that lost its disk. Only a heartbeat reply restarts
@@ -66,7 +66,7 @@ class Leading(Pushing, core.Leading[Peer]):
         if peer is None:
             return
         state = self.state
-        me.hear(peer, message.round, state.timer)
+        me.record_reply(peer, message.round, state.timer)
         if peer.has_lost_log(message.round, message.last):
             state.note("follower_lost_log", peer=sender, last=message.last)
             return
@@ -112,18 +112,18 @@ class Leading(Pushing, core.Leading[Peer]):
             previous_term = log.term_at(first - 1)
             assert previous_term is not None, self.state
             shared[first] = Append(state.term, first - 1, previous_term, commit, me.round, packed), last
-        tells = state.now >= me.commit_told_at + state.options.commit_ticks
+        may_send_commit = state.now >= me.commit_sent_at + state.options.commit_ticks
         for name, peer in me.peers.items():
             if peer.state == SNAPSHOT and state.timer >= peer.transfer.retry_at:
                 self.on_transferred(me, name, peer.transfer.index, ok=False)
             if peer.next <= last or peer.state != REPLICATE:
                 self._feed(me, name, peer, shared)
             known = peer.match if peer.match < commit else commit
-            if known > peer.commit_sent and tells:
+            if known > peer.commit_sent and may_send_commit:
                 # This is not sent for every single write. Reads do not wait for it, because the round that confirms them also carries the
                 # commit index.
                 peer.commit_sent = known
-                me.commit_told_at = state.now
+                me.commit_sent_at = state.now
                 state.send(name, Commit(state.term, known))
 
     def _feed(self, me: RaftLeader, name: NodeId, peer: Peer, shared: dict[int, tuple[Append, int]]) -> None:

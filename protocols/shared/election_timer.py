@@ -17,7 +17,7 @@ from quorate.protocols.shared.rules import ElectionRules
 QUICK_ATTEMPT_DELAYS = 4
 
 
-class Promises:
+class LeasePromise:
     """A voter's promise not to help elect another leader until the lease that its last response granted has expired.
 
     The promise counts from the tick after the response. It does not count from the arrival of the leader's message, because a message that
@@ -44,15 +44,15 @@ class Promises:
             self.until = max(self.until, self.state.now + self.state.options.promise_ticks)
 
     @property
-    def left(self) -> int:
+    def remaining_ticks(self) -> int:
         """The number of ticks until the promise expires. Until then, this node neither campaigns nor supports another candidate."""
         state = self.state
         until = state.now + state.options.promise_ticks if self.fresh else self.until
         return until - state.now if state.rules.keeps_promise(state.now, until) else 0
 
     @property
-    def bind(self) -> bool:
-        return self.left > 0
+    def is_binding(self) -> bool:
+        return self.remaining_ticks > 0
 
 
 class ElectionTimer(ABC):
@@ -69,7 +69,7 @@ class ElectionTimer(ABC):
         self.rules = rules
         self.quick_tries_max = quick_tries
         self.quick_ticks_max = quick_ticks_max
-        self.promises = Promises(state)
+        self.promises = LeasePromise(state)
         self.since = 0
         """The timer tick at which the timeout started."""
         self.timeout = 0
@@ -103,13 +103,13 @@ class ElectionTimer(ABC):
             return
         self.quick_tries -= 1
         self.since = self.state.timer
-        self.timeout = self.promises.left + self.quick_delay()
+        self.timeout = self.promises.remaining_ticks + self.quick_delay()
 
     def await_outcome(self) -> None:
         """Gives an election in progress time to finish, whether this node is the candidate or a voter. The votes may still be syncing."""
         self.restart_timer()
         if self.quick_tries:
-            self.timeout = self.promises.left + QUICK_ATTEMPT_DELAYS * self.quick_ticks_max + self.quick_delay()
+            self.timeout = self.promises.remaining_ticks + QUICK_ATTEMPT_DELAYS * self.quick_ticks_max + self.quick_delay()
 
     def tick(self) -> bool:
         """Handles a tick, and returns whether the timeout has expired."""
@@ -137,7 +137,7 @@ class ElectionTimer(ABC):
         self.quick_tries = self.quick_tries_max
         left = self.since + self.timeout - self.state.timer
         self.since = self.state.timer
-        self.timeout = min(left, self.promises.left + self.quick_delay())
+        self.timeout = min(left, self.promises.remaining_ticks + self.quick_delay())
 
     def is_sticky(self) -> bool:
         """Returns whether this node is the leader or has heard from a leader recently."""

@@ -24,7 +24,7 @@ from quorate.protocols.core import Message
 
 # The maximum number of frames that are retransmitted at once. The rest follow when these are acknowledged. This is enough for one round
 # trip of small frames.
-RESENT_MAX = 16
+RETRANSMIT_MAX = 16
 
 M = TypeVar("M", bound=Message)
 Fields = TypeVarTuple("Fields")
@@ -50,12 +50,12 @@ class Channel:
         "_retry_max",
         "_retry_min",
         "_unconfirmed",
+        "acknowledged",
         "broken",
         "early_max",
         "link",
         "received",
         "sent",
-        "told",
         "unconfirmed_bytes",
     )
 
@@ -66,7 +66,7 @@ class Channel:
         """The sequence number of the last frame sent. Sequence numbers start at 1."""
         self.received = 0
         """The sequence number up to which all frames have been delivered."""
-        self.told = 0
+        self.acknowledged = 0
         """The value of `received` that was last sent to the other end."""
         self.unconfirmed_bytes = 0
         self.broken = ""
@@ -87,7 +87,7 @@ class Channel:
         bytes.
         """
         self.sent += 1
-        self.told = self.received
+        self.acknowledged = self.received
         message = make(self.link, self.sent, self.received, *fields)
         if not self._unconfirmed:
             self._interval = self._retry_min
@@ -121,14 +121,14 @@ class Channel:
             return []
         self._interval = min(2 * self._interval, self._retry_max)
         self._due = now + self._interval
-        again = [frame for frame, _ in zip(self._unconfirmed, range(RESENT_MAX))]
-        self.told = self.received
+        again = [frame for frame, _ in zip(self._unconfirmed, range(RETRANSMIT_MAX))]
+        self.acknowledged = self.received
         for frame in again:
             # Refresh the acknowledgement. Otherwise two full windows would wait for each other's acknowledgements forever.
             frame.message = replace(frame.message, received=self.received)  # type: ignore[type-var]  # Every frame has this field.
         return again
 
-    def hurry(self) -> None:
+    def mark_overdue(self) -> None:
         """Makes all unacknowledged frames overdue, because they were probably lost."""
         self._due = 0
 
@@ -157,4 +157,4 @@ class Channel:
     @property
     def unconfirmed_count(self) -> int:
         """The number of received frames that have not been acknowledged to the other end."""
-        return self.received - self.told
+        return self.received - self.acknowledged

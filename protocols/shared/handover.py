@@ -11,12 +11,12 @@ from quorate.protocols.shared.leadership import ElectedState, Leadership
 
 
 @dataclass(slots=True)
-class Running:
+class PendingTransfer:
     to: NodeId
     token: Token
     deadline: int
     """The timer tick at which the transfer is aborted."""
-    told: int | None = None
+    notified: int | None = None
     """The tick or the link, depending on the engine, at which the target was last told to take over. It is None before that."""
 
 
@@ -25,7 +25,7 @@ class LeadershipTransfer:
 
     def __init__(self, state: ElectedState[Leadership]) -> None:
         self.state = state
-        self.running: Running | None = None
+        self.running: PendingTransfer | None = None
 
     def configuration(self) -> Configuration:
         """Returns the configuration whose voters may take over."""
@@ -42,7 +42,7 @@ class LeadershipTransfer:
         elif to == state.node:
             state.out.done.append(token)
         else:
-            self.running = Running(to, token, state.timer + state.options.election_ticks)
+            self.running = PendingTransfer(to, token, state.timer + state.options.election_ticks)
             state.note("transfer_started", to=to)
 
     def tick(self) -> None:
@@ -61,7 +61,7 @@ class LeadershipTransfer:
         else:
             self._fail(running, f"{leader} became the leader instead")
 
-    def _fail(self, running: Running, detail: str) -> None:
+    def _fail(self, running: PendingTransfer, detail: str) -> None:
         self.state.refuse(running.token, Reason.TRANSFER_FAILED, self.state.leader, detail)
         self.state.note("transfer_failed", to=running.to)
         self.running = None

@@ -34,7 +34,7 @@ class Leadership(LeaderRole):
     """The tick at which the last confirmed round was sent, or None while there is no lease."""
     lease_forfeited: bool = False
     """True once a handover has been sent. The successor does not wait for the lease to expire, so this leader must not use it again."""
-    commit_told_at: int = -1
+    commit_sent_at: int = -1
     """The tick at which a message with only the commit index was last sent."""
 
     def open_round(self, round_: int, now: int, every: int) -> None:
@@ -45,7 +45,7 @@ class Leadership(LeaderRole):
         self.heartbeat_at = now + every
         self.round_counting_due = True
 
-    def hear(self, peer: HeardPeer, round_: int, timer: int) -> None:
+    def record_reply(self, peer: HeardPeer, round_: int, timer: int) -> None:
         """Records a message that a peer sent under this leadership. `round_` is the highest round that the peer has seen."""
         peer.heard = timer
         if round_ > peer.acked_round:

@@ -30,7 +30,7 @@ Role = TypeVar("Role", bound=LeaderRole)
 """The engine's leader role."""
 
 
-class Followers(ABC, Generic[Role]):
+class FollowerTracker(ABC, Generic[Role]):
     """The part of a leader that tracks its followers."""
 
     @abstractmethod
@@ -42,12 +42,12 @@ class Followers(ABC, Generic[Role]):
         """Discards a member's progress, because its disk was replaced and has nothing that the old disk acknowledged."""
 
     @abstractmethod
-    def lacks(self, me: Role, name: NodeId) -> str:
+    def lag_reason(self, me: Role, name: NodeId) -> str:
         """Returns the reason why a learner has not caught up, or an empty string if it has."""
 
 
 @dataclass(slots=True)
-class Pending:
+class PendingChange:
     """A change that this node proposed, whose entry has been neither committed nor replaced."""
 
     index: int
@@ -58,10 +58,10 @@ class Pending:
 class Membership(ABC, Generic[Role]):
     """Handles the membership changes that this node is asked to make, and reports their outcomes."""
 
-    def __init__(self, state: NodeState[Role], followers: Followers[Role]) -> None:
+    def __init__(self, state: NodeState[Role], followers: FollowerTracker[Role]) -> None:
         self.state = state
         self.followers = followers
-        self.pending: list[Pending] = []
+        self.pending: list[PendingChange] = []
         """The pending changes, at most one per leadership. Older ones wait until their log index is decided."""
 
     @property
@@ -120,9 +120,9 @@ class Membership(ABC, Generic[Role]):
                 known = current.get(name)
                 if known is None or known.voter:
                     return None, Reason.BAD_CHANGE, f"{name} is not a learner"
-                lacks = self.followers.lacks(me, name)
-                if lacks:
-                    return None, Reason.NOT_CAUGHT_UP, lacks
+                lag_reason = self.followers.lag_reason(me, name)
+                if lag_reason:
+                    return None, Reason.NOT_CAUGHT_UP, lag_reason
                 return current.with_member(replace(known, voter=True, promote=False)), None, ""
             case RemoveMember(name):
                 if current.get(name) is None:
@@ -145,7 +145,7 @@ class Membership(ABC, Generic[Role]):
         state.adopt_configurations([entry])
         self.followers.on_changed(me)
         if token is not None:
-            self.pending.append(Pending(entry.index, entry.term, token))
+            self.pending.append(PendingChange(entry.index, entry.term, token))
         names = ",".join(member.name if member.voter else f"{member.name}(learner)" for member in changed.members)
         state.note("configuration_appended", index=entry.index, members=names)
 
@@ -155,7 +155,7 @@ class Membership(ABC, Generic[Role]):
         if len(configuration.voters) == len(configuration.members) or self._obstacle(me)[0] is not None:
             return
         for member in configuration.members:
-            if member.promote and not member.voter and not self.followers.lacks(me, member.name):
+            if member.promote and not member.voter and not self.followers.lag_reason(me, member.name):
                 self._append(me, configuration.with_member(replace(member, voter=True, promote=False)), None)
                 return
 
@@ -180,7 +180,7 @@ class Membership(ABC, Generic[Role]):
 class LogMembership(Membership[Role]):
     """Membership changes for engines in which followers copy the leader's log."""
 
-    def __init__(self, state: LogState[Role], followers: Followers[Role]) -> None:
+    def __init__(self, state: LogState[Role], followers: FollowerTracker[Role]) -> None:
         super().__init__(state, followers)
         self.log_state = state
 

@@ -94,12 +94,12 @@ class SnapshotTransfer:
     retry_at: int = 0
     """The timer tick before which no new transfer starts. The current transfer times out at this tick."""
 
-    def begin(self, state: NodeState[LeaderRole], to: NodeId, snapshot: Snapshot, **facts: str) -> None:
+    def begin(self, state: NodeState[LeaderRole], to: NodeId, snapshot: Snapshot, **fields: str) -> None:
         """Starts a transfer. The keyword arguments are added to the note."""
         self.index = snapshot.index
         self.retry_at = state.timer + state.options.transfer_ticks_max
         state.out.transfers.append(Transfer(to, snapshot))
-        state.note("snapshot_transfer", to=to, index=snapshot.index, **facts)
+        state.note("snapshot_transfer", to=to, index=snapshot.index, **fields)
 
     def end(self, state: NodeState[LeaderRole], *, ok: bool) -> None:
         """Ends the transfer. The next one may start immediately after a success, and after a delay otherwise."""
@@ -231,13 +231,13 @@ class Peer:
         return arrived if self.state == REPLICATE and self.match < arrived else None
 
 
-class PushingRole(Protocol):
+class PushLeader(Protocol):
     """The role of a leader that pushes entries to its followers."""
 
     peers: dict[NodeId, Peer]
 
 
-class Pushing:
+class PushReplication:
     """Handles lost connections and snapshot transfers for a leader that pushes entries.
 
     Each engine defines the messages that carry and acknowledge entries.
@@ -248,7 +248,7 @@ class Pushing:
         self.state = state
         self.silence_ticks = silence_ticks
 
-    def on_unreachable(self, me: PushingRole, peer_name: NodeId) -> None:
+    def on_unreachable(self, me: PushLeader, peer_name: NodeId) -> None:
         """Resumes from the last acknowledged index, because the in-flight messages were probably lost."""
         peer = me.peers.get(peer_name)
         if peer is not None and peer.state == REPLICATE:
@@ -265,7 +265,7 @@ class Pushing:
         peer.become_snapshot()
         peer.transfer.begin(state, name, snapshot)
 
-    def on_transferred(self, me: PushingRole, to: NodeId, index: int, *, ok: bool) -> None:
+    def on_transferred(self, me: PushLeader, to: NodeId, index: int, *, ok: bool) -> None:
         peer = me.peers.get(to)
         if peer is not None and peer.transfer.reported(self.state, to, index, ok=ok):
             peer.become_probe(max(peer.match, index if ok else 0) + 1)

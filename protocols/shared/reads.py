@@ -36,7 +36,7 @@ Role = TypeVar("Role", bound=Leadership)
 """The engine's leader role."""
 
 
-class Rounds(ABC, Generic[Role]):
+class HeartbeatRounds(ABC, Generic[Role]):
     """The part of a leader that sends heartbeats and counts the replies."""
 
     @abstractmethod
@@ -53,13 +53,13 @@ class Rounds(ABC, Generic[Role]):
 
 
 @dataclass(slots=True)
-class Waiting:
+class ReadBatch:
     """A batch of reads that are confirmed or refused together."""
 
     since: int
     """The timer tick at which the first read arrived."""
     tokens: list[Token] = field(default_factory=list)
-    askers: list[tuple[NodeId, int]] = field(default_factory=list)
+    requesters: list[tuple[NodeId, int]] = field(default_factory=list)
     """The followers that requested a read index, each with the ID of its request."""
     round: int = 0
     """On a leader, the round that confirms the reads."""
@@ -73,14 +73,14 @@ class Waiting:
 class Reads(Generic[Role]):
     """The pending reads of one node."""
 
-    def __init__(self, state: ElectedState[Role], rounds: Rounds[Role]) -> None:
+    def __init__(self, state: ElectedState[Role], rounds: HeartbeatRounds[Role]) -> None:
         self.state = state
         self.heartbeats = rounds
-        self.fresh = Waiting(0)
+        self.fresh = ReadBatch(0)
         """The reads that have been neither assigned to a round nor sent to the leader."""
-        self.rounds: deque[Waiting] = deque()
+        self.rounds: deque[ReadBatch] = deque()
         """On a leader, the batches that are waiting for their round, oldest first."""
-        self.asked: dict[int, Waiting] = {}
+        self.asked: dict[int, ReadBatch] = {}
         """On a follower, the batches that are waiting for the leader's response, by request ID."""
         self.asked_count = 0
         self.waiting_count = 0
@@ -104,7 +104,7 @@ class Reads(Generic[Role]):
         self.waiting_count += 1
 
     def _touch_fresh(self) -> None:
-        if not self.fresh.tokens and not self.fresh.askers:
+        if not self.fresh.tokens and not self.fresh.requesters:
             self.fresh.since = self.state.timer
 
     # On the leader
@@ -115,7 +115,7 @@ class Reads(Generic[Role]):
             self.state.send(sender, ReadIndexReply(message.id, -1))
         elif self.waiting_count < self.state.options.waiting_reads_max:
             self._touch_fresh()
-            self.fresh.askers.append((sender, message.id))
+            self.fresh.requesters.append((sender, message.id))
             self.waiting_count += 1
 
     def serve(self, me: Role) -> None:
@@ -127,29 +127,29 @@ class Reads(Generic[Role]):
             self._confirm(me)
         due = state.now >= me.heartbeat_at
         fresh = self.fresh
-        readable = bool(fresh.tokens or fresh.askers) and state.rules.may_read(state.commit, me.first_index)
+        readable = bool(fresh.tokens or fresh.requesters) and state.rules.may_read(state.commit, me.first_index)
         if not due and (not readable or self.rounds):
             return
         round_ = state.rules.read_round(me.round)
         if readable:
             fresh.round, fresh.index = round_, state.commit
             self.rounds.append(fresh)
-            self.fresh = Waiting(state.timer)
+            self.fresh = ReadBatch(state.timer)
         self.heartbeats.start_round(me, max(round_, me.round + 1) if due else round_)
         self._confirm(me)
 
     def _confirm(self, me: Role) -> None:
         self.heartbeats.count_rounds(me)
         while self.rounds and self.rounds[0].round <= me.confirmed_round:
-            self._answer(self.rounds.popleft())
+            self._complete(self.rounds.popleft())
 
-    def _answer(self, waiting: Waiting) -> None:
+    def _complete(self, waiting: ReadBatch) -> None:
         state = self.state
         index = waiting.index
-        self.waiting_count -= len(waiting.tokens) + len(waiting.askers)
+        self.waiting_count -= len(waiting.tokens) + len(waiting.requesters)
         state.out.reads.extend([ReadReady(token, index) for token in waiting.tokens])
-        for asker, question in waiting.askers:
-            state.send(asker, ReadIndexReply(question, index))
+        for requester, request_id in waiting.requesters:
+            state.send(requester, ReadIndexReply(request_id, index))
 
     # On a follower
 
@@ -160,11 +160,11 @@ class Reads(Generic[Role]):
             return
         self.asked_count += 1
         # The incarnation prevents a response to a request from before a restart from matching a new request.
-        question = (self.state.incarnation << COUNTER_BITS) | self.asked_count
+        request_id = (self.state.incarnation << COUNTER_BITS) | self.asked_count
         fresh.asked_at = self.state.timer
-        self.asked[question] = fresh
-        self.fresh = Waiting(self.state.timer)
-        self.state.send(leader, ReadIndex(question))
+        self.asked[request_id] = fresh
+        self.fresh = ReadBatch(self.state.timer)
+        self.state.send(leader, ReadIndex(request_id))
 
     def on_read_index_reply(self, message: ReadIndexReply) -> None:
         waiting = self.asked.pop(message.id, None)
@@ -174,7 +174,7 @@ class Reads(Generic[Role]):
             self._refuse(waiting)
         else:
             waiting.index = message.index
-            self._answer(waiting)
+            self._complete(waiting)
 
     # On every node
 
@@ -184,21 +184,21 @@ class Reads(Generic[Role]):
             return
         state, options = self.state, self.state.options
         limit = state.timer - options.election_ticks
-        for question, waiting in list(self.asked.items()):
+        for request_id, waiting in list(self.asked.items()):
             if waiting.since <= limit:
-                del self.asked[question]
+                del self.asked[request_id]
                 self._refuse(waiting)
             elif state.timer - waiting.asked_at >= options.read_retry_ticks and state.leader is not None:
                 waiting.asked_at = state.timer
-                state.send(state.leader, ReadIndex(question))
+                state.send(state.leader, ReadIndex(request_id))
         while self.rounds and self.rounds[0].since <= limit:
             self._refuse(self.rounds.popleft())
-        if (self.fresh.tokens or self.fresh.askers) and self.fresh.since <= limit:
+        if (self.fresh.tokens or self.fresh.requesters) and self.fresh.since <= limit:
             self._refuse(self.fresh)
-            self.fresh = Waiting(state.timer)
+            self.fresh = ReadBatch(state.timer)
 
     def become_leader(self) -> None:
-        """Takes back the reads that were sent to the previous leader, because this node now confirms them itself."""
+        """Reclaims the reads that were sent to the previous leader, because this node now confirms them itself."""
         for waiting in self.asked.values():
             self._touch_fresh()
             self.fresh.tokens.extend(waiting.tokens)
@@ -209,13 +209,13 @@ class Reads(Generic[Role]):
         for waiting in (*self.rounds, self.fresh):
             self._refuse(waiting)
         self.rounds.clear()
-        self.fresh = Waiting(self.state.timer)
+        self.fresh = ReadBatch(self.state.timer)
 
-    def _refuse(self, waiting: Waiting) -> None:
+    def _refuse(self, waiting: ReadBatch) -> None:
         state = self.state
         leader = state.leader if state.leader != state.node else None
-        self.waiting_count -= len(waiting.tokens) + len(waiting.askers)
+        self.waiting_count -= len(waiting.tokens) + len(waiting.requesters)
         for token in waiting.tokens:
             state.refuse(token, Reason.NOT_LEADER, leader)
-        for asker, question in waiting.askers:
-            state.send(asker, ReadIndexReply(question, -1))
+        for requester, request_id in waiting.requesters:
+            state.send(requester, ReadIndexReply(request_id, -1))

@@ -43,7 +43,7 @@ TTL_MS_MIN = 1_000
 TTL_MS_MAX = 24 * 3_600_000
 """The maximum TTL, which is one day. A client that has been away for longer opens a new session."""
 
-LOOK_MS = 1_000
+SCAN_INTERVAL_MS = 1_000
 """The interval at which the leader scans all sessions. TTLs are long by comparison, and they are lower bounds."""
 
 RETRY_MS = 5_000
@@ -163,7 +163,7 @@ class Sessions:
         self._sessions: dict[int, Session] = {}
         self._by_nonce: dict[bytes, int] = {}
         self._bytes = 0
-        self._idleness = _Idleness()
+        self._idleness = _IdleTracker()
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -204,7 +204,7 @@ class Sessions:
             return result
         if kind == PLAIN:
             return _DONE + self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[1:]))
-        return self._govern(kind, entry.index, data)
+        return self._apply_control(kind, entry.index, data)
 
     def query(self, query: bytes) -> bytes:
         return self.inner.query(query)
@@ -233,13 +233,13 @@ class Sessions:
         freeing = yield from steps
         # The inner machine swapped its state in this same step, so both appear to change atomically.
         self._sessions, self._by_nonce, self._bytes = sessions, by_nonce, kept
-        self._idleness = _Idleness()
+        self._idleness = _IdleTracker()
         return freeing or iter(())
 
     def forget_sessions(self) -> None:
         """Drops all sessions. Their clients will be told that the sessions have expired."""
         self._sessions, self._by_nonce, self._bytes = {}, {}, 0
-        self._idleness = _Idleness()
+        self._idleness = _IdleTracker()
 
     def _forget(self, session: Session, low_water: int) -> None:
         """Drops the results up to `low_water`, which the client has received."""
@@ -252,7 +252,7 @@ class Sessions:
             if result is not None:
                 self._bytes -= len(result) + RESULT_OVERHEAD
 
-    def _govern(self, kind: int, index: int, data: bytes) -> bytes:
+    def _apply_control(self, kind: int, index: int, data: bytes) -> bytes:
         """Applies an envelope that carries no command."""
         if kind == OPEN and len(data) == _OPEN.size:
             _, nonce, ttl_ms = _OPEN.unpack(data)
@@ -293,21 +293,21 @@ class Sessions:
             self._bytes -= sum(map(len, session.results.values())) + RESULT_OVERHEAD * len(session.results)
 
 
-class _Idleness:
+class _IdleTracker:
     """Tracks how long each session has been idle. This state is local to the serving leader, and it is reset in each term."""
 
     def __init__(self) -> None:
         self._term = -1
-        self._looked_ms = 0
+        self._scanned_ms = 0
         self._since: dict[int, tuple[int, int]] = {}
         """For each session, the index of its last entry at the latest scan, and the time at which that index was first seen."""
 
     def overdue(self, sessions: dict[int, Session], now_ms: int, term: int) -> list[bytes]:
         if term != self._term:
-            self._term, self._looked_ms, self._since = term, now_ms - LOOK_MS, {}
-        if now_ms - self._looked_ms < LOOK_MS:
+            self._term, self._scanned_ms, self._since = term, now_ms - SCAN_INTERVAL_MS, {}
+        if now_ms - self._scanned_ms < SCAN_INTERVAL_MS:
             return []
-        self._looked_ms = now_ms
+        self._scanned_ms = now_ms
         before, self._since = self._since, {}
         found: list[bytes] = []
         for session in sessions.values():

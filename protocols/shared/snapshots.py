@@ -7,11 +7,11 @@ this node is reported as superseded only after another entry has been committed 
 from collections.abc import Callable, Collection, Iterable
 
 from quorate.protocols.core import Entry, Reason, Snapshot
-from quorate.protocols.shared.log import Blobs
+from quorate.protocols.shared.log import ReceivedBlobs
 from quorate.protocols.shared.state import LeaderRole, LogState
 
 
-class Orphans:
+class TruncatedProposals:
     """Tracks this node's truncated proposals, whose outcome is uncertain until another entry is committed at their index.
 
     A truncated entry may survive in another node's log and be replicated again from there. That becomes impossible once an entry of another
@@ -31,7 +31,7 @@ class Orphans:
         """Adds those of the truncated entries that this incarnation proposed."""
         self._waiting += [(entry.index, entry.term, entry.origin) for entry in dropped if entry.origin and entry.term in own_terms]
 
-    def pass_over(self, index: int) -> None:
+    def on_snapshot_installed(self, index: int) -> None:
         """Forgets the proposals up to `index`. A snapshot has replaced that part of the log, so their outcome cannot be determined."""
         self._waiting = [orphan for orphan in self._waiting if orphan[0] > index]
 
@@ -47,9 +47,9 @@ class Snapshots:
 
     def __init__(self, state: LogState[LeaderRole]) -> None:
         self.state = state
-        self.blobs = Blobs()
+        self.blobs = ReceivedBlobs()
         """The blobs that a follower received in this turn, which can be written to the log without being packed again."""
-        self.orphans = Orphans()
+        self.orphans = TruncatedProposals()
 
     def truncate(self, index: int, own_terms: set[int]) -> None:
         """Removes the entries above `index`, which conflict with the leader's log. This node's proposals among them may still commit
@@ -81,7 +81,7 @@ class Snapshots:
     def compact(self, snapshot: Snapshot) -> None:
         """Compacts the log after a local snapshot of delivered entries has become durable."""
         state = self.state
-        assert snapshot.index <= state.handed and snapshot.index <= state.log.durable, (state, snapshot)
+        assert snapshot.index <= state.delivered and snapshot.index <= state.log.durable, (state, snapshot)
         if not state.is_covered(snapshot):
             state.compact(snapshot)
 
@@ -95,10 +95,10 @@ class Snapshots:
         self._drop_written(snapshot.index)
         log.reset(snapshot.index, snapshot.term)
         self.blobs.clear()
-        self.orphans.pass_over(snapshot.index)
+        self.orphans.on_snapshot_installed(snapshot.index)
         state.configurations = [snapshot.configuration.proposed_in(snapshot.term)]
         state.snapshot = state.out.snapshot = snapshot
         # The snapshot covers all entries that were committed here but not yet delivered.
-        state.commit = state.handed = snapshot.index
+        state.commit = state.delivered = snapshot.index
         state.note("snapshot_installed", index=snapshot.index)
         return True

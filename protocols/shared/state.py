@@ -24,7 +24,7 @@ from quorate.protocols.core import (
     Snapshot,
     Token,
 )
-from quorate.protocols.shared.log import HEADER_SIZE, Blobs, Log, pack
+from quorate.protocols.shared.log import HEADER_SIZE, Log, ReceivedBlobs, pack
 from quorate.protocols.shared.options import LogOptions
 from quorate.protocols.shared.rules import ChangeRules
 
@@ -41,7 +41,7 @@ def check_term(heard: int, known: int) -> None:
         raise InvalidMessage(f"term {heard} is implausibly far ahead of the highest known term, {known}")
 
 
-class Compacted(Protocol):
+class CompactableLog(Protocol):
     """A log whose prefix can be replaced by a snapshot."""
 
     @property
@@ -87,14 +87,14 @@ class NodeState(ABC, Generic[Role]):
 
     options: LogOptions
     rules: ChangeRules
-    log: Compacted
+    log: CompactableLog
     configurations: list[Configuration]
     """The known configurations, oldest first. The first is the one in effect, or the one that precedes those in the log."""
 
     def __init__(self, node: NodeId, snapshot: Snapshot | None) -> None:
         self.node = node
         self.snapshot = snapshot
-        self.commit = self.handed = snapshot.index if snapshot else 0
+        self.commit = self.delivered = snapshot.index if snapshot else 0
         """`delivered` is the index up to which committed entries have been passed to the driver."""
         self.unsaved = False
         """True if the hard state has changed since the last batch."""
@@ -190,7 +190,7 @@ class LogState(NodeState[Role]):
             if entry.kind == Kind.CONFIGURATION:
                 self.configurations.append(Configuration.decode(entry.data, entry.index).proposed_in(entry.term))
 
-    def take_in(self, me: LeaderRole, term: int, data: bytes, token: Token) -> None:
+    def append_proposal(self, me: LeaderRole, term: int, data: bytes, token: Token) -> None:
         """Appends a proposal as the leader of `term`, or refuses it if it exceeds a limit."""
         size, options = len(data) + HEADER_SIZE, self.options
         if len(data) > options.entry_bytes_max:
@@ -212,7 +212,7 @@ class LogState(NodeState[Role]):
                 me.batches.append((log.last, me.batch_bytes))
                 me.batch_bytes = 0
 
-    def write_received(self, blobs: Blobs) -> None:
+    def write_received(self, blobs: ReceivedBlobs) -> None:
         """Adds the entries that were received in this turn to the batch, reusing the received bytes if possible."""
         log, out = self.log, self.out
         if log.last > log.written:
@@ -225,9 +225,9 @@ class LogState(NodeState[Role]):
         """Ends the batch and returns its effects, or None if there are none."""
         self.log.free()
         out = self.out
-        if self.commit > self.handed:
-            out.committed = self.log.slice(self.handed + 1, self.commit)
-            self.handed = self.commit
+        if self.commit > self.delivered:
+            out.committed = self.log.slice(self.delivered + 1, self.commit)
+            self.delivered = self.commit
         if self.unsaved:
             out.promise = self.promise()
             self.unsaved = False
@@ -240,7 +240,7 @@ class LogState(NodeState[Role]):
         return out
 
 
-def lived_before(members: Configuration, promise: Message | None, snapshot: Snapshot | None, entries: list[Entry]) -> bool:
+def may_have_restarted(members: Configuration, promise: Message | None, snapshot: Snapshot | None, entries: list[Entry]) -> bool:
     """Returns whether this node may have made a promise that it does not remember.
 
     A joining node may have lost its disk, and its promises with it.

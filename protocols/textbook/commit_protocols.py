@@ -56,7 +56,7 @@ class Kind(Enum):
     STATE_IS = "my state"
 
 
-class World:
+class CommitSimulation:
     """A simulation of one transaction among these participants. `phases` is 2 or 3."""
 
     def __init__(self, participants: Sequence[str], *, phases: int, needs_majority: bool = False, seed: int = 0) -> None:
@@ -80,17 +80,17 @@ class World:
     # Faults
 
     def crash(self, name: str) -> None:
-        self.say(f"{name} crashes")
+        self.record(f"{name} crashes")
         self.crashed.add(name)
 
     def part(self, *sides: Iterable[str]) -> None:
         """Partitions the network, so that no message passes between these sides."""
         self._sides = {name: number for number, side in enumerate(sides) for name in side}
-        self.say("a network partition separates " + " from ".join("+".join(side) for side in map(sorted, sides)))
+        self.record("a network partition separates " + " from ".join("+".join(side) for side in map(sorted, sides)))
 
     # Time
 
-    def say(self, what: str) -> None:
+    def record(self, what: str) -> None:
         self.log.append(f"{self.now_ms:4} ms  {what}")
 
     def after(self, delay_ms: int, act: Callable[[], None]) -> None:
@@ -118,14 +118,14 @@ class World:
 class Coordinator:
     """The transaction coordinator. It calls `on_point` with the name of each step that it passes, so that tests can crash it there."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: CommitSimulation) -> None:
         self._world = world
         self._votes: set[str] = set()
         self._acknowledged: set[str] = set()
         self.on_point: Callable[[str], None] = lambda point: None
 
     def begin(self) -> None:
-        self._tell("asked", Kind.ASK)
+        self._broadcast("asked", Kind.ASK)
 
     def receive(self, sender: str, kind: Kind, state: State | None) -> None:
         everybody = set(self._world.participants)
@@ -133,15 +133,15 @@ class Coordinator:
             case Kind.VOTE if self._votes != everybody:
                 self._votes.add(sender)
                 if self._votes == everybody and self._world.phases == 3:
-                    self._tell("pre-committed", Kind.PRE_COMMIT)
+                    self._broadcast("pre-committed", Kind.PRE_COMMIT)
                 elif self._votes == everybody:
-                    self._tell("committed", Kind.COMMIT)
+                    self._broadcast("committed", Kind.COMMIT)
             case Kind.ACKNOWLEDGE if self._acknowledged != everybody:
                 self._acknowledged.add(sender)
                 if self._acknowledged == everybody:
-                    self._tell("committed", Kind.COMMIT)
+                    self._broadcast("committed", Kind.COMMIT)
 
-    def _tell(self, point: str, kind: Kind) -> None:
+    def _broadcast(self, point: str, kind: Kind) -> None:
         """Sends a message to one participant after another. The coordinator may crash or be partitioned between any two of them."""
         for name in self._world.participants:
             if COORDINATOR in self._world.crashed:
@@ -153,7 +153,7 @@ class Coordinator:
 class Participant:
     """A participant that always votes yes."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: CommitSimulation, name: str) -> None:
         self.state = State.WORKING
         self.name = name
         self._world = world
@@ -168,7 +168,7 @@ class Participant:
                 self._become(State.READY)
                 world.send(self.name, sender, Kind.VOTE)
                 if world.phases == 3:
-                    world.after(SILENCE_MS, self._look)
+                    world.after(SILENCE_MS, self._check_coordinator)
             case Kind.PRE_COMMIT if self.state is State.READY:
                 self._become(State.PRE_COMMITTED)
                 world.send(self.name, sender, Kind.ACKNOWLEDGE)
@@ -184,17 +184,17 @@ class Participant:
     def _become(self, state: State) -> None:
         if not self.state.is_final and state is not self.state:
             self.state = state
-            self._world.say(f"{self.name} is {state.value}")
+            self._world.record(f"{self.name} is {state.value}")
 
     # Termination
 
-    def _look(self) -> None:
+    def _check_coordinator(self) -> None:
         """Asks the other participants for their states if the coordinator has gone silent (3PC only)."""
         world = self._world
         if self.state.is_final or self.name in world.crashed:
             return
         if world.now_ms - self._heard_ms < SILENCE_MS:
-            world.after(SILENCE_MS - (world.now_ms - self._heard_ms), self._look)
+            world.after(SILENCE_MS - (world.now_ms - self._heard_ms), self._check_coordinator)
             return
         self._collected = {self.name: self.state}
         for other in world.participants:
@@ -207,14 +207,14 @@ class Participant:
         world, collected, self._collected = self._world, self._collected or {}, None
         if self.state.is_final or self.name in world.crashed:
             return
-        world.after(SILENCE_MS, self._look)
+        world.after(SILENCE_MS, self._check_coordinator)
         if min(name for name, state in collected.items() if not state.is_final) != self.name:
             return
         if world.needs_majority and 2 * len(collected) <= len(world.participants):
-            world.say(f"{self.name} waits: it can reach only {len(collected)} of {len(world.participants)} participants")
+            world.record(f"{self.name} waits: it can reach only {len(collected)} of {len(world.participants)} participants")
             return
         found = set(collected.values())
         commits = State.COMMITTED in found or (State.PRE_COMMITTED in found and State.ABORTED not in found)
-        world.say(f"{self.name} decides for {', '.join(sorted(collected))}: {'commit' if commits else 'abort'}")
+        world.record(f"{self.name} decides for {', '.join(sorted(collected))}: {'commit' if commits else 'abort'}")
         for name in collected:
             world.send(self.name, name, Kind.COMMIT if commits else Kind.ABORT)

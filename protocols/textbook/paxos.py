@@ -91,10 +91,10 @@ class Refused:
 
 
 # The maximum backoff, in ticks. At this length, even many proposers rarely collide.
-WAIT_TICKS_MAX = 64
+BACKOFF_TICKS_MAX = 64
 
 # The upper bound of the first backoff, in ticks. This is about the time that both phases of a ballot take.
-WAIT_TICKS_FIRST = 4
+BACKOFF_TICKS_FIRST = 4
 
 
 class Proposer:
@@ -174,7 +174,7 @@ class Proposer:
         self._seen = max(self._seen, message.promised.round)
         if self._rng is None:
             return self.begin()
-        self._wait = self._rng.randint(1, min(WAIT_TICKS_FIRST << self._refusals, WAIT_TICKS_MAX))
+        self._wait = self._rng.randint(1, min(BACKOFF_TICKS_FIRST << self._refusals, BACKOFF_TICKS_MAX))
         self._refusals += 1
         return None
 
@@ -197,7 +197,7 @@ FRESH = AcceptorState()
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class AcceptorResult:
     """The result of handling a message: make `write` durable unless it is None, and then send `reply`.
 
     A `Promise` or `Refused` goes to the proposer, and an `Accepted` goes to all learners.
@@ -218,10 +218,10 @@ class Acceptor:
         vote = "nothing" if state.value is None else f"{state.value!r} in {state.accepted}"
         return f"<Acceptor promised={state.promised} accepted {vote}>"
 
-    def receive(self, message: Prepare | Accept) -> Answer:
+    def receive(self, message: Prepare | Accept) -> AcceptorResult:
         """Handles a message. A duplicate gets the same reply, because replies may be lost and proposers retry."""
         if self._is_too_old(message.ballot):
-            return Answer(None, Refused(message.ballot, self.state.promised))
+            return AcceptorResult(None, Refused(message.ballot, self.state.promised))
         before = self.state
         match message:
             case Prepare(ballot):
@@ -231,7 +231,7 @@ class Acceptor:
                 assert before.accepted != ballot or before.value == value, f"two values in one ballot: {self} {message}"
                 self.state = AcceptorState(ballot, ballot, value)
                 reply = Accepted(ballot, value)
-        return Answer(None if self.state == before else self.state, reply)
+        return AcceptorResult(None if self.state == before else self.state, reply)
 
     def _is_too_old(self, ballot: Ballot) -> bool:
         return ballot < self.state.promised

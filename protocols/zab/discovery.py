@@ -6,18 +6,18 @@ a more recent history. The epoch is established once a quorum has acknowledged N
 """
 
 from quorate.protocols.core import InvalidMessage, NodeId
-from quorate.protocols.shared.election_timer import Promises
+from quorate.protocols.shared.election_timer import LeasePromise
 from quorate.protocols.shared.state import check_term
-from quorate.protocols.zab.leading import Leading
+from quorate.protocols.zab.leading import ZabLeaderHandler
 from quorate.protocols.zab.messages import AckEpoch, AckNewLeader, Closed, FollowerInfo, LeaderInfo
 from quorate.protocols.zab.roles import BROADCAST, DISCOVERY, SYNC, Leader, Peer
-from quorate.protocols.zab.state import State
+from quorate.protocols.zab.state import ZabState
 
 
 class Discovery:
     """Takes an elected node through discovery and synchronization."""
 
-    def __init__(self, state: State, leading: Leading, promises: Promises) -> None:
+    def __init__(self, state: ZabState, leading: ZabLeaderHandler, promises: LeasePromise) -> None:
         self.state = state
         self.leading = leading
         self.promises = promises
@@ -40,8 +40,8 @@ class Discovery:
         elif message.accepted > me.epoch:
             # This member can follow only a later epoch, and a quorum may need it. Non-members never reach this point.
             self.failed = f"{sender} has accepted epoch {message.accepted}"
-        elif me.told_epoch:
-            self._tell_epoch(me, sender, peer)
+        elif me.sent_epoch:
+            self._send_epoch(me, sender, peer)
 
     def advance(self, me: Leader) -> None:
         """Advances through the phases as far as syncs, messages and expired timers allow. This is called once per turn."""
@@ -49,11 +49,11 @@ class Discovery:
         if me.phase == DISCOVERY:
             if me.epoch == 0:
                 self._choose_epoch(me)
-            if me.epoch and not me.told_epoch and (state.promise_durable or not rules.tells_epoch_after_sync()):
-                me.told_epoch = True
+            if me.epoch and not me.sent_epoch and (state.promise_durable or not rules.announces_epoch_after_sync()):
+                me.sent_epoch = True
                 for name, peer in me.peers.items():
-                    self._tell_epoch(me, name, peer)
-            if me.told_epoch and rules.quorum_of(self._acked(me), state.configuration):
+                    self._send_epoch(me, name, peer)
+            if me.sent_epoch and rules.quorum_of(self._acked(me), state.configuration):
                 self._own_epoch(me)
         if me.phase == SYNC:
             acked = {name for name, peer in me.peers.items() if peer.acked_new_leader}
@@ -68,7 +68,7 @@ class Discovery:
     def _choose_epoch(self, me: Leader) -> None:
         state = self.state
         connected = {name: peer for name, peer in me.peers.items() if peer.channel is not None}
-        if self.promises.bind or not state.rules.quorum_of({state.node, *connected}, state.configuration):
+        if self.promises.is_binding or not state.rules.quorum_of({state.node, *connected}, state.configuration):
             return
         me.epoch = state.rules.next_epoch([state.accepted, *(peer.accepted for peer in connected.values())])
         state.set_accepted(me.epoch, state.node)
@@ -76,7 +76,7 @@ class Discovery:
             state.set_current(me.epoch)
         state.note("epoch_proposed")
 
-    def _tell_epoch(self, me: Leader, name: NodeId, peer: Peer) -> None:
+    def _send_epoch(self, me: Leader, name: NodeId, peer: Peer) -> None:
         if peer.channel is not None:
             self.leading.frame(name, peer.channel, 0, LeaderInfo, me.epoch)
 

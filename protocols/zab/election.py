@@ -17,20 +17,20 @@ Safety does not depend on any of this, because discovery guarantees it. A wrong 
 from quorate.protocols.core import COUNTER_BITS, COUNTER_MAX, NodeId
 from quorate.protocols.zab.messages import FOLLOWING, LEADING, LOOKING, Notification
 from quorate.protocols.zab.roles import Ballot, Follower, Leader, Looking
-from quorate.protocols.zab.state import State
+from quorate.protocols.zab.state import ZabState
 
 # Any number of nodes outside the configuration may connect, so the state that is kept about them must be bounded.
 CONTACTS_MAX = 512
 
 # The number of election timeouts for which a failed candidate is abandoned. It exceeds the time for which any node supports a candidate, so
 # that the periods of different nodes overlap.
-GIVEN_UP_TIMEOUTS = 3
+EXCLUSION_TIMEOUTS = 3
 
 
 class Elections:
     """The election state of one node."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: ZabState) -> None:
         self.state = state
         self.stamps: dict[NodeId, int] = {}
         """The latest stamp of each peer, which this node echoes."""
@@ -38,11 +38,11 @@ class Elections:
         """The timer tick at which each stamp was received."""
         self.disks: dict[NodeId, str] = {}
         """For each member, the disk to which the remembered stamps and links belong."""
-        self.heard_us: dict[NodeId, int] = {}
+        self.echoed_at: dict[NodeId, int] = {}
         """The timer tick of this node's latest stamp that each peer has echoed."""
-        self.shown: dict[NodeId, int] = {}
+        self.replied_at: dict[NodeId, int] = {}
         """The timer tick of the last reply to each peer that had not heard from this node."""
-        self.hopeless: dict[NodeId, int] = {}
+        self.abandoned: dict[NodeId, int] = {}
         """The abandoned candidates, each with the timer tick until which it is skipped."""
         self.absent: dict[NodeId, int] = {}
         """The nodes that this node followed but that never acted as the leader, each with the timer tick until which it is skipped."""
@@ -64,22 +64,22 @@ class Elections:
 
     def _first_ballot(self, me: Looking) -> Ballot:
         """Returns a vote for this node, unless that would needlessly prevent another node from being elected."""
-        return Ballot() if self._is_confined(me) else self.own_ballot()
+        return Ballot() if self._is_isolated(me) else self.own_ballot()
 
-    def _is_confined(self, me: Looking) -> bool:
+    def _is_isolated(self, me: Looking) -> bool:
         """Returns whether this node has been looking for a full timeout and sees no quorum. It can then neither win nor identify the
         winner.
         """
         state = self.state
         if state.timer - me.since < state.options.election_ticks:
             return False
-        seen = [name for name in state.configuration.voters if name == state.node or self.hears_us(name)]
+        seen = [name for name in state.configuration.voters if name == state.node or self.is_reachable(name)]
         return not state.rules.quorum_of(seen, state.configuration)
 
-    def hears_us(self, peer: NodeId) -> bool:
+    def is_reachable(self, peer: NodeId) -> bool:
         """Returns whether messages have recently passed in both directions between this node and `peer`."""
         state = self.state
-        at = self.heard_us.get(peer)
+        at = self.echoed_at.get(peer)
         return state.rules.is_two_way(None if at is None else state.timer - at, state.options.election_ticks)
 
     def incarnation_of(self, peer: NodeId) -> int:
@@ -147,7 +147,7 @@ class Elections:
 
     def on_notification(self, sender: NodeId, message: Notification) -> None:
         state = self.state
-        heard = self._meet(sender, message)
+        heard = self._record_contact(sender, message)
         role = state.role
         if isinstance(role, Looking):
             if message.state == LOOKING:
@@ -158,20 +158,20 @@ class Elections:
                 if voted is not None and (message.round != state.election_round or message.leader != voted.leader):
                     del role.votes[sender]  # If neither differs, the sender has merely decided earlier, and its vote still counts.
                 if not heard:
-                    self._show_ourselves(sender)
+                    self._request_echo(sender)
         elif message.state == LOOKING and state.configuration.get(sender) is not None:
             self.notify(sender)
 
-    def _meet(self, sender: NodeId, message: Notification) -> bool:
+    def _record_contact(self, sender: NodeId, message: Notification) -> bool:
         """Records the sender's stamp and echo, and returns whether the sender has recently heard from this node."""
         state = self.state
         if sender not in self.stamps and len(self.stamps) >= CONTACTS_MAX:
             return False
-        self.meet_disk(sender)
+        self.check_disk(sender)
         self._note_stamp(sender, message.stamp)
         if message.echo >> COUNTER_BITS == state.incarnation:
-            self.heard_us[sender] = max(message.echo & COUNTER_MAX, self.heard_us.get(sender, 0))
-        return self.hears_us(sender)
+            self.echoed_at[sender] = max(message.echo & COUNTER_MAX, self.echoed_at.get(sender, 0))
+        return self.is_reachable(sender)
 
     def _note_stamp(self, peer: NodeId, stamp: int) -> None:
         """Keeps the peer's latest stamp, because old notifications may arrive late.
@@ -186,7 +186,7 @@ class Elections:
             self.stamps[peer] = stamp
             self.stamped_at[peer] = state.timer
 
-    def meet_disk(self, peer: NodeId) -> None:
+    def check_disk(self, peer: NodeId) -> None:
         """Forgets a peer's stamp and link if its disk has changed. Call this before comparing either with an earlier value.
 
         A new disk restarts its incarnations at 1, so the values of the lost disk are meaningless.
@@ -215,14 +215,14 @@ class Elections:
         if self._choose(me) or newer:
             self.notify_all(me)
         elif not heard:
-            self._show_ourselves(sender)
+            self._request_echo(sender)
 
-    def _show_ourselves(self, peer: NodeId) -> None:
+    def _request_echo(self, peer: NodeId) -> None:
         """Notifies a peer so that it can echo this node's stamp. This happens once per tick, because a peer that never echoes always
         replies.
         """
-        if self.shown.get(peer) != self.state.timer:
-            self.shown[peer] = self.state.timer
+        if self.replied_at.get(peer) != self.state.timer:
+            self.replied_at[peer] = self.state.timer
             self.notify(peer)
 
     def _choose(self, me: Looking) -> bool:
@@ -245,18 +245,18 @@ class Elections:
         """
         state, leader, order = self.state, ballot.leader, self.state.rules.history_order
         held = order(state.current, *state.zxid)
-        if order(ballot.epoch, ballot.last_term, ballot.last_index) < held or not self.hears_us(leader):
+        if order(ballot.epoch, ballot.last_term, ballot.last_index) < held or not self.is_reachable(leader):
             return False
         if self.absent.get(leader, 0) > state.timer:
             return False
-        if self.hopeless.get(leader, 0) <= state.timer:
+        if self.abandoned.get(leader, 0) <= state.timer:
             return True
         others = {name for name, vote in me.votes.items() if vote == ballot}
         return state.rules.quorum_of(others | {state.node}, state.configuration)
 
-    def was_absent(self, leader: NodeId) -> None:
+    def mark_absent(self, leader: NodeId) -> None:
         """Temporarily excludes a node that appeared to have won the election but never acted as the leader."""
-        self.absent[leader] = self.state.timer + GIVEN_UP_TIMEOUTS * self.state.options.election_ticks
+        self.absent[leader] = self.state.timer + EXCLUSION_TIMEOUTS * self.state.options.election_ticks
 
     def tick(self, me: Looking) -> None:
         """Repeats the vote with exponential backoff, and abandons a stalled candidate. Notifications may be lost, and a candidate may have
@@ -264,7 +264,7 @@ class Elections:
         """
         state = self.state
         if me.ballot.leader not in ("", state.node) and state.timer >= me.give_up_at:
-            self.hopeless[me.ballot.leader] = state.timer + GIVEN_UP_TIMEOUTS * state.options.election_ticks
+            self.abandoned[me.ballot.leader] = state.timer + EXCLUSION_TIMEOUTS * state.options.election_ticks
         if self._choose(me):
             self.notify_all(me)
         elif state.timer >= me.notify_at:
@@ -310,9 +310,9 @@ class Elections:
         A node that has a different configuration, or that sees no quorum, cannot verify this and accepts the leader's claim.
         """
         state, configuration = self.state, self.state.configuration
-        if not self.hears_us(leader):
+        if not self.is_reachable(leader):
             return False
-        if not self._is_known(message) or self._is_confined(me):
+        if not self._is_known(message) or self._is_isolated(me):
             return True
         followers = {name for name, other in me.settled.items() if other.leader == leader}
         followers |= {name for name, ballot in me.votes.items() if ballot.leader == leader}

@@ -7,7 +7,7 @@ or a failed claim to leadership returns the node to the election.
 from random import Random
 
 from quorate.protocols.core import Configuration, Effects, Entry, Message, NodeId, Progress, Reason, Snapshot, Status, Token
-from quorate.protocols.shared.election_timer import Promises
+from quorate.protocols.shared.election_timer import LeasePromise
 from quorate.protocols.shared.leader_based import LeaderBasedCore
 from quorate.protocols.shared.membership import LogMembership
 from quorate.protocols.shared.progress import progress_of
@@ -15,9 +15,9 @@ from quorate.protocols.shared.reads import ReadIndex, ReadIndexReply, Reads
 from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.zab.discovery import Discovery
 from quorate.protocols.zab.election import Elections
-from quorate.protocols.zab.following import Following
+from quorate.protocols.zab.following import RECONNECT, ZabFollowerHandler
 from quorate.protocols.zab.handover import Handover
-from quorate.protocols.zab.leading import Leading
+from quorate.protocols.zab.leading import ZabLeaderHandler
 from quorate.protocols.zab.messages import (
     LEADING,
     Ack,
@@ -43,7 +43,7 @@ from quorate.protocols.zab.messages import (
 from quorate.protocols.zab.options import ZabOptions
 from quorate.protocols.zab.roles import BROADCAST, Ballot, Follower, Leader, Looking, Peer
 from quorate.protocols.zab.rules import Rules
-from quorate.protocols.zab.state import State
+from quorate.protocols.zab.state import ZabState
 from quorate.protocols.zab.turn import Turn
 
 FromLeader = LeaderInfo | Diff | Trunc | Snap | NewLeader | UpToDate | Proposal | Commit | Inform | HandOver
@@ -67,12 +67,12 @@ class Zab(LeaderBasedCore[Leader]):
         snapshot: Snapshot | None,
         entries: list[Entry],
     ) -> None:
-        self.state: State = State(node, members, options, self.rules, rng, incarnation, promise, snapshot, entries)
-        self.promises = Promises(self.state)
+        self.state: ZabState = ZabState(node, members, options, self.rules, rng, incarnation, promise, snapshot, entries)
+        self.promises = LeasePromise(self.state)
         self.elections = Elections(self.state)
         self.snapshots = Snapshots(self.state)
-        self.following = Following(self.state, self.promises, self.snapshots)
-        self.leading = Leading(self.state, self.elections, self.following)
+        self.following = ZabFollowerHandler(self.state, self.promises, self.snapshots)
+        self.leading = ZabLeaderHandler(self.state, self.elections, self.following)
         self.discovery = Discovery(self.state, self.leading, self.promises)
         self.reads = Reads(self.state, self.leading)
         self.membership = LogMembership(self.state, self.leading)
@@ -112,7 +112,7 @@ class Zab(LeaderBasedCore[Leader]):
                 self._decide(me)
             case Follower() as me:
                 self.following.tick(me)
-                self._mend(me)
+                self._recover_channel(me)
             case Leader() as me:
                 if self.leading.has_lost_quorum(me):
                     self._become_looking("quorum_lost")
@@ -159,17 +159,17 @@ class Zab(LeaderBasedCore[Leader]):
                     self.handover.leader_known(me.leader)
             if self.state.role is not me or me.channel.broken:
                 break
-        self._mend(me)
+        self._recover_channel(me)
 
-    def _mend(self, me: Follower) -> None:
+    def _recover_channel(self, me: Follower) -> None:
         """Recovers from a broken channel, either by opening a new link to the same leader or by returning to the election."""
         if self.state.role is not me or not me.channel.broken:
             return
-        if me.channel.broken == "anew":
+        if me.channel.broken == RECONNECT:
             self._become_follower(me.leader, self.elections.incarnation_of(me.leader))
         else:
             if not me.channel.received:
-                self.elections.was_absent(me.leader)
+                self.elections.mark_absent(me.leader)
             self._become_looking("channel_broken", why=me.channel.broken)
 
     def _from_follower(self, sender: NodeId, message: FromFollower | Pong) -> None:
@@ -183,7 +183,7 @@ class Zab(LeaderBasedCore[Leader]):
         channel = peer.channel
         if not isinstance(message, Pong):
             for frame in channel.accept(message.sequence, message):
-                self._act(me, sender, peer, frame)
+                self._dispatch(me, sender, peer, frame)
                 if self.discovery.failed:
                     self._become_looking("discovery_failed", why=self.discovery.failed)
                     return
@@ -194,7 +194,7 @@ class Zab(LeaderBasedCore[Leader]):
             self.state.send(sender, Closed(channel.link))
             peer.channel = None
 
-    def _act(self, me: Leader, sender: NodeId, peer: Peer, message: Message) -> None:
+    def _dispatch(self, me: Leader, sender: NodeId, peer: Peer, message: Message) -> None:
         match message:
             case AckEpoch():
                 self.discovery.on_ack_epoch(me, sender, peer, message)
@@ -211,19 +211,19 @@ class Zab(LeaderBasedCore[Leader]):
         match self.state.role:
             case Looking() as me:
                 self._decide(me)
-            case Leader() as me if running is not None and running.told and running.to == sender and message.state == LEADING:
+            case Leader() as me if running is not None and running.notified and running.to == sender and message.state == LEADING:
                 self.handover.release(me, sender)
                 self._become_follower(sender, self.elections.incarnation_of(sender))
 
     def _on_follower_info(self, sender: NodeId, message: FollowerInfo) -> None:
         state = self.state
-        self.elections.meet_disk(sender)
+        self.elections.check_disk(sender)
         if message.link <= state.last_links.get(sender, 0):
             return  # A late duplicate.
         if not isinstance(state.role, Leader):
             # The sender may have learned of this node's election before this node did.
             if state.configuration.get(sender) is not None:
-                state.callers[sender] = state.timer, message
+                state.early_followers[sender] = state.timer, message
             return
         self.discovery.on_follower_info(state.role, sender, message)
         if self.discovery.failed:
@@ -251,7 +251,7 @@ class Zab(LeaderBasedCore[Leader]):
             case Leader() as me if peer in me.peers:
                 channel = me.peers[peer].channel
                 if channel is not None:
-                    channel.hurry()
+                    channel.mark_overdue()
 
     def synced(self, serial: int) -> None:
         state = self.state
@@ -268,7 +268,7 @@ class Zab(LeaderBasedCore[Leader]):
         if not isinstance(me, Leader) or me.phase != BROADCAST or self.handover.running is not None:
             state.refuse(token, Reason.NOT_LEADER, None if state.serving is not None else state.leader)
         else:
-            state.take_in(me, me.epoch, data, token)
+            state.append_proposal(me, me.epoch, data, token)
 
     # Snapshots
 
@@ -297,12 +297,12 @@ class Zab(LeaderBasedCore[Leader]):
                 self.reads.stop_leading()
                 state.note("stepped_down")
 
-    def _become_looking(self, reason: str, **facts: str) -> None:
+    def _become_looking(self, reason: str, **fields: str) -> None:
         state = self.state
         self._leave()
         me = state.role = Looking(Ballot())
         self.elections.begin(me)
-        state.note("looking", round=state.election_round, reason=reason, **facts)
+        state.note("looking", round=state.election_round, reason=reason, **fields)
 
     def _become_follower(self, leader: NodeId, incarnation: int) -> None:
         state = self.state
@@ -315,10 +315,10 @@ class Zab(LeaderBasedCore[Leader]):
         state = self.state
         self._leave()
         me = state.role = Leader(since=state.timer, heartbeat_at=state.now)
-        self.leading.meet_peers(me)
+        self.leading.track_peers(me)
         state.note("elected", round=state.election_round)
-        callers, state.callers = state.callers, {}
-        for name, (at, message) in callers.items():
+        early_followers, state.early_followers = state.early_followers, {}
+        for name, (at, message) in early_followers.items():
             if state.timer - at < state.options.election_ticks:
                 self.discovery.on_follower_info(me, name, message)
 

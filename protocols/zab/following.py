@@ -7,7 +7,7 @@ When `channel.broken` is set, the node returns to the election. The value `RECON
 """
 
 from quorate.protocols.core import COUNTER_BITS, InvalidMessage, Message, NodeId, Snapshot
-from quorate.protocols.shared.election_timer import Promises
+from quorate.protocols.shared.election_timer import LeasePromise
 from quorate.protocols.shared.fifo import Channel
 from quorate.protocols.shared.log import unpack_run
 from quorate.protocols.shared.snapshots import Snapshots
@@ -30,13 +30,15 @@ from quorate.protocols.zab.messages import (
     UpToDate,
 )
 from quorate.protocols.zab.roles import BROADCAST, DISCOVERY, SYNC, Follower
-from quorate.protocols.zab.state import State
+from quorate.protocols.zab.state import ZabState
+
+RECONNECT = "reconnect"
 
 
-class Following:
+class ZabFollowerHandler:
     """Synchronizes a follower with its leader's history."""
 
-    def __init__(self, state: State, promises: Promises, snapshots: Snapshots) -> None:
+    def __init__(self, state: ZabState, promises: LeasePromise, snapshots: Snapshots) -> None:
         self.state = state
         self.promises = promises
         self.snapshots = snapshots
@@ -73,20 +75,20 @@ class Following:
                 me.ack_due = True
             case Inform():
                 last = self._log(me, message.entries)
-                self._believe(me, last)
+                self._adopt_commit(me, last)
             case NewLeader():
                 self._on_new_leader(me, message)
             case UpToDate():
                 me.phase = BROADCAST
-                self._believe(me, message.commit)
+                self._adopt_commit(me, message.commit)
                 self.state.note("up_to_date", leader=me.leader)
             case Commit():
-                self._believe(me, message.index)
+                self._adopt_commit(me, message.index)
             case _:
                 self._break(me, f"unexpected {type(message).__name__} from the leader")
 
-    def _break(self, me: Follower, why: str) -> None:
-        me.channel.broken = me.channel.broken or why
+    def _break(self, me: Follower, reason: str) -> None:
+        me.channel.broken = me.channel.broken or reason
 
     def _on_leader_info(self, me: Follower, epoch: int) -> None:
         """Performs discovery step f.1.1: accepts the epoch unless a later one was accepted, and reports the local history."""
@@ -95,7 +97,7 @@ class Following:
             self._break(me, f"epoch {epoch} is older than the accepted epoch {state.accepted}")
             return
         check_term(epoch, state.accepted)
-        if epoch > state.accepted and self.promises.bind:
+        if epoch > state.accepted and self.promises.is_binding:
             me.held_epoch = epoch
             return
         me.held_epoch = 0
@@ -105,9 +107,9 @@ class Following:
             if state.rules.current_at_discovery():
                 state.set_current(epoch)
         me.epoch = epoch
-        self._answer(me, AckEpoch, epoch, counts, state.current, *state.zxid)
+        self._reply(me, AckEpoch, epoch, counts, state.current, *state.zxid)
 
-    def _answer(self, me: Follower, make: type, *fields: int) -> None:
+    def _reply(self, me: Follower, make: type, *fields: int) -> None:
         """Sends one frame to the leader after all local writes are durable."""
         state = self.state
         state.send_after_sync(me.leader, me.channel.frame(state.timer, 0, True, make, *fields))
@@ -116,7 +118,7 @@ class Following:
         log = self.state.log
         if message.index >= log.base and log.term_at(message.index) != message.term:
             # The disk has changed, or a snapshot was not installed. Reconnect to report the history again.
-            me.channel.broken = "anew"
+            me.channel.broken = RECONNECT
             return
         me.aligned, me.phase = True, SYNC
 
@@ -124,7 +126,7 @@ class Following:
         """Truncates the log after (term, index). The leader has no entries between that position and the reported end of this log."""
         state, log = self.state, self.state.log
         me.phase = SYNC
-        if message.index < log.base and me.snapped:
+        if message.index < log.base and me.installed_snapshot:
             me.aligned = True
             return
         meeting = log.last_at_most(message.term, message.index)
@@ -137,7 +139,7 @@ class Following:
             me.aligned = True
         else:
             # This log does not have the entry from which the leader would continue, so the logs match at an earlier index.
-            me.channel.broken = "anew"
+            me.channel.broken = RECONNECT
 
     def _log(self, me: Follower, blob: bytes) -> int:
         """Appends entries that continue the log, skips those that it already has, and returns the last index."""
@@ -173,7 +175,7 @@ class Following:
             state.set_current(message.epoch)
         me.new_leader_due = True
 
-    def _believe(self, me: Follower, index: int) -> None:
+    def _adopt_commit(self, me: Follower, index: int) -> None:
         """Advances the commit index to `index`. The leader must already have sent all entries up to it."""
         state = self.state
         if index > state.log.last or not me.aligned:
@@ -193,7 +195,7 @@ class Following:
 
     def _pong(self, me: Follower, round_: int) -> None:
         state = self.state
-        me.channel.told = me.channel.received
+        me.channel.acknowledged = me.channel.received
         reply = Pong(me.channel.link, me.channel.received, round_, state.log.durable if me.aligned else 0)
         if state.promise_durable:
             state.send(me.leader, reply)
@@ -204,7 +206,7 @@ class Following:
         state = self.state
         if state.timer - me.heard >= state.options.election_ticks:
             self._break(me, "silence")
-        elif me.held_epoch and not self.promises.bind:
+        elif me.held_epoch and not self.promises.is_binding:
             self._on_leader_info(me, me.held_epoch)
 
     def flush(self, me: Follower) -> None:
@@ -236,7 +238,7 @@ class Following:
         if me.phase == DISCOVERY and not me.epoch:
             return  # The snapshot belongs to an earlier link, and the history that the leader receives will not include it.
         if snapshot.index > self.state.commit and self.snapshots.install(snapshot):
-            me.snapped = snapshot.index
+            me.installed_snapshot = snapshot.index
 
 
 def opened_by(link: int) -> int:

@@ -10,15 +10,15 @@ from quorate.protocols.shared.handover import LeadershipTransfer
 from quorate.protocols.zab.following import opened_by
 from quorate.protocols.zab.messages import HandOver
 from quorate.protocols.zab.roles import Leader
-from quorate.protocols.zab.state import State
+from quorate.protocols.zab.state import ZabState
 
 
 class Handover(LeadershipTransfer):
     """Carries out a leadership transfer in ZAB."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: ZabState) -> None:
         super().__init__(state)
-        self.state: State = state
+        self.state: ZabState = state
 
     def advance(self, me: Leader) -> None:
         """Notifies the target once it has the whole log. One message per link is enough, because the channel retransmits it."""
@@ -26,10 +26,10 @@ class Handover(LeadershipTransfer):
         if running is None:
             return
         peer = me.peers.get(running.to)
-        if peer is None or peer.channel is None or peer.channel.link == running.told:
+        if peer is None or peer.channel is None or peer.channel.link == running.notified:
             return
-        if peer.told_up_to_date and peer.match >= self.state.log.last:
-            running.told = peer.channel.link
+        if peer.sent_up_to_date and peer.match >= self.state.log.last:
+            running.notified = peer.channel.link
             self.dismiss(me, running.to, running.to)
 
     def dismiss(self, me: Leader, name: NodeId, to: NodeId) -> None:

@@ -7,12 +7,12 @@ log is durable. A batch is packed once, and the same bytes go to the log and to 
 from quorate.protocols.core import Entry, NodeId
 from quorate.protocols.shared.fifo import Channel
 from quorate.protocols.shared.log import pack
-from quorate.protocols.shared.membership import Followers
+from quorate.protocols.shared.membership import FollowerTracker
 from quorate.protocols.shared.progress import CatchUp, SnapshotTransfer
 from quorate.protocols.shared.quorum import reached
-from quorate.protocols.shared.reads import Rounds
+from quorate.protocols.shared.reads import HeartbeatRounds
 from quorate.protocols.zab.election import Elections
-from quorate.protocols.zab.following import Following
+from quorate.protocols.zab.following import ZabFollowerHandler
 from quorate.protocols.zab.messages import (
     Closed,
     Commit,
@@ -28,20 +28,20 @@ from quorate.protocols.zab.messages import (
     UpToDate,
 )
 from quorate.protocols.zab.roles import BROADCAST, DISCOVERY, Leader, Peer
-from quorate.protocols.zab.state import State
+from quorate.protocols.zab.state import ZabState
 
 
-class Leading(Rounds[Leader], Followers[Leader]):
+class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
     """Replicates the leader's history to its followers."""
 
-    def __init__(self, state: State, elections: Elections, following: Following) -> None:
+    def __init__(self, state: ZabState, elections: Elections, following: ZabFollowerHandler) -> None:
         self.state = state
         self.elections = elections
         self.following = following
 
     # Members
 
-    def meet_peers(self, me: Leader) -> None:
+    def track_peers(self, me: Leader) -> None:
         """Starts tracking every member of the current configuration. A removed member is tracked until its removal is committed."""
         state = self.state
         for name in state.configuration.names:
@@ -49,7 +49,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
                 me.peers[name] = Peer(CatchUp(state.log.last, state.timer))
 
     def on_changed(self, me: Leader) -> None:
-        self.meet_peers(me)
+        self.track_peers(me)
         me.counting_due = True
         # The lease was granted by a quorum of the old configuration, so the new configuration must grant it again.
         me.lease_from = None
@@ -58,7 +58,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
         me.peers.pop(name, None)
         self.state.last_links.pop(name, None)
 
-    def lacks(self, me: Leader, name: NodeId) -> str:
+    def lag_reason(self, me: Leader, name: NodeId) -> str:
         state, peer = self.state, me.peers[name]
         if peer.channel is not None and peer.catch_up.done(peer.match, state.log.last, state.timer, state.options.election_ticks):
             return ""
@@ -74,7 +74,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
         if peer.transfer.index:
             peer.transfer = SnapshotTransfer()  # The running transfer was started for the previous link.
         peer.next = peer.commit_sent = 0
-        peer.told_new_leader = peer.told_up_to_date = False
+        peer.sent_new_leader = peer.sent_up_to_date = False
 
     def frame(self, to: NodeId, channel: Channel, size: int, make: type, *fields: int | bytes | str) -> None:
         state = self.state
@@ -101,7 +101,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
         if message.round > peer.acked_round:
             peer.acked_round = min(message.round, me.round)
             me.round_counting_due = True
-        if peer.told_new_leader:
+        if peer.sent_new_leader:
             self.on_durable(me, peer, message.durable)
 
     def on_transferred(self, me: Leader, to: NodeId, index: int, *, ok: bool) -> None:
@@ -166,7 +166,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
             if channel is None:
                 self.elections.notify(name)
             else:
-                channel.told = channel.received
+                channel.acknowledged = channel.received
                 state.send(name, Ping(channel.link, channel.received, me.epoch, me.round))
 
     def replicate(self, me: Leader, batch: list[Entry], packed: bytes) -> None:
@@ -176,7 +176,7 @@ class Leading(Rounds[Leader], Followers[Leader]):
         """The blobs built so far and their last indexes, by first index and highest permitted index. Most followers need the same blob."""
         if batch and len(packed) <= state.options.proposal_bytes_max:
             shared[batch[0].index, state.log.last] = packed, state.log.last
-        tells = state.now >= me.commit_told_at + state.options.commit_ticks
+        may_send_commit = state.now >= me.commit_sent_at + state.options.commit_ticks
         voters = state.configuration.voters
         for name, peer in me.peers.items():
             if peer.channel is None:
@@ -185,9 +185,14 @@ class Leading(Rounds[Leader], Followers[Leader]):
                 state.send(name, frame.message)
             if me.phase != DISCOVERY:
                 self._feed(me, name, peer, shared, votes=name in voters)
-                if peer.told_up_to_date and min(state.commit, peer.next - 1) > peer.commit_sent and tells and self._has_room(peer):
+                if (
+                    peer.sent_up_to_date
+                    and min(state.commit, peer.next - 1) > peer.commit_sent
+                    and may_send_commit
+                    and self._has_room(peer)
+                ):
                     peer.commit_sent = min(state.commit, peer.next - 1)
-                    me.commit_told_at = state.now
+                    me.commit_sent_at = state.now
                     self.frame(name, peer.channel, 0, Commit, peer.commit_sent)
 
     def _has_room(self, peer: Peer) -> bool:
@@ -210,11 +215,11 @@ class Leading(Rounds[Leader], Followers[Leader]):
             return
         limit = state.log.last if votes else min(state.commit, state.log.last)
         while self._has_room(peer):
-            if not peer.told_new_leader and peer.next >= me.first_index:
-                peer.told_new_leader = True
+            if not peer.sent_new_leader and peer.next >= me.first_index:
+                peer.sent_new_leader = True
                 self.frame(name, channel, 0, NewLeader, me.epoch)
                 continue
-            high = limit if peer.told_new_leader else min(limit, me.first_index - 1)
+            high = limit if peer.sent_new_leader else min(limit, me.first_index - 1)
             if peer.next > high:
                 break
             if state.log.term_at(peer.next - 1) is None:
@@ -228,8 +233,8 @@ class Leading(Rounds[Leader], Followers[Leader]):
             peer.next = end + 1
             if not votes:
                 peer.commit_sent = end
-        if me.phase == BROADCAST and peer.acked_new_leader and peer.told_new_leader and not peer.told_up_to_date and self._has_room(peer):
-            peer.told_up_to_date = True
+        if me.phase == BROADCAST and peer.acked_new_leader and peer.sent_new_leader and not peer.sent_up_to_date and self._has_room(peer):
+            peer.sent_up_to_date = True
             peer.commit_sent = min(state.commit, peer.next - 1)
             self.frame(name, channel, 0, UpToDate, peer.commit_sent)
 

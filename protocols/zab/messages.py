@@ -7,7 +7,7 @@ other direction. See Junqueira, Reed & Serafini, DSN 2011, section V. The electi
 from dataclasses import field
 
 from quorate.protocols.core import Message, NodeId, message
-from quorate.protocols.core.values import LATE
+from quorate.protocols.core.values import OPTIONAL_TRAILING
 
 LOOKING, FOLLOWING, LEADING = 0, 1, 2
 """The possible states of the sender of a notification."""
@@ -41,7 +41,7 @@ class Notification(Message):
     """The index of the sender's newest configuration."""
     stamp: int
     echo: int
-    configuration_term: int = field(default=0, metadata=LATE)
+    configuration_term: int = field(default=0, metadata=OPTIONAL_TRAILING)
     """The epoch in which that configuration was proposed (`Configuration.term`)."""
 
 

@@ -55,7 +55,7 @@ class Follower:
     """The leader's epoch while a promise to another leader's lease prevents this node from accepting it."""
     aligned: bool = False
     """True if the local log is known to be a prefix of the leader's history."""
-    snapped: int = 0
+    installed_snapshot: int = 0
     """The last index of the snapshot that was installed on this link."""
     ack_due: bool = False
     new_leader_due: bool = False
@@ -74,8 +74,8 @@ class Peer:
     """The history that the member reported, from which the leader decides how to synchronize it."""
     next: int = 0
     """The next index to send on this link, or 0 until the member's log has been aligned."""
-    told_new_leader: bool = False
-    told_up_to_date: bool = False
+    sent_new_leader: bool = False
+    sent_up_to_date: bool = False
     match: int = 0
     acked_epoch: bool = False
     acked_new_leader: bool = False
@@ -89,7 +89,7 @@ class Peer:
             return "away"
         if self.transfer.index:
             return "snapshot"
-        return BROADCAST if self.told_up_to_date else SYNC if self.next else DISCOVERY
+        return BROADCAST if self.sent_up_to_date else SYNC if self.next else DISCOVERY
 
 
 @dataclass(slots=True)
@@ -100,7 +100,7 @@ class Leader(Leadership):
     """The timer tick at which this node was elected."""
     phase: str = DISCOVERY
     epoch: int = 0
-    told_epoch: bool = False
+    sent_epoch: bool = False
     peers: dict[NodeId, Peer] = field(default_factory=dict)
     counting_due: bool = False
 

@@ -39,7 +39,7 @@ class Rules(LeaseRules):
         """A follower acknowledges a proposal when it is durable (broadcast, step f.3.1)."""
         return True
 
-    def tells_epoch_after_sync(self) -> bool:
+    def announces_epoch_after_sync(self) -> bool:
         """A leader announces an epoch only after it is durable, so that a crash cannot make the leader forget that it created the epoch."""
         return True
 

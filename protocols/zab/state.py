@@ -9,14 +9,14 @@ from random import Random
 
 from quorate.protocols.core import COUNTER_BITS, Configuration, Entry, Message, NodeId, Note, Snapshot
 from quorate.protocols.shared.leadership import ElectedState
-from quorate.protocols.shared.state import LogState, lived_before
+from quorate.protocols.shared.state import LogState, may_have_restarted
 from quorate.protocols.zab.messages import Epochs, FollowerInfo
 from quorate.protocols.zab.options import ZabOptions
 from quorate.protocols.zab.roles import BROADCAST, Ballot, Follower, Leader, Looking, Role
 from quorate.protocols.zab.rules import Rules
 
 
-class State(LogState[Leader], ElectedState[Leader]):
+class ZabState(LogState[Leader], ElectedState[Leader]):
     """The state of one node. All components may read it, but only the engine changes the role."""
 
     def __init__(
@@ -36,7 +36,7 @@ class State(LogState[Leader], ElectedState[Leader]):
         self.rules: Rules = rules
         self.rng = rng
         self.incarnation = incarnation
-        self.restarted = lived_before(members, promise, snapshot, entries)
+        self.restarted = may_have_restarted(members, promise, snapshot, entries)
         self.accepted = promise.accepted if promise else 0
         self.current = promise.current if promise else 0
         self.accepted_from: NodeId = ""
@@ -46,7 +46,7 @@ class State(LogState[Leader], ElectedState[Leader]):
         self.links_opened = 0
         self.last_links: dict[NodeId, int] = {}
         """The highest link that each peer has opened to this incarnation. A frame that opens an older link is a late duplicate."""
-        self.callers: dict[NodeId, tuple[int, FollowerInfo]] = {}
+        self.early_followers: dict[NodeId, tuple[int, FollowerInfo]] = {}
         """The nodes that started following this node before it became the leader, each with the timer tick and its opening message."""
 
     def __repr__(self) -> str:

@@ -8,11 +8,11 @@ from quorate.protocols.shared.outcomes import Outcomes, take_removed
 from quorate.protocols.shared.reads import Reads
 from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.zab.discovery import Discovery
-from quorate.protocols.zab.following import Following
+from quorate.protocols.zab.following import ZabFollowerHandler
 from quorate.protocols.zab.handover import Handover
-from quorate.protocols.zab.leading import Leading
+from quorate.protocols.zab.leading import ZabLeaderHandler
 from quorate.protocols.zab.roles import BROADCAST, Follower, Leader
-from quorate.protocols.zab.state import State
+from quorate.protocols.zab.state import ZabState
 
 
 class Turn:
@@ -20,11 +20,11 @@ class Turn:
 
     def __init__(
         self,
-        state: State,
-        following: Following,
+        state: ZabState,
+        following: ZabFollowerHandler,
         snapshots: Snapshots,
         discovery: Discovery,
-        leading: Leading,
+        leading: ZabLeaderHandler,
         reads: Reads[Leader],
         membership: LogMembership[Leader],
         handover: Handover,
@@ -59,7 +59,7 @@ class Turn:
         if len(me.peers) >= len(state.configurations[-1].members):
             take_removed(state, me.peers)  # They have just been notified of their removal, if they were reachable.
         if removed:
-            self._hand_on(me)
+            self._transfer_after_removal(me)
         return removed
 
     def follow(self) -> None:
@@ -71,7 +71,7 @@ class Turn:
         self.outcomes.report()
         state.write_received(self.snapshots.blobs)
 
-    def _hand_on(self, me: Leader) -> None:
+    def _transfer_after_removal(self, me: Leader) -> None:
         """Hands over to the most up-to-date voter and releases the other followers to it, after this leader's removal has been
         committed.
         """

@@ -10,23 +10,23 @@ phases.
 
 from collections.abc import Callable
 
-from quorate.protocols.textbook.commit_protocols import COORDINATOR, World
+from quorate.protocols.textbook.commit_protocols import COORDINATOR, CommitSimulation
 
 NAMES = "a", "b", "c"
 
 
-def crash(world: World) -> None:
+def crash(world: CommitSimulation) -> None:
     world.crash(COORDINATOR)
 
 
-def crash_and_partition(world: World) -> None:
+def crash_and_partition(world: CommitSimulation) -> None:
     world.crash(COORDINATOR)
     world.after(10, lambda: world.part(["a"], ["b", "c"]))
 
 
-def show(title: str, phases: int, point: str, act: Callable[[World], None], *, needs_majority: bool = False) -> None:
+def show(title: str, phases: int, point: str, act: Callable[[CommitSimulation], None], *, needs_majority: bool = False) -> None:
     """Runs one transaction and prints its events. `act` is called when the coordinator reaches `point`."""
-    world = World(NAMES, phases=phases, needs_majority=needs_majority)
+    world = CommitSimulation(NAMES, phases=phases, needs_majority=needs_majority)
     world.coordinator.on_point = lambda passed: act(world) if passed == point else None
     world.coordinator.begin()
     world.run(until_ms=400)

@@ -47,7 +47,7 @@ def unpack(blob: bytes) -> list[Entry]:
     return entries
 
 
-class Blobs:
+class ReceivedBlobs:
     """The blobs that were received in one turn, kept for as long as they are contiguous."""
 
     __slots__ = ("_blobs", "_first", "_last")

@@ -4,7 +4,7 @@ from quorate.protocols.core import FAST, FAST_ROUND, PROPOSED_AGAIN, Configurati
 from quorate.protocols.shared.log.packing import unpack
 
 KINDS = frozenset(Kind)
-MARKS = {0: 0, PROPOSED_AGAIN: 8, FAST: FAST_ROUND.size}
+FLAG_PREFIX_BYTES = {0: 0, PROPOSED_AGAIN: 8, FAST: FAST_ROUND.size}
 """The number of data bytes that each flag in an entry's kind occupies."""
 
 
@@ -60,7 +60,12 @@ def unpack_votes(blob: bytes, first: int, last: int, highest_term: int, gap_max:
 def _check(entry: Entry, *, marked: bool) -> None:
     """Raises InvalidMessage if the entry's kind is unknown or its data does not match its kind."""
     mark = entry.kind & (PROPOSED_AGAIN | FAST)
-    if entry.kind ^ mark not in KINDS or mark not in MARKS or (mark and not marked) or len(entry.data) < MARKS[mark]:
+    if (
+        entry.kind ^ mark not in KINDS
+        or mark not in FLAG_PREFIX_BYTES
+        or (mark and not marked)
+        or len(entry.data) < FLAG_PREFIX_BYTES[mark]
+    ):
         raise InvalidMessage(f"entry {entry.index} has an invalid kind or length: kind {entry.kind}, {len(entry.data)} bytes")
     if entry.kind ^ mark == Kind.CONFIGURATION:
         try:

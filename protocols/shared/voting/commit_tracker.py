@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import Generic
 
 from quorate.protocols.core import NodeId
-from quorate.protocols.shared.membership import Followers
+from quorate.protocols.shared.membership import FollowerTracker
 from quorate.protocols.shared.progress import CatchUp
 from quorate.protocols.shared.quorum import reached
 from quorate.protocols.shared.voting.state import Leader, Peer, TermState
 
 
-class CommitTracker(Followers[Leader[Peer]], Generic[Peer]):
+class CommitTracker(FollowerTracker[Leader[Peer]], Generic[Peer]):
     """The leader's bookkeeping, which does not depend on how entries are replicated."""
 
     def __init__(self, state: TermState[Peer], new_peer: Callable[[int, int, CatchUp], Peer]) -> None:
@@ -23,7 +23,7 @@ class CommitTracker(Followers[Leader[Peer]], Generic[Peer]):
 
     # Peers
 
-    def meet_peers(self, me: Leader[Peer]) -> None:
+    def track_peers(self, me: Leader[Peer]) -> None:
         """Starts tracking every member of the current configuration. A removed member is tracked until its removal is committed."""
         state = self.state
         for name in state.configuration.names:
@@ -31,7 +31,7 @@ class CommitTracker(Followers[Leader[Peer]], Generic[Peer]):
                 me.peers[name] = self.new_peer(state.log.last, state.timer, CatchUp(state.log.last, state.timer))
 
     def on_changed(self, me: Leader[Peer]) -> None:
-        self.meet_peers(me)
+        self.track_peers(me)
         me.counting_due = True
         # The lease was granted by a majority of the old configuration, so the new configuration must grant it again.
         me.lease_from = None
@@ -39,7 +39,7 @@ class CommitTracker(Followers[Leader[Peer]], Generic[Peer]):
     def forget(self, me: Leader[Peer], name: NodeId) -> None:
         me.peers.pop(name, None)
 
-    def lacks(self, me: Leader[Peer], name: NodeId) -> str:
+    def lag_reason(self, me: Leader[Peer], name: NodeId) -> str:
         state, peer = self.state, me.peers[name]
         if peer.catch_up.done(peer.match, state.log.last, state.timer, state.options.election_ticks):
             return ""

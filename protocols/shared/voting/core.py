@@ -12,7 +12,7 @@ from quorate.protocols.shared.leader_based import LeaderBasedCore
 from quorate.protocols.shared.membership import LogMembership
 from quorate.protocols.shared.outcomes import Outcomes, take_removed
 from quorate.protocols.shared.quorum import reached
-from quorate.protocols.shared.reads import ReadIndex, ReadIndexReply, Reads, Rounds
+from quorate.protocols.shared.reads import HeartbeatRounds, ReadIndex, ReadIndexReply, Reads
 from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.shared.state import check_term
 from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote, VoteReply
@@ -20,10 +20,10 @@ from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.election import Elections
 from quorate.protocols.shared.voting.handover import Handover
 from quorate.protocols.shared.voting.state import Candidate, Follower, Leader, Peer, PreCandidate, TermState
-from quorate.protocols.shared.voting.succession import Succession
+from quorate.protocols.shared.voting.transitions import RoleTransitions
 
 
-class Leading(Rounds[Leader[Peer]], Generic[Peer]):
+class LeaderHandler(HeartbeatRounds[Leader[Peer]], Generic[Peer]):
     """The leader side of an engine's replication."""
 
     def __init__(self, commits: CommitTracker[Peer]) -> None:
@@ -58,7 +58,7 @@ class Leading(Rounds[Leader[Peer]], Generic[Peer]):
         """Handles the result of transferring the snapshot that ends at `index`."""
 
 
-class Following(ABC):
+class FollowerHandler(ABC):
     """The follower side of an engine's replication."""
 
     @abstractmethod
@@ -82,8 +82,8 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         commits: CommitTracker[Peer],
         snapshots: Snapshots,
         handover: Handover[Peer],
-        leading: Leading[Peer],
-        following: Following,
+        leading: LeaderHandler[Peer],
+        following: FollowerHandler,
         follower: Callable[[NodeId | None], Follower],
     ) -> None:
         """Creates the core. `follower` builds the engine's follower role for a given leader, or for None."""
@@ -96,7 +96,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         self.elections = Elections(state)
         self.reads = Reads(state, leading)
         self.membership = LogMembership(state, commits)
-        self.succession = Succession(state, self.elections, commits, handover, self.reads, follower)
+        self.succession = RoleTransitions(state, self.elections, commits, handover, self.reads, follower)
         self.outcomes = Outcomes(state, self.membership, snapshots)
 
     @property
@@ -121,7 +121,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
                     self.succession.on_votes(state.role)
             case PreVote():
                 if self.elections.on_pre_vote(sender, message):
-                    self.succession.stand_back()
+                    self.succession.yield_attempt()
             case PreVoteReply():
                 if message.asked == state.term and isinstance(state.role, PreCandidate):
                     self.succession.on_pre_vote_reply(state.role, sender, message)
@@ -178,7 +178,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
             state.refuse(token, Reason.NOT_LEADER, None if me.__class__ is Leader else state.leader)
             return
         assert isinstance(me, Leader)
-        state.take_in(me, state.term, data, token)
+        state.append_proposal(me, state.term, data, token)
 
     # Snapshots
 

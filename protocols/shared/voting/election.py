@@ -39,7 +39,7 @@ class Elections(ElectionTimer, Generic[Peer]):
 
     def ignores(self, vote: Vote) -> bool:
         """Returns whether a vote request, including its term, is ignored. A request that results from a leadership transfer never is."""
-        return not vote.hand_over and (self.is_sticky() or self.promises.bind)
+        return not vote.hand_over and (self.is_sticky() or self.promises.is_binding)
 
     # Campaigning
 
@@ -58,7 +58,7 @@ class Elections(ElectionTimer, Generic[Peer]):
         voter = latest.has_voter(node, disk) or (latest.index > state.commit and state.configurations[-2].has_voter(node, disk))
         if not voter or state.options.priority == NEVER_ELECTED:
             return False
-        return hand_over or not self.promises.bind
+        return hand_over or not self.promises.is_binding
 
     def outranks(self) -> bool:
         """Returns whether this node's priority reaches the target. If it does not, the target is lowered, but never below 1 (as
@@ -125,7 +125,7 @@ class Elections(ElectionTimer, Generic[Peer]):
             message.term >= state.term
             and state.rules.is_up_to_date((message.last_term, message.last_index), self.position())
             and not self.is_sticky()
-            and not self.promises.bind
+            and not self.promises.is_binding
         )
         reply = PreVoteReply(state.term, message.term, granted)
         if state.promise_durable:

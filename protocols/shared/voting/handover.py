@@ -27,8 +27,8 @@ class Handover(LeadershipTransfer, Generic[Peer]):
         peer = me.peers.get(running.to)
         if peer is None or peer.match < state.log.last:
             return
-        if running.told is None or state.timer - running.told >= state.options.heartbeat_ticks:
-            running.told = state.timer
+        if running.notified is None or state.timer - running.notified >= state.options.heartbeat_ticks:
+            running.notified = state.timer
             self.dismiss(me, running.to)
 
     def dismiss(self, me: Leader[Peer], to: NodeId) -> None:

@@ -13,7 +13,7 @@ from typing import Generic, TypeVar
 from quorate.protocols.core import Configuration, Entry, Message, NodeId, Note, Progress, Snapshot, Status
 from quorate.protocols.shared.leadership import ElectedState, Leadership
 from quorate.protocols.shared.progress import HeardPeer, progress_of
-from quorate.protocols.shared.state import LogState, lived_before
+from quorate.protocols.shared.state import LogState, may_have_restarted
 from quorate.protocols.shared.voting.ballots import HardState
 from quorate.protocols.shared.voting.options import TermOptions
 from quorate.protocols.shared.voting.rules import TermRules
@@ -84,7 +84,7 @@ class TermState(LogState[Leader[Peer]], ElectedState[Leader[Peer]], Generic[Peer
         self.rules: TermRules = rules
         self.rng = rng
         self.incarnation = incarnation
-        self.restarted = lived_before(members, promise, snapshot, entries)
+        self.restarted = may_have_restarted(members, promise, snapshot, entries)
         self.term = promise.term if promise else 0
         self.vote: NodeId = promise.vote if promise else ""
         assert self.term >= self.log.last_term, (self.term, self.log.last_term)

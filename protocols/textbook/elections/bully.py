@@ -44,7 +44,7 @@ class Bully(ElectionNode):
     _ticks_left = 0
 
     def elect(self) -> Sends:
-        self._take_part()
+        self._join_election()
         self._answered, self._ticks_left = False, ANSWER_TICKS
         higher: Sends = [(peer, Election()) for peer in self.ids if peer > self.id]
         return higher or self._win()
@@ -69,7 +69,7 @@ class Bully(ElectionNode):
                 return self._on_winner(sender, [])
         return []
 
-    def _tell(self, peer: int) -> Sends:
+    def _announce_leader(self, peer: int) -> Sends:
         return [(peer, Victory())] if self.leader == self.id else []
 
     def _win(self) -> Sends:

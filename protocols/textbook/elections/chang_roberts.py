@@ -28,13 +28,13 @@ class Candidate(RingMessage):
 
 class ChangRoberts(RingNode):
     def elect(self) -> Sends:
-        self._take_part()
-        return self._pass_on(Candidate(self.id))
+        self._join_election()
+        return self._forward(Candidate(self.id))
 
     def receive(self, sender: int, message: Message) -> Sends:
         match message:
             case Candidate(id) if id > self.id:
-                return self._give_way(message)
+                return self._defer_to(message)
             case Candidate(id) if id < self.id:
                 return [] if self.electing else self.elect()
             case Candidate():

@@ -45,8 +45,8 @@ class HirschbergSinclair(RingNode):
     """The directions from which the replies of this phase have arrived."""
 
     def elect(self) -> Sends:
-        self._take_part()
-        return self._ask(0)
+        self._join_election()
+        return self._start_phase(0)
 
     def receive(self, sender: int, message: Message) -> Sends:
         match message:
@@ -55,18 +55,18 @@ class HirschbergSinclair(RingNode):
             case Probe(id) if id == self.id:
                 return self._win() if self.electing else []
             case Probe(id, way, phase, hops) if hops == 1:
-                return self._give_way(Reply(id, -way, phase))
+                return self._defer_to(Reply(id, -way, phase))
             case Probe():
-                return self._give_way(replace(message, hops=message.hops - 1))
+                return self._defer_to(replace(message, hops=message.hops - 1))
             case Reply(id) if id != self.id:
-                return self._pass_on(message)
+                return self._forward(message)
             case Reply() if self.electing and message.phase == self._phase:
                 self._replies |= {message.way}
-                return self._ask(self._phase + 1) if len(self._replies) == 2 else []
+                return self._start_phase(self._phase + 1) if len(self._replies) == 2 else []
             case Elected():
                 return self._on_elected(message)
         return []
 
-    def _ask(self, phase: int) -> Sends:
+    def _start_phase(self, phase: int) -> Sends:
         self._phase, self._replies = phase, frozenset()
-        return [send for way in (NEXT, PREVIOUS) for send in self._pass_on(Probe(self.id, way, phase, 2**phase))]
+        return [send for way in (NEXT, PREVIOUS) for send in self._forward(Probe(self.id, way, phase, 2**phase))]

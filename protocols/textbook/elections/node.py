@@ -65,19 +65,19 @@ class ElectionNode:
     def found(self, peer: int) -> Sends:
         """Handles the failure detector's report that a peer is reachable again. The peer may have restarted and may know no leader."""
         self._lost.discard(peer)
-        return self._tell(peer)
+        return self._announce_leader(peer)
 
     def undelivered(self, message: Message) -> Sends:
         """Handles a message that was sent to a lost peer and never arrived."""
         return []
 
-    def _take_part(self) -> None:
+    def _join_election(self) -> None:
         self.leader, self.electing = None, True
 
     def _follow(self, winner: int) -> None:
         self.leader, self.electing = winner, False
 
-    def _tell(self, peer: int) -> Sends:
+    def _announce_leader(self, peer: int) -> Sends:
         """Tells a returning peer which node is the leader, if this node is responsible for doing so."""
         raise NotImplementedError
 
@@ -85,7 +85,7 @@ class ElectionNode:
         """Becomes the leader and notifies the other nodes."""
         raise NotImplementedError
 
-    def _on_winner(self, winner: int, pass_on: Sends) -> Sends:
+    def _on_winner(self, winner: int, forwarded: Sends) -> Sends:
         """Handles the announcement that `winner` has won. If there are several winners, the highest remains the leader."""
         if self.leader == self.id and winner < self.id:
             return self._win()
@@ -93,4 +93,4 @@ class ElectionNode:
             if self.takes_over and winner < self.id:
                 return [] if self.electing else self.elect()
             self._follow(winner)
-        return pass_on
+        return forwarded

@@ -34,35 +34,35 @@ class Elected(RingMessage):
 class RingNode(ElectionNode):
     def undelivered(self, message: Message) -> Sends:
         assert isinstance(message, RingMessage), message
-        return self._pass_on(message)
+        return self._forward(message)
 
-    def _tell(self, peer: int) -> Sends:
+    def _announce_leader(self, peer: int) -> Sends:
         """Tells a returning peer which node is the leader, if that peer is this node's new neighbour."""
-        news = [] if self.leader is None else self._pass_on(Elected(self.leader))
-        return [send for send in news if send[0] == peer]
+        announcements = [] if self.leader is None else self._forward(Elected(self.leader))
+        return [send for send in announcements if send[0] == peer]
 
-    def _pass_on(self, message: RingMessage) -> Sends:
+    def _forward(self, message: RingMessage) -> Sends:
         """Forwards a message to the next node. A message about a lost node ends at that node's position, because no other node would stop
         it.
         """
-        place = self.ids.index(self.id)
+        position = self.ids.index(self.id)
         while True:
-            place = (place + message.way) % len(self.ids)
-            peer = self.ids[place]
+            position = (position + message.way) % len(self.ids)
+            peer = self.ids[position]
             if peer not in self._lost:
                 return [(peer, message)]
             if peer == message.id:
                 return []
 
-    def _give_way(self, message: RingMessage) -> Sends:
+    def _defer_to(self, message: RingMessage) -> Sends:
         """Forwards a higher candidate's message. This node then no longer needs to start its own election."""
         if message.id != self.leader:
-            self._take_part()
-        return self._pass_on(message)
+            self._join_election()
+        return self._forward(message)
 
     def _win(self) -> Sends:
         self._follow(self.id)
-        return self._pass_on(Elected(self.id))
+        return self._forward(Elected(self.id))
 
     def _on_elected(self, message: Elected) -> Sends:
-        return [] if message.id == self.id else self._on_winner(message.id, self._pass_on(message))
+        return [] if message.id == self.id else self._on_winner(message.id, self._forward(message))

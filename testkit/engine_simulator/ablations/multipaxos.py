@@ -118,12 +118,12 @@ class BreaksLeasePromises(Rules):
 
 
 class NoAsking(Rules):
-    def asks_before_preparing(self) -> bool:
+    def uses_pre_vote(self) -> bool:
         return False
 
 
 class NoAskingNorStickiness(Rules):
-    def asks_before_preparing(self) -> bool:
+    def uses_pre_vote(self) -> bool:
         return False
 
     def sticks_to_leader(self, ticks_since_heard: int, election_ticks: int) -> bool:

@@ -45,7 +45,7 @@ class AcksProposalsBeforeSync(Rules):
 class TellsEpochBeforeSync(Rules):
     """Breaks the Sends rule by sending LEADERINFO in an epoch that this node created and could still lose in a crash."""
 
-    def tells_epoch_after_sync(self) -> bool:
+    def announces_epoch_after_sync(self) -> bool:
         return False
 
 

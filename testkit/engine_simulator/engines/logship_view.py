@@ -2,7 +2,7 @@
 
 from quorate.protocols.core import Core, Message, NodeId
 from quorate.protocols.logship import Logship, LogshipOptions, Tenure, logship, messages
-from quorate.protocols.logship.roles import Heir, Primary
+from quorate.protocols.logship.roles import PendingPrimary, Primary
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.engines.view import RoleView, Variant, names_of
 from quorate.testkit.engine_simulator.invariants.logship import LogshipChecker
@@ -15,7 +15,7 @@ MESSAGES = names_of(messages, but=(Tenure,))
 
 
 class LogshipView(RoleView):
-    leader, candidates = Primary, (Heir,)
+    leader, candidates = Primary, (PendingPrimary,)
 
     def summary(self, core: Core) -> tuple[int, bool, int, int]:
         assert isinstance(core, Logship)

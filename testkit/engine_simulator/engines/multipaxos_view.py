@@ -3,7 +3,7 @@
 from quorate.protocols.core import Core, Message, NodeId
 from quorate.protocols.multipaxos import MultiPaxos, MultiPaxosOptions, Promised, messages, multipaxos
 from quorate.protocols.multipaxos.messages import Promise
-from quorate.protocols.multipaxos.roles import Asking, Leader, Preparing
+from quorate.protocols.multipaxos.roles import Leader, PreCandidate, Preparing
 from quorate.protocols.shared import reads
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.engines.view import ELECTION_TICKS, Options, Pick, RoleView, Variant, has_lease, limits, names_of
@@ -18,7 +18,7 @@ MESSAGES = names_of(messages, reads, but=(Promised,))
 class MultiPaxosView(RoleView):
     """The view of Multi-Paxos. The promised ballot counts as the term, and a promise counts as a vote for the ballot's owner."""
 
-    leader, candidates = Leader, (Asking, Preparing)
+    leader, candidates = Leader, (PreCandidate, Preparing)
 
     def summary(self, core: Core) -> tuple[int, bool, int, int]:
         assert isinstance(core, MultiPaxos)

@@ -103,7 +103,7 @@ class FastPaxosInvariants:
                 ONE_VOTE_PER_ORIGIN, f"{node} votes for origin {entry.origin:x} in both slot {where} and slot {slot} in round {round_}"
             )
         self._cast[key] = (slot, node.incarnation)
-        window = core.fast_state.figures.fast_window
+        window = core.fast_state.fast_options.fast_window
         if slot > core.state.commit + window:
             raise Violation(WINDOW, f"{node} casts a fast vote in slot {slot}, but its commit index is only {core.state.commit}")
 

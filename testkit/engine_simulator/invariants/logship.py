@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from quorate.protocols.core import Configuration, Core, Effects, Entry, Kind, Member, Message, NodeId
 from quorate.protocols.logship import Logship
 from quorate.protocols.logship.messages import Ship, Shipped
-from quorate.protocols.logship.roles import Heir, Primary
+from quorate.protocols.logship.roles import PendingPrimary, Primary
 from quorate.protocols.shared.log import unpack
 from quorate.testkit.engine_simulator.engines.traits import EngineTraits
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES, CommittedLog, Violation
@@ -169,7 +169,7 @@ class LogshipChecker(InvariantChecker):
         for refused in effects.refused:
             self.committed_log.refused(refused.token, str(node))
         before, node.term, node.commit = node.term, term, commit
-        begins = isinstance(core, Logship) and isinstance(core.state.role, Heir | Primary) and before < term
+        begins = isinstance(core, Logship) and isinstance(core.state.role, PendingPrimary | Primary) and before < term
         if begins and all(note.kind != "promoted_by_hand" for note in effects.notes):
             self._switchovers[term] = before
         if leads:

@@ -25,7 +25,7 @@ def test_a_number_names_one_disk_as_long_as_the_group_lives() -> None:
 
     former = "number {} belonged to a former member; 5 is free"
     assert [former.format(4), former.format(3), "number 2 belongs to n2; 5 is free"] == told
-    assert "number 5 belongs to the disk that it had before; 6 is free" == cluster.seen["n1"].refused[-1].detail
+    assert "number 5 belongs to the member's previous disk; 6 is free" == cluster.seen["n1"].refused[-1].detail
     assert (3, 4) == cluster.cores["n2"].configuration.former
 
 

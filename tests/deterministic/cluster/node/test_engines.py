@@ -33,15 +33,15 @@ def test_the_engine_that_is_configured_is_made() -> None:
 
 
 def test_the_log_of_another_engine_is_not_taken() -> None:
-    with pytest.raises(TypeError, match="this log was written by another engine: its promise is a HardState"):
+    with pytest.raises(TypeError, match="this log was written by another engine: its hard state has type HardState"):
         make_core(config("zab"), Configuration(), Random(1), 2, Recovered(promise=HardState(1, "")))
 
 
 @pytest.mark.parametrize("engine", [one for one in ENGINES if one != "logship"])
 def test_log_shipping_and_the_others_take_each_others_logs_for_what_they_are(engine: str) -> None:
-    with pytest.raises(TypeError, match="this log was written by another engine: its promise is a Tenure"):
+    with pytest.raises(TypeError, match="this log was written by another engine: its hard state has type Tenure"):
         make_core(config(engine), Configuration(), Random(1), 2, Recovered(promise=Tenure(1001, "n1", "")))
-    with pytest.raises(TypeError, match="this log was written by another engine: its promise is a HardState"):
+    with pytest.raises(TypeError, match="this log was written by another engine: its hard state has type HardState"):
         make_core(config("logship"), Configuration(), Random(1), 2, Recovered(promise=HardState(1, "")))
 
 

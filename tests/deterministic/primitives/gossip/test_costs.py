@@ -7,7 +7,7 @@ import pytest
 
 from quorate.primitives.gossip.format import encode
 from quorate.protocols.gossip import GossipNode, GossipOptions
-from quorate.protocols.gossip.news import NewsQueue
+from quorate.protocols.gossip.broadcasts import BroadcastQueue
 from quorate.protocols.gossip.node import Effects
 from quorate.testkit.engine_simulator.gossip import GossipWorld
 from tests.support.primitives.costs import CROWDS, Cost, assert_no_growth
@@ -33,7 +33,7 @@ def idle_cost(count: int) -> Cost:
     view = reduce(xor, (node.view for node in nodes))
     for node in nodes:  # joining one by one would take a million events
         node.members = {other.name: other.claim for other in nodes if other is not node}
-        node.view, node._claims = view, NewsQueue()
+        node.view, node._claims = view, BroadcastQueue()
     world.advance(PERIOD_MS)
     assert not world.reported
     return total.per(count)

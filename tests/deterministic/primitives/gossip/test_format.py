@@ -10,7 +10,7 @@ from msgpack import packb
 
 from quorate.primitives.gossip.format import FORMAT, MESSAGES, decode, encode, encode_value
 from quorate.protocols.gossip import Cell, Claim, GossipNode, Kind, Packet, Status
-from quorate.protocols.gossip.messages import Ack, Delta, Heartbeat, Look, Nack, News, Ping, PingRequest, Sync, size_of
+from quorate.protocols.gossip.messages import Ack, Broadcast, Delta, Heartbeat, Look, Nack, Ping, PingRequest, Sync, size_of
 
 NUMBERS = st.integers(0, (1 << 62) - 1)
 TEXT = st.text(min_size=1, max_size=20)
@@ -59,7 +59,7 @@ def test_every_message_comes_back_as_it_was() -> None:
 
 @settings(max_examples=100)
 @given(st.one_of(CLAIMS, CELLS, st.builds(Heartbeat, TEXT, NUMBERS, NUMBERS)))
-def test_news_takes_no_more_bytes_than_its_size_says(message: News) -> None:
+def test_news_takes_no_more_bytes_than_its_size_says(message: Broadcast) -> None:
     empty = len(encode(Packet(())))
 
     assert Packet((message,)) == decode(encode(Packet((message,))))
@@ -109,8 +109,8 @@ def test_no_datagram_is_longer_than_what_every_network_takes_whole() -> None:
     node = GossipNode("n" * 128, "10.0.0.7:7946", rng=Random(1))
     longest = [replace(CLAIM, name=f"{number:0128}", tags=(("zone", "é" * 250),), by="b" * 128) for number in range(30)]
     for claim in longest:
-        node.hear(claim)
-        node.hear(replace(claim, status=Status.SUSPECT))
+        node.on_claim(claim)
+        node.on_claim(replace(claim, status=Status.SUSPECT))
         node.store.put("flags", claim.name.encode(), encode_value("on"))
     lengths = []
     for now_ms in range(0, 20_000, 100):

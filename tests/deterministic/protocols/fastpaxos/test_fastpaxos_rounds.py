@@ -251,5 +251,5 @@ def test_options_that_contradict_each_other_are_refused() -> None:
 
 
 def test_the_log_of_another_engine_is_refused() -> None:
-    with pytest.raises(TypeError, match="this log was written by another engine: its promise is a Accept"):
+    with pytest.raises(TypeError, match="this log was written by another engine: its hard state has type Accept"):
         fastpaxos("n1", MEMBERS, OPTIONS, Random(1), 1, Accept(1, 1, 1, b""), None, [])

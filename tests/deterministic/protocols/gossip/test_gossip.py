@@ -19,7 +19,7 @@ ALIVE_AGAIN = replace(A, incarnation=4)
 def node(*claims: Claim, name: str = "me", seed: int = 1) -> GossipNode:
     made = GossipNode(name, f"{name}:1", rng=Random(seed))
     for claim in claims:
-        made.hear(claim)
+        made.on_claim(claim)
     return made
 
 
@@ -63,13 +63,13 @@ def test_who_confirms_a_suspicion_twice_counts_once() -> None:
 def test_only_new_heartbeats_show_that_a_member_lives() -> None:
     detector = PhiAccrual(0, 1_000)
     for number in range(1, 20):
-        assert detector.hear(1_000 * number, number)
+        assert detector.record_heartbeat(1_000 * number, number)
     phis = [detector.phi(19_000 + late_ms) for late_ms in (0, 1_000, 2_000, 3_000, 60_000)]
 
-    assert not detector.hear(30_000, 19)
+    assert not detector.record_heartbeat(30_000, 19)
     assert phis == sorted(phis)
     assert (True, 0.3, True, inf) == (phis[0] < 0.01, round(phis[1], 1), phis[2] < 8 < phis[3], phis[4])
-    assert detector.hear(60_000, 21)
+    assert detector.record_heartbeat(60_000, 21)
     assert detector.phi(60_000) < 1
 
 
@@ -90,7 +90,7 @@ def test_of_two_claims_the_greater_one_counts_in_any_order() -> None:
 def test_programs_are_told_of_changes_only() -> None:
     moved = replace(ALIVE_AGAIN, address="a:2", incarnation=5)
     made = node(A, A, SUSPECT, SUSPECT, ALIVE_AGAIN, moved, replace(moved, status=Status.DEAD), replace(moved, incarnation=6))
-    made.hear(replace(moved, incarnation=6, status=Status.LEFT))
+    made.on_claim(replace(moved, incarnation=6, status=Status.LEFT))
 
     expected = [PeerJoined(A.peer), PeerChanged(moved.peer), PeerDied(moved.peer), PeerJoined(moved.peer), PeerLeft(moved.peer)]
     assert expected == made.take().events
@@ -104,15 +104,15 @@ def test_a_node_that_was_never_seen_alive_is_no_news_when_it_is_dead() -> None:
 
 def test_an_accused_node_answers_with_a_higher_incarnation_and_doubts_itself() -> None:
     made = node(name="a")
-    made.hear(replace(made.claim, status=Status.SUSPECT, incarnation=7, by="b"))
+    made.on_claim(replace(made.claim, status=Status.SUSPECT, incarnation=7, by="b"))
 
     assert (8, Status.ALIVE, 1) == (made.claim.incarnation, made.claim.status, made.awareness.score)
 
 
 def test_a_restarted_node_is_told_of_its_former_incarnation_and_goes_on_from_there() -> None:
     former, other = node(name="a", seed=1), node(name="b")
-    former.hear(replace(former.claim, status=Status.SUSPECT, incarnation=7))
-    other.hear(former.claim)
+    former.on_claim(replace(former.claim, status=Status.SUSPECT, incarnation=7))
+    other.on_claim(former.claim)
     restarted = GossipNode("a", "a:1", rng=Random(2), join=["b:1"])
     restarted.tick(0)
     [question] = restarted.take().sends
@@ -128,8 +128,8 @@ def test_two_that_run_under_one_name_are_both_told_and_one_gives_way() -> None:
     first, second = node(name="a", seed=1), node(name="a", seed=2)
     told = [0, 0]
     for _ in range(10):
-        second.hear(first.claim)
-        first.hear(second.claim)
+        second.on_claim(first.claim)
+        first.on_claim(second.claim)
         for place, each in enumerate((first, second)):
             told[place] += sum(isinstance(event, NameTaken) for event in each.take().events)
 
@@ -149,12 +149,12 @@ def test_a_sync_that_calls_a_member_dead_only_raises_a_suspicion() -> None:
 def test_new_members_take_the_places_of_those_that_are_down() -> None:
     made = node()
     for number in range(MEMBERS_MAX):
-        made.hear(replace(A, name=f"a{number}"))
-    made.hear(A)
+        made.on_claim(replace(A, name=f"a{number}"))
+    made.on_claim(A)
     assert "a" not in made.members
     for number in (7, 5):
-        made.hear(replace(DEAD, name=f"a{number}"))
-    made.hear(A)
+        made.on_claim(replace(DEAD, name=f"a{number}"))
+    made.on_claim(A)
 
     assert (True, False, True) == ("a" in made.members, "a7" in made.members, "a5" in made.members)
     assert (MEMBERS_MAX, MEMBERS_MAX) == (len(made.members), made.live_count)
@@ -168,8 +168,8 @@ def test_a_member_that_is_forgotten_while_it_is_asked_may_still_answer() -> None
     for now_ms in range(0, 2_000, 100):
         made.tick(now_ms)
     pings = [message for send in made.take().sends for message in send.packet.messages if isinstance(message, Ping) and not send.is_stream]
-    made.hear(replace(made.members[pings[-1].name], status=Status.LEFT))
-    made.hear(replace(A, name="new"))
+    made.on_claim(replace(made.members[pings[-1].name], status=Status.LEFT))
+    made.on_claim(replace(A, name="new"))
     assert pings[-1].name not in made.members
 
     made.receive("a:1", Packet((Ack(pings[-1].number, root=0),)))
@@ -210,7 +210,7 @@ def test_members_that_others_do_not_reach_take_nobody_elses_turn() -> None:
                 if isinstance(message, Ping) and message.name != "a":
                     made.receive(send.to, Packet((Ack(message.number, message.root),)))
                     asked.add(message.name)
-        made.hear(replace(made.members["a"], status=Status.ALIVE, incarnation=made.members["a"].incarnation + 1))
+        made.on_claim(replace(made.members["a"], status=Status.ALIVE, incarnation=made.members["a"].incarnation + 1))
 
     assert set("bcdef") == asked
 
@@ -248,7 +248,7 @@ def test_who_has_left_does_not_answer_for_itself() -> None:
     made = node(A, name="me")
     made.leave()
     gone = made.claim
-    made.hear(replace(gone, incarnation=gone.incarnation + 1, status=Status.SUSPECT))
+    made.on_claim(replace(gone, incarnation=gone.incarnation + 1, status=Status.SUSPECT))
 
     assert (gone, Status.LEFT) == (made.claim, gone.status)
     assert gone in [message for send in made.take().sends for message in send.packet.messages]

@@ -20,21 +20,21 @@ HALF_LOST = replace(LAN, drop_ppm=500_000)
 class NeverAnswers(GossipNode):
     """No refutation: an accused node says nothing."""
 
-    def _answer(self, claim: Claim) -> None:
+    def _refute(self, claim: Claim) -> None:
         pass
 
 
 class KeepsIncarnation(GossipNode):
     """No incarnation: an accused node says again what it has always said."""
 
-    def _answer(self, claim: Claim) -> None:
+    def _refute(self, claim: Claim) -> None:
         self._announce(self.claim)
 
 
 class AsksNobodyElse(GossipNode):
     """No indirect probe."""
 
-    def _ask_others(self, probe: object) -> None:
+    def _probe_indirectly(self, probe: object) -> None:
         pass
 
 

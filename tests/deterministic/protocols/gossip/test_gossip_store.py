@@ -6,7 +6,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.protocols.gossip.store import HASH_BYTES, KEPT_S, LEAVES, NEWS_MAX, Cell, Store
+from quorate.protocols.gossip.store import HASH_BYTES, LEAVES, TOMBSTONE_TTL_S, UPDATES_MAX, Cell, GossipStore
 
 NAMES = st.sampled_from(("x", "y"))
 KEYS = st.sampled_from((b"a", b"b", b"c"))
@@ -21,12 +21,12 @@ STEPS = st.lists(st.tuples(st.integers(0, 2), st.one_of(WRITES, st.integers(0, 2
 Held = tuple[dict[bytes, bytes], int, set[bytes]]
 
 
-def held(store: Store) -> list[Held]:
+def held(store: GossipStore) -> list[Held]:
     """All that programs see of it."""
     return [(dict(store.entries(name)), store.total(name), set(store.elements(name))) for name in ("x", "y")]
 
 
-def exchange(left: Store, right: Store) -> None:
+def exchange(left: GossipStore, right: GossipStore) -> None:
     """What a Sync does, both ways."""
     for giver, taker in ((left, right), (right, left)):
         reached, cells = giver.missing(taker.digest(), taker.hashes())
@@ -35,8 +35,8 @@ def exchange(left: Store, right: Store) -> None:
         taker.reach(reached)
 
 
-def copies(steps: Sequence[tuple[int, object]]) -> list[Store]:
-    stores = [Store(writer) for writer in (1, 2, 3)]
+def copies(steps: Sequence[tuple[int, object]]) -> list[GossipStore]:
+    stores = [GossipStore(writer) for writer in (1, 2, 3)]
     for at, step in steps:
         if isinstance(step, int):
             exchange(stores[at], stores[step])
@@ -46,7 +46,7 @@ def copies(steps: Sequence[tuple[int, object]]) -> list[Store]:
     return stores
 
 
-def cells(*stores: Store) -> list[Cell]:
+def cells(*stores: GossipStore) -> list[Cell]:
     """All, removed ones too."""
     unlike_any = bytes(range(HASH_BYTES)) * LEAVES
     return [cell for store in stores for cell in store.missing((), unlike_any)[1]]
@@ -68,7 +68,7 @@ def test_copies_that_have_met_are_equal(steps: list[tuple[int, object]]) -> None
 @given(STEPS, st.randoms(use_true_random=False))
 def test_a_merge_may_be_done_in_any_order_and_again(steps: list[tuple[int, object]], rng: Random) -> None:
     all_cells = cells(*copies(steps))
-    one, other = Store(8), Store(9)
+    one, other = GossipStore(8), GossipStore(9)
     for cell in all_cells:
         one.merge(cell)
     for cell in rng.sample(all_cells * 2, 2 * len(all_cells)):
@@ -79,7 +79,7 @@ def test_a_merge_may_be_done_in_any_order_and_again(steps: list[tuple[int, objec
 
 
 def test_the_last_writer_wins() -> None:
-    one, other = Store(1), Store(2)
+    one, other = GossipStore(1), GossipStore(2)
     one.put("flags", b"dark", b"on")
     exchange(one, other)
     other.put("flags", b"dark", b"off")
@@ -89,7 +89,7 @@ def test_the_last_writer_wins() -> None:
 
 
 def test_a_counter_loses_no_addition_of_two_sides() -> None:
-    one, other = Store(1), Store(2)
+    one, other = GossipStore(1), GossipStore(2)
     one.add("signups", 2)
     exchange(one, other)
     one.add("signups", 3)
@@ -100,7 +100,7 @@ def test_a_counter_loses_no_addition_of_two_sides() -> None:
 
 
 def test_an_addition_wins_over_a_removal_that_had_not_seen_it() -> None:
-    one, other = Store(1), Store(2)
+    one, other = GossipStore(1), GossipStore(2)
     one.include("online", b"ada")
     exchange(one, other)
     other.exclude("online", b"ada")
@@ -114,7 +114,7 @@ def test_an_addition_wins_over_a_removal_that_had_not_seen_it() -> None:
 
 
 def test_only_what_is_newer_is_sent() -> None:
-    one, other = Store(1), Store(2)
+    one, other = GossipStore(1), GossipStore(2)
     for number in range(100):
         one.put("flags", b"%d" % number, b"on")
     exchange(one, other)
@@ -126,7 +126,7 @@ def test_only_what_is_newer_is_sent() -> None:
 
 def test_hashes_find_what_digests_hide() -> None:
     """The middle one overrides a write of the first, tells the last one that it has all writes of the first, and dies."""
-    first, middle, last = Store(1), Store(2), Store(3)
+    first, middle, last = GossipStore(1), GossipStore(2), GossipStore(3)
     first.put("flags", b"dark", b"on")
     exchange(first, middle)
     middle.put("flags", b"dark", b"off")
@@ -139,7 +139,7 @@ def test_hashes_find_what_digests_hide() -> None:
 
 
 def test_a_large_difference_goes_in_pieces() -> None:
-    one, other = Store(1), Store(2)
+    one, other = GossipStore(1), GossipStore(2)
     for number in range(100):
         one.put("files", b"%d" % number, bytes(50_000))
     rounds = 0
@@ -151,28 +151,28 @@ def test_a_large_difference_goes_in_pieces() -> None:
 
 
 def test_what_was_removed_is_forgotten_after_a_day_everywhere() -> None:
-    one, other = Store(1), Store(2)
+    one, other = GossipStore(1), GossipStore(2)
     one.put("flags", b"dark", b"on")
     one.include("online", b"ada")
     one.put("flags", b"dark", None)
     one.exclude("online", b"ada")
-    one.collect(KEPT_S // 2)
+    one.collect(TOMBSTONE_TTL_S // 2)
     for cell in cells(one):
         other.merge(cell)
-    assert [KEPT_S // 2] * 2 == [cell.age_s for cell in cells(other)], "it goes on from the age that it had"
+    assert [TOMBSTONE_TTL_S // 2] * 2 == [cell.age_s for cell in cells(other)], "it goes on from the age that it had"
     one.put("counters", b"a", None)
 
-    one.collect(KEPT_S)
-    other.collect(KEPT_S // 2)
+    one.collect(TOMBSTONE_TTL_S)
+    other.collect(TOMBSTONE_TTL_S // 2)
 
     assert [["counters"], []] == [[cell.name for cell in cells(store)] for store in (one, other)]
-    one.collect(2 * KEPT_S)
+    one.collect(2 * TOMBSTONE_TTL_S)
     assert (0, ()) == (one.size_bytes, one.digest())
 
 
 def test_news_is_bounded() -> None:
-    store = Store(1)
-    for number in range(NEWS_MAX + 5):
+    store = GossipStore(1)
+    for number in range(UPDATES_MAX + 5):
         store.put("flags", b"%d" % number, b"")
 
-    assert NEWS_MAX == len(store.news)
+    assert UPDATES_MAX == len(store.updates)

@@ -51,7 +51,7 @@ class TestLogship(MembershipContract):
         primary = bench.elect()
         token = bench.ask(primary, RemoveMember(primary.name))
 
-        assert [(token, "n1 is the primary, and nobody would take over; transfer first")] == [
+        assert [(token, "n1 is the primary and would have no successor; transfer leadership first")] == [
             (refused.token, refused.detail) for refused in primary.refused
         ]
 
@@ -77,7 +77,7 @@ class TestLogship(MembershipContract):
         primary = bench.elect()
         token = bench.ask(primary, ForcePrimary("n2"))
 
-        assert [(token, "this is n1: who is to be promoted by hand must be asked itself")] == [
+        assert [(token, "this node is n1; send a forced promotion to n2 itself")] == [
             (refused.token, refused.detail) for refused in primary.refused
         ]
 

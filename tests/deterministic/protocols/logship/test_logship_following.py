@@ -90,4 +90,4 @@ def test_who_holds_nothing_any_more_is_not_promoted() -> None:
 
     assert effects is not None
     assert [(token, Reason.BAD_CHANGE)] == [(refused.token, refused.reason) for refused in effects.refused]
-    assert "holds nothing yet" in effects.refused[0].detail
+    assert "has an empty log" in effects.refused[0].detail

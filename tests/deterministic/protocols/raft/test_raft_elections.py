@@ -370,10 +370,10 @@ def test_a_joiner_without_configuration_never_campaigns() -> None:
     ("field", "value", "says"),
     [
         ("heartbeat_ticks", 0, "heartbeat_ticks must be at least 1"),
-        ("heartbeat_ticks", 40, "at least 3 heartbeat_ticks"),
-        ("lease_ticks", 95, "must stay below election_ticks"),
-        ("failover_ticks_max", 100, "failover_ticks must rise"),
-        ("entry_bytes_max", 1 << 30, "could never be taken in"),
+        ("heartbeat_ticks", 40, "at least 3 times heartbeat_ticks"),
+        ("lease_ticks", 95, "plus its margin must be less than election_ticks"),
+        ("failover_ticks_max", 100, "must be at least failover_ticks_min"),
+        ("entry_bytes_max", 1 << 30, "could never be accepted"),
         ("priority", -2, "priority must be -1, 0 or a rank"),
         ("priority", 7, "target_priority"),
         ("margin_bytes", -1, "must not be negative"),
@@ -392,7 +392,7 @@ def test_a_leader_silent_for_less_than_an_election_timeout_is_not_deposed() -> N
     core = cluster.cores["n2"]
     for _ in range(cluster.options.election_ticks - 1):
         core.tick()
-    assert 0 == core.elections.promises.left
+    assert 0 == core.elections.promises.remaining_ticks
     core.receive("n3", Vote(2, 99, 9, False))
     assert 1 == core.state.term
     core.unreachable("n1")

@@ -3,7 +3,7 @@
 from random import Random
 
 from quorate.protocols.core import Message, message
-from quorate.protocols.shared.fifo import RESENT_MAX, Channel
+from quorate.protocols.shared.fifo import RETRANSMIT_MAX, Channel
 
 
 @message(65210)
@@ -94,15 +94,15 @@ def test_a_confirmation_starts_the_wait_anew() -> None:
 
 def test_only_so_many_frames_are_sent_again_at_once() -> None:
     end = channel()
-    say(end, *("x" * (RESENT_MAX + 5)))
+    say(end, *("x" * (RETRANSMIT_MAX + 5)))
 
-    assert RESENT_MAX == len(end.overdue(3))
+    assert RETRANSMIT_MAX == len(end.overdue(3))
 
 
 def test_after_a_broken_connection_nothing_waits_for_its_ticks() -> None:
     end = channel()
     say(end, "a", now=10)
-    end.hurry()
+    end.mark_overdue()
 
     assert [1] == [frame.sequence for frame in end.overdue(10)]
 

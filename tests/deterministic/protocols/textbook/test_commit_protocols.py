@@ -4,15 +4,17 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.protocols.textbook.commit_protocols import COORDINATOR, State, World
+from quorate.protocols.textbook.commit_protocols import COORDINATOR, CommitSimulation, State
 
 NAMES = "a", "b", "c"
 POINTS = [f"{point} {name}" for point in ("asked", "pre-committed", "committed") for name in NAMES]
 
 
-def world(phases: int, seed: int = 0, *, needs_majority: bool = False, at: str = "", act: Callable[[World], None] | None = None) -> World:
+def world(
+    phases: int, seed: int = 0, *, needs_majority: bool = False, at: str = "", act: Callable[[CommitSimulation], None] | None = None
+) -> CommitSimulation:
     """One in which `act` happens when the coordinator passes the point `at`."""
-    made = World(NAMES, phases=phases, needs_majority=needs_majority, seed=seed)
+    made = CommitSimulation(NAMES, phases=phases, needs_majority=needs_majority, seed=seed)
 
     def on_point(point: str) -> None:
         if point == at and act is not None:
@@ -24,11 +26,11 @@ def world(phases: int, seed: int = 0, *, needs_majority: bool = False, at: str =
     return made
 
 
-def crash(world: World) -> None:
+def crash(world: CommitSimulation) -> None:
     world.crash(COORDINATOR)
 
 
-def crash_and_part(world: World) -> None:
+def crash_and_part(world: CommitSimulation) -> None:
     """The coordinator has told a alone to pre-commit; then a is cut off from the others."""
     world.crash(COORDINATOR)
     world.after(10, lambda: world.part(["a"], ["b", "c"]))

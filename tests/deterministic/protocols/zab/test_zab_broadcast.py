@@ -172,10 +172,10 @@ def test_a_member_that_was_told_of_a_hand_over_may_promise_to_another() -> None:
     node = Lone()
     link = node.serve()
     node.hear("n3", Ping(link, 0, 1, 1))
-    bound = node.core.promises.bind
+    bound = node.core.promises.is_binding
     node.hear("n3", node.frame("n3", link, HandOver, "n2", 1))
 
-    assert (True, False) == (bound, node.core.promises.bind)
+    assert (True, False) == (bound, node.core.promises.is_binding)
     assert "n2" == node.core.state.role.leader  # type: ignore[union-attr]
 
 

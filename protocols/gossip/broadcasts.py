@@ -2,28 +2,28 @@
 
 from collections.abc import Hashable
 
-from quorate.protocols.gossip.messages import News, size_of
+from quorate.protocols.gossip.messages import Broadcast, size_of
 
-NEWS_BYTES_MAX = 1_150
+BROADCAST_BYTES_MAX = 1_150
 """The maximum size of the updates in one datagram. The whole datagram then stays below 1,400 bytes, which avoids fragmentation on typical
 networks.
 """
-SUBJECTS_MAX = 10_000
+QUEUED_BROADCASTS_MAX = 10_000
 """The maximum number of queued updates. The next Sync repairs any that are dropped."""
 
 
-class NewsQueue:
+class BroadcastQueue:
     """A queue of broadcasts that keeps only the latest message for each subject."""
 
     def __init__(self) -> None:
-        self._by_count: list[dict[Hashable, tuple[int, News]]] = [{}]
+        self._by_count: list[dict[Hashable, tuple[int, Broadcast]]] = [{}]
         """Element n holds the messages that have been sent n times, with their sizes in bytes."""
         self._count: dict[Hashable, int] = {}
 
     def __len__(self) -> int:
         return len(self._count)
 
-    def put(self, subject: Hashable, message: News) -> None:
+    def put(self, subject: Hashable, message: Broadcast) -> None:
         """Queues a message and replaces any earlier one about the subject. A message that is too large for a datagram is left to the next
         Sync.
         """
@@ -31,12 +31,12 @@ class NewsQueue:
         if count is not None:
             del self._by_count[count][subject]
         size = size_of(message)
-        if size > NEWS_BYTES_MAX or len(self) >= SUBJECTS_MAX:
+        if size > BROADCAST_BYTES_MAX or len(self) >= QUEUED_BROADCASTS_MAX:
             return
         self._by_count[0][subject] = size, message
         self._count[subject] = 0
 
-    def take(self, bytes_max: int, transmissions: int) -> list[News]:
+    def take(self, bytes_max: int, transmissions: int) -> list[Broadcast]:
         """Returns the messages for one packet. A message is removed once it has been returned `transmissions` times."""
         taken = []
         for count, waiting in enumerate(self._by_count):

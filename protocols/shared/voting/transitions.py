@@ -18,7 +18,7 @@ from quorate.protocols.shared.voting.options import NEVER_ELECTED
 from quorate.protocols.shared.voting.state import NOT_FOLLOWING, Candidate, Follower, Leader, Peer, PreCandidate, TermState
 
 
-class Succession(Generic[Peer]):
+class RoleTransitions(Generic[Peer]):
     """Moves a node between the follower, pre-candidate, candidate and leader roles."""
 
     def __init__(
@@ -66,7 +66,7 @@ class Succession(Generic[Peer]):
         else:
             self.become_candidate(hand_over=False)
 
-    def on_dismissed(self) -> None:
+    def on_handover(self) -> None:
         """Starts an election because the leader is transferring leadership to this node."""
         if self.elections.may_campaign(hand_over=True):
             self.become_candidate(hand_over=True)
@@ -93,7 +93,7 @@ class Succession(Generic[Peer]):
             self.become_follower(self.state.term, leader)
         self.elections.leader_heard()
 
-    def stand_back(self) -> None:
+    def yield_attempt(self) -> None:
         """Skips one attempt in favour of a higher-ranked pre-candidate."""
         self.become_follower(self.state.term, None)
         self.elections.yielded = True
@@ -173,7 +173,7 @@ class Succession(Generic[Peer]):
             self.handover.leader_known(state.node)
         me: Leader[Peer] = Leader(first_index=log.last + 1, heartbeat_at=state.now)
         state.role = me
-        self.commits.meet_peers(me)
+        self.commits.track_peers(me)
         self.led_terms = {term for term in self.led_terms if term > (log.term_at(state.commit) or 0)} | {state.term}
         if state.rules.opens_term_with_noop():
             log.add(state.term, NO_ORIGIN, Kind.NOOP, b"")

@@ -12,15 +12,15 @@ one.
 
 from quorate.protocols.core import NO_ORIGIN, Kind, NodeId, Reason, Token
 from quorate.protocols.logship.messages import TakeOver, next_generation
-from quorate.protocols.logship.roles import HandingOver, Heir, Primary, Replica, Retired
-from quorate.protocols.logship.shipping import Shipping
-from quorate.protocols.logship.state import State
+from quorate.protocols.logship.roles import PendingPrimary, Primary, Replica, Retired, Switchover
+from quorate.protocols.logship.shipping import LogShipper
+from quorate.protocols.logship.state import LogshipState
 
 
-class Succession:
+class RoleTransitions:
     """Moves a node between the replica, pending primary, primary and retired roles."""
 
-    def __init__(self, state: State, shipping: Shipping) -> None:
+    def __init__(self, state: LogshipState, shipping: LogShipper) -> None:
         self.state = state
         self.shipping = shipping
 
@@ -31,9 +31,9 @@ class Succession:
             if state.heir:
                 state.role = Retired(state.heir, state.timer)
             elif state.number:
-                state.role = Heir(by_hand=False)
+                state.role = PendingPrimary(by_hand=False)
         elif fresh and state.number and state.number == self._lowest_number():
-            self._promote(Heir(by_hand=False))
+            self._promote(PendingPrimary(by_hand=False))
         elif state.primary:
             state.role = Replica(state.primary)
 
@@ -41,7 +41,7 @@ class Succession:
         """Returns the lowest member number among the voters. That member is the first primary of a new cluster."""
         return min((member.number for member in self.state.configuration.members if member.voter), default=0)
 
-    def promote_by_hand(self, name: NodeId, token: Token) -> None:
+    def force_promotion(self, name: NodeId, token: Token) -> None:
         """Promotes this node at an operator's request. The operator is responsible for any lost writes."""
         state = self.state
         match state.role:
@@ -50,7 +50,7 @@ class Succession:
                 state.refuse(token, Reason.BAD_CHANGE, state.leader, detail)
             case Primary():
                 state.out.done.append(token)
-            case Heir() as me:
+            case PendingPrimary() as me:
                 me.tokens.append(token)
             case _ if not state.number:
                 detail = f"{name}, with its current disk, is not a voter in the latest configuration that it knows"
@@ -61,17 +61,17 @@ class Succession:
             case before:
                 self._end(before)
                 state.note("promoted_by_hand", last=state.log.last, commit=state.commit, former=state.primary or None)
-                self._promote(Heir(by_hand=True, tokens=[token]))
+                self._promote(PendingPrimary(by_hand=True, tokens=[token]))
 
     def on_take_over(self, message: TakeOver) -> None:
         """Takes over from a primary that has stepped down, provided that this node still has the log that it acknowledged."""
         state, log = self.state, self.state.log
         if state.number and state.rules.may_take_over(log, message.index, message.term):
-            self._promote(Heir(by_hand=False))
+            self._promote(PendingPrimary(by_hand=False))
         else:
             state.note("take_over_declined", index=message.index, last=log.last)
 
-    def _promote(self, heir: Heir) -> None:
+    def _promote(self, heir: PendingPrimary) -> None:
         state = self.state
         state.set_tenure(next_generation(state.generation, state.number), state.node)
         state.role = heir
@@ -81,13 +81,13 @@ class Succession:
         """Makes a pending primary the primary once its generation is durable. This is called after each sync and on each tick."""
         state, log = self.state, self.state.log
         heir = state.role
-        if not isinstance(heir, Heir) or not state.rules.leads(durable=state.promise_durable):
+        if not isinstance(heir, PendingPrimary) or not state.rules.leads(durable=state.promise_durable):
             return
         opens = log.last_term != state.generation
         first = log.last + 1 if opens else log.last
         me = Primary(state.options.semisync, heartbeat_at=state.now, first_index=first)
         state.role = me
-        self.shipping.meet_peers(me)
+        self.shipping.track_peers(me)
         if opens:
             log.add(state.generation, NO_ORIGIN, Kind.NOOP, b"")
         state.out.done += heir.tokens
@@ -101,7 +101,7 @@ class Succession:
         state.role = Replica(primary)
         state.note("follows", primary=primary)
 
-    def _end(self, before: Primary | Heir | Retired | Replica, successor: NodeId | None = None) -> None:
+    def _end(self, before: Primary | PendingPrimary | Retired | Replica, successor: NodeId | None = None) -> None:
         """Completes or fails the requests that were pending in the previous role."""
         state = self.state
         match before:
@@ -109,9 +109,9 @@ class Succession:
                 state.note("stepped_down", last=state.log.last, commit=state.commit)
                 for token in before.reads:
                     state.refuse(token, Reason.NOT_LEADER, successor)
-                if before.handing is not None:
-                    self._fail(before.handing.token, "another node became the primary in the meantime")
-            case Heir():
+                if before.switchover is not None:
+                    self._fail(before.switchover.token, "another node became the primary in the meantime")
+            case PendingPrimary():
                 for token in before.tokens:
                     self._fail(token, "another node was promoted at the same time")
             case Retired(token=token) if token is not None:
@@ -128,48 +128,48 @@ class Succession:
             state.refuse(token, Reason.NOT_LEADER, state.leader)
         elif to not in state.configuration.voters:
             state.refuse(token, Reason.BAD_CHANGE, state.node, f"{to} is not a voter")
-        elif me.handing is not None:
-            state.refuse(token, Reason.TRANSFER_FAILED, state.node, f"a transfer to {me.handing.to} is already in progress")
+        elif me.switchover is not None:
+            state.refuse(token, Reason.TRANSFER_FAILED, state.node, f"a transfer to {me.switchover.to} is already in progress")
         elif to == state.node:
             state.out.done.append(token)
         else:
-            me.handing = HandingOver(to, token, state.timer + state.options.silence_ticks, me.round + 1)
+            me.switchover = Switchover(to, token, state.timer + state.options.silence_ticks, me.round + 1)
             me.heartbeat_at = state.now
             state.note("transfer_started", to=to)
 
     def advance_hand_over(self, me: Primary) -> None:
         """Steps down once the successor is known to be alive and has the whole log. This is called once per turn."""
-        state, handing = self.state, me.handing
-        assert handing is not None, state
-        peer = me.peers.get(handing.to)
+        state, switchover = self.state, me.switchover
+        assert switchover is not None, state
+        peer = me.peers.get(switchover.to)
         last = state.log.last
         settled = state.commit == last
-        if peer is None or peer.acked_round < handing.round or not settled or not state.rules.may_hand_over(peer.match, last):
+        if peer is None or peer.acked_round < switchover.round or not settled or not state.rules.may_hand_over(peer.match, last):
             return
-        state.set_tenure(state.generation, state.node, handing.to)
+        state.set_tenure(state.generation, state.node, switchover.to)
         for token in me.reads:
             state.refuse(token, Reason.NOT_LEADER, None)
-        state.role = Retired(handing.to, state.timer, handing.token, state.timer + state.options.silence_ticks)
-        state.note("retired", heir=handing.to, last=last)
-        self._tell(state.role)
+        state.role = Retired(switchover.to, state.timer, switchover.token, state.timer + state.options.silence_ticks)
+        state.note("retired", heir=switchover.to, last=last)
+        self._send_take_over(state.role)
 
-    def _tell(self, me: Retired) -> None:
+    def _send_take_over(self, me: Retired) -> None:
         """Sends `TakeOver` once the hard state that records the step-down has been synced."""
         state, log = self.state, self.state.log
-        me.told_at = state.timer
+        me.notified_at = state.timer
         state.send_after_sync(me.heir, TakeOver(state.generation, log.last, log.last_term))
 
     def tick(self) -> None:
         state = self.state
         match state.role:
-            case Heir():
+            case PendingPrimary():
                 self.advance()
-            case Primary(handing=HandingOver() as handing) as me if state.timer >= handing.deadline:
-                me.handing = None
-                self._fail(handing.token, f"{handing.to} did not get everything in time; {state.node} goes on")
+            case Primary(switchover=Switchover() as switchover) as me if state.timer >= switchover.deadline:
+                me.switchover = None
+                self._fail(switchover.token, f"{switchover.to} did not get everything in time; {state.node} goes on")
             case Retired() as retired:
-                if state.timer - retired.told_at >= state.options.heartbeat_ticks:
-                    self._tell(retired)
+                if state.timer - retired.notified_at >= state.options.heartbeat_ticks:
+                    self._send_take_over(retired)
                 if retired.token is not None and state.timer >= retired.deadline:
                     detail = (
                         f"{state.node} has stepped down, but {retired.heir} has not confirmed that it took over; it may still "
