@@ -3,8 +3,8 @@
 Encoding does not validate values. For any input, decoding either returns a well-typed message or raises ValueError.
 
 A field can be an int, bool, str, bytes, None in a union, an enum, or a tuple or dataclass of these. A dataclass is encoded as an array of
-its fields. A final field that was added later (LATE) is omitted while it has its default value, so that older releases can read the
-message.
+its fields. A final field that was added later (OPTIONAL_TRAILING) is omitted while it has its default value, so that older releases
+can read the message.
 
 The schema of each class is derived once from its annotations. This module is not thread-safe, because the packer is shared.
 """
