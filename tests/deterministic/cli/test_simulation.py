@@ -101,7 +101,7 @@ def test_a_worker_that_dies_is_an_error_that_names_its_seed() -> None:
 
 
 def test_an_exception_in_a_worker_is_told_with_its_seed() -> None:
-    with WorkerPool(SeedJob("raft", Case(0, None)), 1) as pool, pytest.raises(RuntimeError, match=r"broke on seed 4:\nTraceback"):
+    with WorkerPool(SeedJob("raft", Case(0, None)), 1) as pool, pytest.raises(RuntimeError, match=r"crashed on seed 4:\nTraceback"):
         list(pool.run([4]))
 
 
@@ -238,7 +238,7 @@ def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--engine", "zeus"), "there is no engine 'zeus'; there are "),
+        (("--engine", "zeus"), "unknown engine 'zeus'; the engines are "),
         (("--seed", "1", "--seeds", "2"), "--seeds applies to many seeds and cannot be combined with --seed"),
         (("--seed", "1", "--first-seed", "2"), "--first-seed applies to many seeds"),
         (("--seed", "1", "--fresh"), "--fresh applies to many seeds"),

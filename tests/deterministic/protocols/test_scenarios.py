@@ -102,7 +102,7 @@ MISTAKES = {
     "cluster 3 speed=9": "expected option=value, got 'speed=9'; the options of raft are heartbeat_ticks",
     "cluster 3 election_ticks": "expected option=value, got 'election_ticks'",
     "cluster 3 election_ticks=x": "election_ticks must be an integer, got 'x'",
-    "cluster 3 election_ticks=2": "election_ticks (2) must be at least 3 heartbeat_ticks",
+    "cluster 3 election_ticks=2": "election_ticks (2) must be at least 3 times heartbeat_ticks",
     "deliver n1>n9": "unknown node 'n9'",
     "deliver >": "a link must have the form n1>n2, n1>, >n1 or n1, got '>'",
     "cut": "the link is missing",
@@ -178,5 +178,5 @@ def test_an_expectation_that_fails_is_an_error_that_no_rewriting_accepts(expecta
 
 
 def test_nodes_that_have_applied_different_histories_are_no_agreement() -> None:
-    with pytest.raises(ScenarioError, match="applied are 1 on n1, 0 on n2, 1 on n3"):
+    with pytest.raises(ScenarioError, match="the applied states differ: index 1 on n1, 0 on n2, 1 on n3"):
         Scenario(RAFT).run("cluster 3 election_ticks=10 heartbeat_ticks=2 lease_ticks=3\ncut n2\nelect n1\nexpect agreement\n----\n")

@@ -80,7 +80,7 @@ def test_a_cluster_that_does_not_run_says_so(quorate: Command, tmp_path: Path) -
     assert not any(node.running for node in LocalCluster.open(tmp_path / "proxied").record.nodes.values())
     assert (3, True) == (silent.code, "the fault proxy does not answer" in silent.err)
     assert (2, True) == (dead.code, "n1 is not running; start it with `quorate start n1`" in dead.err)
-    assert (2, True) == (unknown.code, "no node 'n9'; there are n1, n2, n3" in unknown.err)
+    assert (2, True) == (unknown.code, "unknown node 'n9'; the nodes are n1, n2, n3" in unknown.err)
 
 
 def test_the_status_tells_of_the_nodes_although_the_proxy_is_dead(quorate: Command, tmp_path: Path) -> None:

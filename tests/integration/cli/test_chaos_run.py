@@ -24,7 +24,7 @@ BAD = "name: mine\ndoc: x.\nschedule:\n  - {at: 0s, fault: kill n9}\n"
         (["leader-kill-loop", "--duration", "25h"], "from 1s to 24h"),
         (["full-disk", "--duration", "10s"], "--duration: full-disk takes 16s for each of its faults to have its time; 10s would leave"),
         (["leader-kill-loop", "--sed", "3"], "No such option"),
-        (["bad.yaml"], "bad.yaml:4: schedule[0].fault: kill: no node 'n9'; there are n1, n2, n3"),
+        (["bad.yaml"], "bad.yaml:4: schedule[0].fault: kill: unknown node 'n9'; the nodes are n1, n2, n3"),
         (["leader-kill-loop", "--out", "used"], "contains the history of another run; specify a new directory with --out"),
     ],
 )

@@ -36,13 +36,13 @@ def test_elections_are_compared_with_and_without_a_log(quorate: Command, tmp_pat
     assert "two leaders at once (raft): no" in ran.out
     # Of the four that are left each asks all above it, the dead one too; all but the highest are answered; the winner tells all.
     assert (4 + 3 + 2 + 1) + (3 + 2 + 1) + 4 == told["rows"]["succession.messages.5"]["engines"]["bully"]["median"]
-    assert "Until all agree on the next leader" in page.read_text()
+    assert "Time until all nodes agree on the next leader" in page.read_text()
 
 
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (("--engines", "raft,chain"), "there is no engine 'chain'; there are raft, zab, "),
+        (("--engines", "raft,chain"), "unknown engine 'chain'; the engines are raft, zab, "),
         (("--engines", ","), "--engines must list at least one of raft, zab, "),
         (("--live-only", "--simulated-only"), "--live-only cannot be combined with --simulated-only or --quick"),
         (("--live-only", "--quick"), "--live-only cannot be combined with --simulated-only or --quick"),

@@ -55,7 +55,7 @@ def test_a_scenario_says_what_its_file_says() -> None:
         (
             "fault: isolate n5",
             "fault: isolate n6",
-            r"mine\.yaml:13: schedule\[1\]\.fault: isolate: no node 'n6'; there are n1, n2",
+            r"mine\.yaml:13: schedule\[1\]\.fault: isolate: unknown node 'n6'; the nodes are n1, n2",
         ),
         ("for: 1.5s", "for: 1.5 parsecs", r"mine\.yaml:12: schedule\[0\]\.for: a duration: 250us, 50ms"),
         ("for: 1.5s", "fro: 1.5s", r"mine\.yaml:12: schedule\[0\]\.fro: no such field; accepted: fault, at, after, every, for"),
@@ -101,13 +101,13 @@ def test_a_mistake_is_told_with_its_line_its_field_and_what_is_accepted(old: str
 @pytest.mark.parametrize(
     ("fault", "complaint"),
     [
-        ("kill client", "kill: no node 'client'; there are n1, n2, n3"),
-        ("isolate client", "isolate: no node 'client'"),
+        ("kill client", "kill: unknown node 'client'; the nodes are n1, n2, n3"),
+        ("isolate client", "isolate: unknown node 'client'"),
         ("isolate follower", "isolate: 'follower' must select exactly one node, but it selects n2, n3"),
         ("ring", "ring: this shape cuts no link in a cluster of this size; for example, a ring needs at least four nodes"),
         ("partition n1,leader / n2,n1", "partition: n1 is in two groups"),
-        ("drop 10% --only Appendd", "drop: only: no message type 'Appendd'; known: "),
-        ("corrupt 1% --link client>n1", "corrupt: client>n1: client frames have no checksum"),
+        ("drop 10% --only Appendd", "drop: only: unknown message type 'Appendd'; the types are "),
+        ("corrupt 1% --link client>n1", "corrupt: client>n1 is a client link and does not support corrupt"),
         ("duplicate 1% --link n1>client", "duplicate: n1>client is a stream, which cannot duplicate or reorder frames"),
         ("flapping 1us", "flapping: shape.flapping.half_period_ms: Input should be greater than or equal to 1"),
     ],

@@ -185,7 +185,7 @@ def test_a_mistake_names_the_field_and_what_it_accepts(text: str, complaint: str
 
 @pytest.mark.parametrize("text", ["kill n9", "isolate n9", "drop 1% n1:n9", "delay 1ms n9:* + drop 1% n9:*", "ring n1,n9"])
 def test_a_node_that_is_not_there_is_named_with_those_that_are(text: str) -> None:
-    with pytest.raises(NotAFault, match=r"no node 'n9'; there are n1, n2, n3, and the words leader, follower"):
+    with pytest.raises(NotAFault, match=r"unknown node 'n9'; the nodes are n1, n2, n3, and the selectors are leader, follower"):
         check_nodes(parse(text), NAMES)
 
 

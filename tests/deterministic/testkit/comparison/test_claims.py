@@ -89,7 +89,7 @@ def test_what_looks_the_same_is_the_same() -> None:
     made.put("lag.3.100000.served", "raft", of([120.004] * 3))
     made.put("lag.3.100000.served", "zab", of([120.031] * 3))
 
-    assert NO is verdict_of(made, SERVES_FIRST, "3 nodes, a follower 100,000 writes behind, whom a quorum needs")
+    assert NO is verdict_of(made, SERVES_FIRST, "3 nodes, a follower 100,000 writes behind, needed for a quorum")
 
 
 def test_one_shape_in_which_nobody_can_write_refutes_that_partitions_do_no_harm() -> None:
@@ -108,7 +108,10 @@ def test_a_write_that_a_minority_holds_is_no_safe_one() -> None:
     found = {claim.case: claim for claim in evaluate(made)[0] if claim.note == MAJORITY}
 
     assert YES is found["raft"].verdict
-    assert (NO, "at least 1 of 3 disks, while the leader is cut off both ways") == (found["logship"].verdict, found["logship"].evidence)
+    assert (NO, "at least 1 of 3 disks while the leader is cut off in both directions") == (
+        found["logship"].verdict,
+        found["logship"].evidence,
+    )
 
 
 @pytest.mark.parametrize(
@@ -137,10 +140,10 @@ def test_the_evidence_holds_the_figures() -> None:
     made.put("lag.3.1000.served", "zab", of([9.0, *[9.5] * 10, 20.0]))
     said = {(claim.note, claim.case): claim.evidence for claim in evaluate(made)[0]}
 
-    assert "multipaxos 6 messages, paxos 8 messages a value" == said[PROMISE_ONCE, "messages"]
+    assert "multipaxos 6 messages, paxos 8 messages per value" == said[PROMISE_ONCE, "messages"]
     assert (
         "raft 6.1 ms, zab 9.5 ms from leading to the first write; 12 seeds"
-        == said[SERVES_FIRST, "3 nodes, a follower 1,000 writes behind, whom a quorum needs"]
+        == said[SERVES_FIRST, "3 nodes, a follower 1,000 writes behind, needed for a quorum"]
     )
 
 

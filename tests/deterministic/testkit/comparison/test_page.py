@@ -99,11 +99,11 @@ def test_the_table_aligns_its_numbers_and_shows_the_tail_of_what_chance_decides(
     made = results(("raft", "zab"))
     made.put("election.silent.5.ms", "raft", of(range(100, 200)))
     lines = list(text(made, 150))
-    [line] = [line for line in lines if line.startswith("5 nodes, silence: until somebody leads")]
+    [line] = [line for line in lines if line.startswith("5 nodes, silent failure: time to elect a leader")]
 
     assert "150 / 195" in line
     assert len(line) <= 150
-    assert all(len(each) <= 150 for each in lines if not each.startswith(("the leader dies", "3 nodes", "5 nodes")))
+    assert all(len(each) <= 150 for each in lines if not each.startswith(("3 nodes", "5 nodes")))
     assert "Claims: " in "\n".join(lines)
 
 

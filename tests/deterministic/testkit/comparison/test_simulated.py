@@ -15,7 +15,7 @@ SMALL = Effort(2, (0, 50), shape_seeds_max=1, heavy_seeds_max=1)
 
 
 def test_an_unknown_engine_lists_the_known() -> None:
-    with pytest.raises(UnknownEngine, match=r"there is no engine 'chain'; there are raft, zab, kraft, multipaxos"):
+    with pytest.raises(UnknownEngine, match=r"unknown engine 'chain'; the engines are raft, zab, kraft, multipaxos"):
         check(["raft", "chain"])
 
 

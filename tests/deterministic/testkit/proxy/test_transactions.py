@@ -51,7 +51,7 @@ async def test_a_transaction_is_set_on_all_its_links_and_ends_by_itself() -> Non
 
 async def test_nothing_is_changed_where_anything_is_wrong() -> None:
     world = World()
-    with pytest.raises(BadRequest, match="no node 'n9'; there are n1, n2, n3, n4, n5, and the words leader"):
+    with pytest.raises(BadRequest, match="unknown node 'n9'; the nodes are n1, n2, n3, n4, n5, and the selectors are leader"):
         await world.put("x", {"links": ["n1>n2"], "cut": True}, {"links": ["n1>n9"], "cut": True})
 
     assert [] == world.cut()
@@ -82,7 +82,7 @@ async def test_a_fault_that_cannot_be_is_an_error_that_says_why(fault: dict[str,
     [
         ({"ttl_s": 0}, "ttl_s: Input should be greater than 0"),
         ({"ttl_s": 1e9}, "ttl_s: Input should be less than or equal to 3600"),
-        ({"id": "a b"}, "id: a name is"),
+        ({"id": "a b"}, "id: a name must consist of"),
         ({"faults": []}, "faults: List should have at least 1"),
         ({"faults": [{"links": ["n1>n2"]}]}, "faults.0: this fault has no effect"),
         ({"faults": [{"cut": True}]}, "faults.0: a fault must have exactly one of links and shape"),
@@ -138,7 +138,7 @@ async def test_to_heal_again_says_how_it_ended_and_to_heal_what_never_was_is_an_
     assert {"x": "healed"} == await world.transactions.heal("x")
     assert {"x": "healed"} == await world.transactions.heal("x")
     assert {} == await world.transactions.heal()
-    with pytest.raises(UnknownTransaction, match="no fault transaction 'y'; living: none"):
+    with pytest.raises(UnknownTransaction, match="unknown fault transaction 'y'; active transactions: none"):
         await world.transactions.heal("y")
 
 

@@ -57,7 +57,7 @@ def test_links_are_cut_looked_at_and_healed_by_their_id(terminal: ChaosTerminal)
     assert {name for name, link in status["links"].items() if link["does"] == "cut"} == set(told["links"])
     assert {"id": told["id"], "ended": "healed"} == healed
     assert (0, f"{told['id']} is healed.\n") == (again.code, again.out)
-    assert (2, True) == (unknown.code, "no fault transaction 'nobody-1'" in unknown.err)
+    assert (2, True) == (unknown.code, "unknown fault transaction 'nobody-1'" in unknown.err)
 
 
 def test_a_fault_whose_time_is_over_is_no_error_to_heal(terminal: ChaosTerminal) -> None:

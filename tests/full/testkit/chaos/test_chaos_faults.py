@@ -355,8 +355,8 @@ async def test_the_leadership_is_handed_over(cluster: LocalCluster, injector: Fa
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("isolate n9", "no node 'n9'"),
-        ("cut --link n1:n1", "no link n1>n1; there are: n1>n2"),
+        ("isolate n9", "unknown node 'n9'"),
+        ("cut --link n1:n1", "unknown link n1>n1; the links are n1>n2"),
         ("cut --link n1:client", ""),
         ("ring", "a ring needs at least four nodes"),
         ("corrupt 1% --link client:n1", "does not support corrupt"),

@@ -72,7 +72,7 @@ async def test_a_fault_ends_by_itself_also_a_refusal(api: Api, timing: VirtualCl
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ({"id": "x", "ttl_s": 1, "faults": [{"links": ["n1>n9"], "cut": True}]}, "no node 'n9'"),
+        ({"id": "x", "ttl_s": 1, "faults": [{"links": ["n1>n9"], "cut": True}]}, "unknown node 'n9'"),
         ({"id": "x", "faults": [{"links": ["n1>n2"], "cut": True}]}, "ttl_s: Field required"),
         ([], "Input should be an object"),
     ],
@@ -132,8 +132,8 @@ async def test_a_calibration_measures_both_paths(monkeypatch: pytest.MonkeyPatch
         ("", "nodes: Field required"),
         ("[nodes.n1]\npeer = 'x'\n", "nodes.n1.peer: an address must be host:port"),
         ("[nodes.leader]\npeer = 'x:1'\n", "reserved as a node selector"),
-        ("[nodes.n1]\npeer = 'x:1'\n[links]\n'n1>n2' = 'x:2'\n", "no link 'n1>n2'"),
-        ("[nodes.n1]\npeer = 'x:1'\n[links]\n'client>n1' = 'x:2'\n", "no link 'client>n1'"),
+        ("[nodes.n1]\npeer = 'x:1'\n[links]\n'n1>n2' = 'x:2'\n", "unknown link 'n1>n2'"),
+        ("[nodes.n1]\npeer = 'x:1'\n[links]\n'client>n1' = 'x:2'\n", "unknown link 'client>n1'"),
         ("mode = 'udp'\n[nodes.n1]\npeer = 'x:1'\n", "mode: Input should be 'stream' or 'message'"),
         ("=", "not valid TOML"),
     ],

@@ -56,7 +56,7 @@ async def test_who_speaks_on_the_port_of_others_is_refused_and_told_why(world: W
 
     assert 7 == request_id
     assert "BadRequest" == error[0]
-    assert "belongs to n1>n2 alone, but 'n3' looks for 'n2'" in error[1]
+    assert "serves only n1>n2, but 'n3' tried to connect to 'n2'" in error[1]
     assert 1 == world.proxy.ports["n1", "n2"].refusals
 
 
@@ -143,5 +143,5 @@ async def test_a_port_that_another_proxy_has_is_an_error_that_names_it(world: Wo
 
 
 async def test_a_link_that_does_not_exist_is_an_error_that_names_those_that_do(world: World) -> None:
-    with pytest.raises(BadRequest, match="no link n1>n9; there are: n1>n2"):
+    with pytest.raises(BadRequest, match="unknown link n1>n9; the links are n1>n2"):
         world.proxy.link(("n1", "n9"))
