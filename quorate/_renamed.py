@@ -71,6 +71,9 @@ MEMBERS: dict[str, dict[str, str]] = {
     "ClientTasks": {"patience_s": "stop_grace_s"},
     "Workload": {"disturb": "inject_faults"},
     # transactions/
+    "Database": {"first": "is_first_delivery"},
+    "Outbox": {"survey": "status"},
+    "TopicMessage": {"again": "nack", "done": "ack"},
 }
 """For each subclass of `RenamedMembers`, the old names of its methods and attributes, with the current name of each."""
 
@@ -80,6 +83,7 @@ ARGUMENTS: dict[str, dict[str, str]] = {
     "Retry": {"pause": "backoff", "pause_max": "backoff_max"},
     "retry": {"pause": "backoff"},
     # transactions/
+    "Database.outbox": {"pause": "backoff"},
 }
 """For each function that is decorated with `renamed_arguments`, its old keyword-only arguments, with the current name of each."""
 

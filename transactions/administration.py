@@ -22,7 +22,7 @@ def _describe_rows(count: int, keys: Sequence[bytes]) -> str:
 class OutcomeLookup(NamedTuple):
     """The outcome of a transaction according to a linearizable read of the log."""
 
-    answer: ResultTag
+    tag: ResultTag
     """OK if the transaction is unfinished, CLOSED if it has ended, UNKNOWN if it never committed, or FORGOTTEN if its outcome
     has expired.
     """
@@ -45,7 +45,7 @@ class Administration(CoordinatorLog):
         await self._register(Begin(gid, "", max(1, int(lasts * 1000)), 2, []), CALL_TIMEOUT_S)
         return gid
 
-    async def survey(self, *, gid: str = "", limit: int, timeout: float = CALL_TIMEOUT_S) -> StatusReport:
+    async def status(self, *, gid: str = "", limit: int, timeout: float = CALL_TIMEOUT_S) -> StatusReport:
         """Returns the leader's report on one transaction, or on the most urgent transactions if `gid` is empty."""
         reply = await self._client.call("transactions_unfinished", gid, limit, timeout=timeout, repeatable=True)
         try:

@@ -40,8 +40,8 @@ class Orphan(NamedTuple):
     known: OutcomeLookup
 
     @property
-    def why(self) -> str:
-        match self.known.answer:
+    def reason(self) -> str:
+        match self.known.tag:
             case ResultTag.UNKNOWN:
                 return "the log has no record of its transaction"
             case ResultTag.FORGOTTEN:
@@ -78,7 +78,7 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
                 findings.append(Finding(name, "settings", True, f'{product} supports mode="{mode}"'))
             if mode == "at":
                 await _dry_run_undo(database, tables, connection)
-            await tables.rehearse(connection)
+            await tables.dry_run(connection)
             if not await tables.coordinator_id(connection):
                 findings.append(
                     Finding(name, "tables", True, "not used yet; the tables are created when an application declares this database")
@@ -95,7 +95,7 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
         findings.append(Finding(name, "orphans", True, "none"))
     for orphan in orphans:
         findings.append(
-            await _finish_orphan(database, orphan) if finish else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.why}")
+            await _finish_orphan(database, orphan) if finish else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.reason}")
         )
     return findings
 
@@ -107,7 +107,7 @@ async def _dry_run_undo(database: SqlDatabase, tables: Tables, connection: Async
 
     undo = UndoTable(database.dialect, IMAGE_DIALECTS[database.engine.dialect.name](), tables)
     try:
-        await tables.rehearse_statements(connection, undo.probes, [undo.create])
+        await tables.dry_run_statements(connection, undo.probes, [undo.create])
     except BadRequest:
         raise undo.missing_privileges() from None
 
@@ -126,21 +126,21 @@ async def _orphan_candidates(database: SqlDatabase, log: Administration) -> list
     for branch in await database.prepared():
         if branch.coordinator == log.id:
             known = await log.known(branch.gid)
-            if known.answer != ResultTag.OK:
+            if known.tag != ResultTag.OK:
                 found.append(Orphan(branch, known))
     return found
 
 
 async def _finish_orphan(database: SqlDatabase, orphan: Orphan) -> Finding:
-    if orphan.known.answer == ResultTag.FORGOTTEN:
+    if orphan.known.tag == ResultTag.FORGOTTEN:
         return Finding(
             database.name,
             "orphan",
             False,
-            f"{orphan.branch}: {orphan.why}; check what the other participants did, and finish the branch manually",
+            f"{orphan.branch}: {orphan.reason}; check what the other participants did, and finish the branch manually",
         )
     try:
         finished = await database.finish(orphan.branch, commit=orphan.known.outcome is Outcome.COMMITTED, details={})
     except QuorateError as error:
         return Finding(database.name, "orphan", False, f"{orphan.branch}: {error.message}")
-    return Finding(database.name, "orphan", True, f"{orphan.branch}: {finished.value}, because {orphan.why}")
+    return Finding(database.name, "orphan", True, f"{orphan.branch}: {finished.value}, because {orphan.reason}")

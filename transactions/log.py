@@ -111,7 +111,7 @@ class CoordinatorLog(TaskOwner):
         self.worker = make_id(8)
         self.id = ""
         """The coordinator's id, which is set by `open`."""
-        self.gathering = GroupCommit()
+        self.group_commit = GroupCommit()
         self._ahead_ms = 0
         """The offset of the coordinator's clock from the clock of this process's event loop."""
         self._reports: list[PlainReport] = []
@@ -132,7 +132,7 @@ class CoordinatorLog(TaskOwner):
 
     async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float) -> None:
         """Begins a transaction, which is rolled back if it is still undecided after `lasts` seconds."""
-        await self.gathering.wait()
+        await self.group_commit.wait()
         await self._register(Begin(gid, self.worker, _duration_ms(lasts), phases, list(map(registration, branches))), lasts)
 
     async def register(self, gid: str, branches: Sequence[Branch], *, timeout: float) -> None:
@@ -147,7 +147,7 @@ class CoordinatorLog(TaskOwner):
         `lasts` has the same meaning as in `begin`, and is None if the transaction has already begun. Raises Closed if the transaction has
         been decided.
         """
-        await self.gathering.wait()
+        await self.group_commit.wait()
         lasts_ms = _duration_ms(lasts) if lasts is not None else 0
         result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), list(keys)), timeout)
         if isinstance(result, Locked):
@@ -174,7 +174,7 @@ class CoordinatorLog(TaskOwner):
 
         `ready` lists the branches that voted yes, and `refused` lists those that had no effect.
         """
-        self.gathering.end()
+        self.group_commit.end()
         return _decision(await self._write(Decide(gid, commit, list(ready), list(refused), reason[:1_000]), timeout))
 
     async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float) -> tuple[Outcome, str]:

@@ -103,7 +103,7 @@ class Branch(NamedTuple):
     """The reason for a heuristic outcome, or the operator's note on its resolution."""
 
     @property
-    def undone_in_turn(self) -> str | None:
+    def undo_group(self) -> str | None:
         """The group of branches that must be undone in reverse order, or None if this branch is independent.
 
         Of the open branches in one group, only the latest can be undone, because it may depend on the earlier ones.
@@ -142,8 +142,8 @@ class TransactionRecord(NamedTuple):
         """The open branches that can be committed or rolled back now."""
         if self.state != State.ROLLED_BACK:
             return self.open_branches
-        latest = {branch.undone_in_turn: branch for branch in self.open_branches}
-        return tuple(branch for branch in self.open_branches if branch.undone_in_turn is None or latest[branch.undone_in_turn] is branch)
+        latest = {branch.undo_group: branch for branch in self.open_branches}
+        return tuple(branch for branch in self.open_branches if branch.undo_group is None or latest[branch.undo_group] is branch)
 
     @property
     def has_ended(self) -> bool:

@@ -26,7 +26,7 @@ class PendingBranch(NamedTuple):
     """The error of the last attempt, or the reason for the heuristic outcome."""
 
     @property
-    def why(self) -> str:
+    def reason(self) -> str:
         """A description of what is blocking the branch."""
         if self.is_heuristic:
             return f"heuristic: {self.error or 'its outcome cannot be determined'}"
@@ -53,8 +53,8 @@ class UnfinishedTransaction(NamedTuple):
         return ", ".join(dict.fromkeys(each.participant for each in self.awaited))
 
     @property
-    def why(self) -> str:
-        return "; ".join(dict.fromkeys(each.why for each in self.awaited))
+    def reason(self) -> str:
+        return "; ".join(dict.fromkeys(each.reason for each in self.awaited))
 
     def as_json(self) -> dict[str, Any]:
         transaction = self.transaction

@@ -214,12 +214,12 @@ def outbox(
         connections = Connections(name, address)
         try:
             administration = OutboxAdministration(connections)
-            survey = await administration.survey()
+            status = await administration.status()
             if not chosen:
-                return 0, survey
+                return 0, status
             ids = [] if "all" in chosen else chosen
             count = await (administration.retry(ids) if retry else administration.drop(ids))
-            return count, await administration.survey()
+            return count, await administration.status()
         finally:
             await connections.close()
 
@@ -229,11 +229,11 @@ def outbox(
     found = asyncio.run(work_on_all())
     count = sum(count for count, _ in found)
     if invocation.json:
-        output.document([survey.as_json() for _, survey in found])
+        output.document([status.as_json() for _, status in found])
     else:
         if chosen:
             output.line(f"{counted(count, 'dead letter')} {'will be published again' if retry else 'removed'}")
-        show_outboxes([survey for _, survey in found])
+        show_outboxes([status for _, status in found])
     if chosen and not count:
         raise ExitWith(Exit.NO)
 

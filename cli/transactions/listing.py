@@ -15,7 +15,7 @@ from quorate.transactions.status_report import BRANCH_STATES, STATES, StatusRepo
 from quorate.units import format_duration
 
 if TYPE_CHECKING:
-    from quorate.transactions.outbox.administration import OutboxStatus as OutboxSurvey
+    from quorate.transactions.outbox.administration import OutboxStatus
 
 
 def printable(text: str) -> str:
@@ -30,7 +30,7 @@ def show_all(found: StatusReport) -> None:
 
 def _row(each: UnfinishedTransaction, now_ms: int) -> list[str]:
     since = _duration(each.since_ms, now_ms)
-    return [each.transaction.gid, STATES[each.transaction.state], since, printable(each.waits_for), printable(each.why)]
+    return [each.transaction.gid, STATES[each.transaction.state], since, printable(each.waits_for), printable(each.reason)]
 
 
 def show_one(each: UnfinishedTransaction, now_ms: int) -> None:
@@ -63,7 +63,7 @@ def _branches(each: UnfinishedTransaction, now_ms: int) -> Iterator[list[str]]:
             yield [*cells, "", "", printable(branch.note)]
         else:
             next_attempt = f"in {_duration(now_ms, attempts.next_ms)}" if attempts.next_ms else ""
-            yield [*cells, str(attempts.attempt_count), next_attempt, printable(attempts.why)]
+            yield [*cells, str(attempts.attempt_count), next_attempt, printable(attempts.reason)]
 
 
 class Lock(NamedTuple):
@@ -121,16 +121,16 @@ def _clock(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
-def show_outboxes(surveys: "Sequence[OutboxSurvey]") -> None:
+def show_outboxes(statuses: "Sequence[OutboxStatus]") -> None:
     """Prints the backlog of each outbox, followed by the dead letters."""
     counts = [Column("WAITING", number=True), Column("OLDEST", number=True)]
     rows = []
-    for each in surveys:
+    for each in statuses:
         claimed = ", ".join(f"{printable(relay)} ({count:,})" for relay, count in each.claimed.items())
         oldest = format_duration(each.oldest_ms) if each.waiting else ""
         rows.append([each.database, f"{each.waiting:,}", oldest, claimed, printable(each.error or "")])
     output.table([Column("DATABASE"), *counts, Column("CLAIMED BY"), Column("LAST ERROR")], rows)
-    letters = [(each.database, letter) for each in surveys for letter in each.dead_letters]
+    letters = [(each.database, letter) for each in statuses for letter in each.dead_letters]
     if not letters:
         return
     output.line()
@@ -147,5 +147,5 @@ def show_outboxes(surveys: "Sequence[OutboxSurvey]") -> None:
             for database, letter in letters
         ],
     )
-    if (more := sum(each.dead for each in surveys) - len(letters)) > 0:
+    if (more := sum(each.dead for each in statuses) - len(letters)) > 0:
         output.error_line(f"{more:,} more not shown; older dead letters are in the table quorate_dead_letters")

@@ -46,7 +46,7 @@ SequencesArgument = Annotated[
 @messages_app.callback()
 @common_options()
 def messages(invocation: Invocation) -> None:
-    found = _with_topics(invocation, lambda topics: topics.survey())
+    found = _with_topics(invocation, lambda topics: topics.status())
     if invocation.json:
         output.document(_as_json(found))
     else:
@@ -251,7 +251,7 @@ def _show(found: "TopicsStatus", now_ms: int) -> None:
                 printable(each.id),
                 printable(", ".join(sorted(set(each.topics)))),
                 format_duration(max(0, now_ms - each.held_ms)),
-                found.why(each),
+                found.waits_for(each),
             ]
             for each in found.held
         ]
@@ -263,7 +263,7 @@ def _as_json(found: "TopicsStatus") -> dict[str, output.Json]:
         "bytes": found.size,
         "topics": [topic._asdict() | {"groups": [group._asdict() for group in topic.groups]} for topic in found.topics],
         "held_count": found.held_count,
-        "held": [each._asdict() | {"waits_for": found.why(each)} for each in found.held],
+        "held": [each._asdict() | {"waits_for": found.waits_for(each)} for each in found.held],
     }
 
 

@@ -46,7 +46,7 @@ def transactions(
 ) -> None:
     from quorate.cli.transactions.listing import show_all
 
-    found = _with_log(invocation, lambda log: log.survey(limit=limit, timeout=invocation.timeout))
+    found = _with_log(invocation, lambda log: log.status(limit=limit, timeout=invocation.timeout))
     if invocation.json:
         output.document(found.as_json())
         return
@@ -75,18 +75,18 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
     _check(gid)
 
     async def ask(log: "Administration") -> "tuple[OutcomeLookup, StatusReport]":
-        return await log.known(gid, timeout=invocation.timeout), await log.survey(gid=gid, limit=1, timeout=invocation.timeout)
+        return await log.known(gid, timeout=invocation.timeout), await log.status(gid=gid, limit=1, timeout=invocation.timeout)
 
     known, found = _with_log(invocation, ask)
-    is_known = bool(found.shown) or known.answer in (ResultTag.OK, ResultTag.CLOSED)
+    is_known = bool(found.shown) or known.tag in (ResultTag.OK, ResultTag.CLOSED)
     if invocation.json:
-        told = found.shown[0].as_json() if found.shown else {"gid": gid, "state": known.outcome.value if is_known else None}
-        output.document(told | {"finished": not found.shown, "known": is_known})
+        document = found.shown[0].as_json() if found.shown else {"gid": gid, "state": known.outcome.value if is_known else None}
+        output.document(document | {"finished": not found.shown, "known": is_known})
     elif found.shown:
         show_one(found.shown[0], found.now_ms)
     elif is_known:
         output.line(f"{known.outcome.value}; all branches have finished")
-    elif known.answer == ResultTag.FORGOTTEN:
+    elif known.tag == ResultTag.FORGOTTEN:
         output.line("the transaction never existed, or its outcome is no longer retained")
     else:
         output.line("no such transaction; it was never committed")
@@ -108,7 +108,7 @@ def locks(invocation: Invocation) -> None:
     from quorate.cli.transactions.listing import locks_of, show_locks
 
     async def ask(log: "Administration") -> "tuple[StatusReport, dict[tuple[str, str], str]]":
-        return await log.survey(limit=LIMIT_MAX, timeout=invocation.timeout), await log.locks(timeout=invocation.timeout)
+        return await log.status(limit=LIMIT_MAX, timeout=invocation.timeout), await log.locks(timeout=invocation.timeout)
 
     found, rows = _with_log(invocation, ask)
     held = locks_of(found, rows)
@@ -146,8 +146,8 @@ def retry(
     if invocation.json:
         output.document({"branches": count})
     else:
-        tried = "1 branch" if count == 1 else f"{count:,} branches"
-        output.line(f"retrying {tried} now" if count else "no pending branches")
+        branches = "1 branch" if count == 1 else f"{count:,} branches"
+        output.line(f"retrying {branches} now" if count else "no pending branches")
     if not count:
         raise ExitWith(Exit.NO)
 
@@ -178,16 +178,18 @@ def rollback(
 
     async def roll_back(log: "Administration") -> tuple[bool, Outcome, str]:
         known = await log.known(gid, timeout=invocation.timeout)
-        if known.answer in (ResultTag.UNKNOWN, ResultTag.FORGOTTEN):
+        if known.tag in (ResultTag.UNKNOWN, ResultTag.FORGOTTEN):
             return False, known.outcome, known.reason
         return True, *await log.decide(gid, commit=False, reason=reason, timeout=invocation.timeout)
 
-    is_known, outcome, why = _with_log(invocation, roll_back)
+    is_known, outcome, recorded_reason = _with_log(invocation, roll_back)
     if outcome is Outcome.COMMITTED:
         raise Refused(f"transaction {gid} has been committed and cannot be rolled back")
     invocation.report(
-        {"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": why},
-        f"rolled back{f': {printable(why)}' if why else ''}" if is_known else "no such transaction, or it ended long ago",
+        {"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": recorded_reason},
+        f"rolled back{f': {printable(recorded_reason)}' if recorded_reason else ''}"
+        if is_known
+        else "no such transaction, or it ended long ago",
     )
     if not is_known:
         raise ExitWith(Exit.NO)

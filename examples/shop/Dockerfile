@@ -1,8 +1,8 @@
-# Python with what the shop's services and the nodes of their cluster need. docker-compose.yml mounts the services themselves.
+# The image for the shop's services and the cluster's nodes. docker-compose.yml mounts the services' source code.
 FROM python:3.11-slim-bookworm
 RUN useradd --system --uid 10001 --home-dir /data shop && mkdir /data && chown shop:shop /data
 WORKDIR /build
-# The dependencies have a layer of their own: it stays while only the source changes.
+# The dependencies are in a separate layer, which stays cached when only the source changes.
 COPY pyproject.toml ./
 RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; extras = project['optional-dependencies']; \
 print(*project['dependencies'], *extras['transactions'], *extras['rabbitmq'], sep='\n')" >requirements.txt \

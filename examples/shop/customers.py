@@ -30,25 +30,25 @@ BY_MESSAGE = ("messages", "outbox")
 class Customer:
     """Places orders one at a time in one mode, and records the responses."""
 
-    def __init__(self, way: str) -> None:
-        self.way = way
-        self.told: dict[str, str] = {}
+    def __init__(self, mode: str) -> None:
+        self.mode = mode
+        self.responses: dict[str, str] = {}
         """The response to each order, by order id. It is empty if there was no response or the outcome is unknown."""
 
     async def order(self, http: httpx.AsyncClient, enough: asyncio.Event) -> None:
         while not enough.is_set():
-            too_many = self.way not in BY_MESSAGE and random.random() < 0.2
+            too_many = self.mode not in BY_MESSAGE and random.random() < 0.2
             order = uuid4().hex
-            self.told[order] = ""
+            self.responses[order] = ""
             try:
-                answer = await http.put(
-                    f"{SHOP}/orders/{self.way}/{order}", params={"pieces": TOO_MANY if too_many else random.randint(1, 5)}
+                response = await http.put(
+                    f"{SHOP}/orders/{self.mode}/{order}", params={"pieces": TOO_MANY if too_many else random.randint(1, 5)}
                 )
             except httpx.TransportError:
                 await asyncio.sleep(0.5)  # The shop is down.
                 continue
-            if answer.status_code in (200, 409):
-                self.told[order] = SOLD if answer.status_code == 200 else REFUSED
+            if response.status_code in (200, 409):
+                self.responses[order] = SOLD if response.status_code == 200 else REFUSED
 
 
 class Accounts(NamedTuple):
@@ -58,48 +58,50 @@ class Accounts(NamedTuple):
     pieces: dict[str, int]
     cents: dict[str, int]
 
-    def sold(self, way: str) -> int:
-        return sum(self.orders[way].values())
+    def sold(self, mode: str) -> int:
+        return sum(self.orders[mode].values())
 
-    def agree(self, way: str) -> bool:
-        return (self.pieces[way], self.cents[way]) == (self.sold(way), self.sold(way) * PRICE)
+    def agree(self, mode: str) -> bool:
+        return (self.pieces[mode], self.cents[mode]) == (self.sold(mode), self.sold(mode) * PRICE)
 
 
-async def settled_accounts(http: httpx.AsyncClient, patience: float) -> Accounts:
+async def settled_accounts(http: httpx.AsyncClient, timeout: float) -> Accounts:
     """Returns the accounts once they agree or the timeout has expired.
 
     Messages take time to arrive, and other processes have to finish the branches of a process that has died.
     """
-    give_up = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     while True:
         try:
-            answers = [await http.get(url) for url in (f"{SHOP}/orders", f"{WAREHOUSE}/taken", f"{BANK}/taken")]
-            accounts = Accounts(*(answer.raise_for_status().json() for answer in answers))
-            if all(accounts.agree(way) for way in MODES) or time.monotonic() > give_up:
+            responses = [await http.get(url) for url in (f"{SHOP}/orders", f"{WAREHOUSE}/taken", f"{BANK}/taken")]
+            accounts = Accounts(*(response.raise_for_status().json() for response in responses))
+            if all(accounts.agree(mode) for mode in MODES) or time.monotonic() > deadline:
                 return accounts
         except httpx.HTTPError:
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 raise
         await asyncio.sleep(0.5)
 
 
-async def main(seconds: float, patience: float) -> int:
+async def main(seconds: float, timeout: float) -> int:
     async with httpx.AsyncClient(timeout=30) as http:
-        customers = [Customer(way) for way in MODES]
+        customers = [Customer(mode) for mode in MODES]
         enough = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGINT, enough.set)
         asyncio.get_running_loop().call_later(seconds, enough.set)
         await asyncio.gather(*(customer.order(http, enough) for customer in customers))
-        accounts = await settled_accounts(http, patience)
+        accounts = await settled_accounts(http, timeout)
 
     print("MODE       SOLD  REFUSED    UNKNOWN  PIECES  WAREHOUSE       BANK")
     wrong = 0
-    for way, told in ((customer.way, customer.told) for customer in customers):
-        is_right = accounts.agree(way) and all((order in accounts.orders[way]) == (said == SOLD) for order, said in told.items() if said)
+    for mode, responses in ((customer.mode, customer.responses) for customer in customers):
+        is_right = accounts.agree(mode) and all(
+            (order in accounts.orders[mode]) == (outcome == SOLD) for order, outcome in responses.items() if outcome
+        )
         wrong += not is_right
-        said, sold = Counter(told.values()), accounts.sold(way)
+        counts, sold = Counter(responses.values()), accounts.sold(mode)
         print(
-            f"{way:8} {said[SOLD]:6} {said[REFUSED]:8} {said['']:10} {sold:7} {accounts.pieces[way]:10} {accounts.cents[way]:10}"
+            f"{mode:8} {counts[SOLD]:6} {counts[REFUSED]:8} {counts['']:10} {sold:7} {accounts.pieces[mode]:10} {accounts.cents[mode]:10}"
             f"  {'right' if is_right else 'WRONG'}"
         )
     return 1 if wrong else 0

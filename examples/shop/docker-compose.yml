@@ -1,4 +1,4 @@
-# A shop of three services with their databases and a broker: README.md tells what to try.
+# A shop of three services with their databases and a broker. See README.md for what to try.
 #   docker-compose up --build --detach      (or: docker compose up ...)
 #   docker-compose run --rm customers
 version: "3.8"
@@ -37,9 +37,10 @@ x-node: &node
     retries: 30
 
 x-node-environment: &node-environment
-  QUORATE_ENDPOINTS: n1:7001,n2:7001,n3:7001  # of the commands that are typed in a node's container
+  QUORATE_ENDPOINTS: n1:7001,n2:7001,n3:7001  # for CLI commands that are run in a node's container
   QUORATE_CLUSTER: shop
-  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/operations/security.md.
+  # TLS and authentication are off, because only these containers and this machine's loopback interface can reach the nodes.
+  # For any other setup, see docs/operations/security.md.
   QUORATE_INSECURE: "true"
   QUORATE_DATA: /data
   QUORATE_CLIENT__LISTEN: 0.0.0.0:7001
@@ -72,7 +73,7 @@ services:
     command: [uvicorn, "part:app", --host, 0.0.0.0]
     environment: {<<: *service-environment, NAME: bank, DATABASE: "postgresql+asyncpg://shop:shop@postgresql/bank"}
 
-  customers:  # not part of `up`
+  customers:  # not started by `up`
     <<: *python
     restart: "no"
     profiles: [customers]

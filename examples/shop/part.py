@@ -20,10 +20,10 @@ NAME, DATABASE, START = os.environ["NAME"], os.environ["DATABASE"], 1_000_000_00
 GOODS = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
 """Each mode has its own balance, so that a discrepancy shows which mode caused it."""
 
-tx = Coordinator(os.environ["QUORATE_ENDPOINTS"])
-xa = tx.database(f"{NAME}_xa", DATABASE, mode="xa")
-at = tx.database(f"{NAME}_at", DATABASE, mode="at")
-local = tx.database(NAME, DATABASE, mode="local")
+coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"])
+xa = coordinator.database(f"{NAME}_xa", DATABASE, mode="xa")
+at = coordinator.database(f"{NAME}_at", DATABASE, mode="at")
+local = coordinator.database(NAME, DATABASE, mode="local")
 
 
 async def take(session: AsyncSession, goods: str, amount: int) -> None:
@@ -58,15 +58,15 @@ async def release(session: AsyncSession, amount: int) -> None:
 async def handle_order(message_id: str, goods: str, amount: int) -> None:
     """Handles a message. Messages are delivered at least once, and the inbox makes each one take effect exactly once."""
     async with AsyncSession(local.engine) as session, session.begin():
-        if await local.first(session, "orders", message_id):
+        if await local.is_first_delivery(session, "orders", message_id):
             await take(session, goods, amount)
 
 
 async def consume_topic() -> None:
     """Consumes orders from a Quorate topic."""
-    async for message in tx.messages("orders", group=NAME):
+    async for message in coordinator.messages("orders", group=NAME):
         await handle_order(message.id, "messages", message.body[NAME])
-        await message.done()
+        await message.ack()
 
 
 async def consume_queue() -> None:
@@ -99,7 +99,7 @@ async def running(app: FastAPI) -> AsyncIterator[None]:
         if not await connection.scalar(text("SELECT COUNT(*) FROM part")):
             for goods in GOODS:
                 await connection.execute(text("INSERT INTO part VALUES (:goods, :start, 0)"), {"goods": goods, "start": START})
-    async with tx, asyncio.TaskGroup() as tasks:
+    async with coordinator, asyncio.TaskGroup() as tasks:
         following = [tasks.create_task(run_forever(work)) for work in (consume_topic, consume_queue)]
         yield
         for task in following:
@@ -107,23 +107,23 @@ async def running(app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=running)
-app.add_middleware(TransactionMiddleware, coordinator=tx)
+app.add_middleware(TransactionMiddleware, coordinator=coordinator)
 
 
-@app.post("/take/{way}")
-async def on_take(way: str, amount: int) -> None:
+@app.post("/take/{mode}")
+async def on_take(mode: str, amount: int) -> None:
     """Deducts an amount inside the caller's transaction."""
-    match way:
+    match mode:
         case "xa" | "3pc":  # The branch holds its locks until the transaction is decided.
             async with xa.session() as session:
-                await take(session, way, amount)
+                await take(session, mode, amount)
         case "at":  # The branch commits immediately, and is undone if the transaction rolls back.
             async with at.session() as session:
-                await take(session, way, amount)
+                await take(session, mode, amount)
         case "tcc":
             await reserve(amount)
         case _:
-            raise HTTPException(404, f"unknown mode {way!r}")
+            raise HTTPException(404, f"unknown mode {mode!r}")
 
 
 # For the saga, this acts as a third-party service. It does not support transactions, only idempotency keys.
@@ -132,15 +132,15 @@ async def on_take(way: str, amount: int) -> None:
 @app.put("/bookings/{key}")
 async def book(key: str, amount: int) -> None:
     async with AsyncSession(local.engine) as session, session.begin():
-        if await local.first(session, "book", key):
+        if await local.is_first_delivery(session, "book", key):
             await take(session, "saga", amount)
 
 
 @app.delete("/bookings/{key}")
 async def cancel(key: str, amount: int) -> None:
     async with AsyncSession(local.engine) as session, session.begin():
-        was_booked = not await local.first(session, "book", key)  # This uses up the key, so a late booking has no effect.
-        if await local.first(session, "cancel", key) and was_booked:
+        was_booked = not await local.is_first_delivery(session, "book", key)  # This uses up the key, so a late booking has no effect.
+        if await local.is_first_delivery(session, "cancel", key) and was_booked:
             await take(session, "saga", -amount)
 
 

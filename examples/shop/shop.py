@@ -19,33 +19,33 @@ from quorate.transactions import Coordinator, RabbitMQ, Refused, branch_key
 WAREHOUSE, BANK, DATABASE = os.environ["WAREHOUSE"], os.environ["BANK"], os.environ["DATABASE"]
 PRICE = 100
 
-tx = Coordinator(os.environ["QUORATE_ENDPOINTS"])
-xa = tx.database("shop_xa", DATABASE, mode="xa")
-at = tx.database("shop_at", DATABASE, mode="at")
-local = tx.database("shop", DATABASE, mode="local")
-invoices = tx.keys()
+coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"])
+xa = coordinator.database("shop_xa", DATABASE, mode="xa")
+at = coordinator.database("shop_at", DATABASE, mode="at")
+local = coordinator.database("shop", DATABASE, mode="local")
+invoices = coordinator.keys()
 outbox = local.outbox(RabbitMQ(os.environ["RABBITMQ"], exchange="orders"))
-transactional_client = httpx.AsyncClient(event_hooks=tx.httpx, timeout=10)
+transactional_client = httpx.AsyncClient(event_hooks=coordinator.httpx, timeout=10)
 """The HTTP client that propagates the current transaction to the services that it calls."""
 plain_client = httpx.AsyncClient(timeout=5)
 
 
-async def insert(session: AsyncSession, way: str, order: str, pieces: int) -> None:
-    await session.execute(text("INSERT INTO orders VALUES (:id, :way, :pieces)"), {"id": order, "way": way, "pieces": pieces})
+async def insert(session: AsyncSession, mode: str, order: str, pieces: int) -> None:
+    await session.execute(text("INSERT INTO orders VALUES (:id, :way, :pieces)"), {"id": order, "way": mode, "pieces": pieces})
 
 
-async def call_services(way: str, pieces: int) -> None:
+async def call_services(mode: str, pieces: int) -> None:
     """Calls the warehouse and the bank inside the current transaction."""
     for service, amount in (WAREHOUSE, pieces), (BANK, pieces * PRICE):
-        answer = await transactional_client.post(f"{service}/take/{way}", params={"amount": amount})
-        answer.raise_for_status()
+        response = await transactional_client.post(f"{service}/take/{mode}", params={"amount": amount})
+        response.raise_for_status()
 
 
 # Two-phase commit (XA), with the cluster's key-value store in the same transaction
 
 
 async def sell_xa(order: str, pieces: int) -> None:
-    async with tx.begin(timeout=5):
+    async with coordinator.begin(timeout=5):
         last = await invoices.get("shop/invoice")
         await invoices.put("shop/invoice", str(int(last.text) + 1 if last else 1))  # Invoice numbers have no gaps.
         await call_services("xa", pieces)
@@ -67,7 +67,7 @@ async def is_reasonable(session: AsyncSession, order: str, pieces: int) -> bool:
 
 
 async def sell_3pc(order: str, pieces: int) -> None:
-    async with tx.begin(timeout=5, phases=3):
+    async with coordinator.begin(timeout=5, phases=3):
         await store(order, pieces)
         await call_services("3pc", pieces)
 
@@ -76,7 +76,7 @@ async def sell_3pc(order: str, pieces: int) -> None:
 
 
 async def sell_at(order: str, pieces: int) -> None:
-    async with tx.begin(timeout=5):
+    async with coordinator.begin(timeout=5):
         async with at.session() as session:
             await insert(session, "at", order, pieces)
         await call_services("at", pieces)
@@ -86,17 +86,17 @@ async def sell_at(order: str, pieces: int) -> None:
 
 
 @local.action
-async def record_order(session: AsyncSession, way: str, order: str, pieces: int) -> None:
-    await insert(session, way, order, pieces)
+async def record_order(session: AsyncSession, mode: str, order: str, pieces: int) -> None:
+    await insert(session, mode, order, pieces)
 
 
 @record_order.cancel
-async def delete_order(session: AsyncSession, way: str, order: str, pieces: int) -> None:
+async def delete_order(session: AsyncSession, mode: str, order: str, pieces: int) -> None:
     await session.execute(text("DELETE FROM orders WHERE id = :id"), {"id": order})
 
 
 async def sell_tcc(order: str, pieces: int) -> None:
-    async with tx.begin(timeout=5):
+    async with coordinator.begin(timeout=5):
         await record_order("tcc", order, pieces)
         await call_services("tcc", pieces)
 
@@ -104,24 +104,24 @@ async def sell_tcc(order: str, pieces: int) -> None:
 # Saga: steps with compensations, for services that know nothing about Quorate
 
 
-@tx.action
+@coordinator.action
 async def book(service: str, amount: int) -> str:
     key = branch_key()
-    answer = await plain_client.put(f"{service}/bookings/{key}", params={"amount": amount})
-    if answer.status_code == 409:
-        raise Refused(answer.text)
-    answer.raise_for_status()
+    response = await plain_client.put(f"{service}/bookings/{key}", params={"amount": amount})
+    if response.status_code == 409:
+        raise Refused(response.text)
+    response.raise_for_status()
     return key
 
 
 @book.cancel
 async def cancel_booking(service: str, amount: int) -> None:
-    answer = await plain_client.delete(f"{service}/bookings/{branch_key()}", params={"amount": amount})
-    answer.raise_for_status()
+    response = await plain_client.delete(f"{service}/bookings/{branch_key()}", params={"amount": amount})
+    response.raise_for_status()
 
 
 async def sell_saga(order: str, pieces: int) -> None:
-    async with tx.begin(timeout=60):
+    async with coordinator.begin(timeout=60):
         await record_order("saga", order, pieces)
         await book(WAREHOUSE, pieces)
         await book(BANK, pieces * PRICE)
@@ -131,8 +131,8 @@ async def sell_saga(order: str, pieces: int) -> None:
 
 
 async def sell_messages(order: str, pieces: int) -> None:
-    async with tx.begin(timeout=5) as deal:
-        await deal.send("orders", {"warehouse": pieces, "bank": pieces * PRICE})
+    async with coordinator.begin(timeout=5) as tx:
+        await tx.send("orders", {"warehouse": pieces, "bank": pieces * PRICE})
         async with local.session() as session:
             await insert(session, "messages", order, pieces)
 
@@ -158,19 +158,19 @@ MODES = {
 async def running(app: FastAPI) -> AsyncIterator[None]:
     async with local.engine.begin() as connection:
         await connection.execute(text("CREATE TABLE IF NOT EXISTS orders (id VARCHAR(40) PRIMARY KEY, way VARCHAR(20), pieces BIGINT)"))
-    async with transactional_client, plain_client, tx:
+    async with transactional_client, plain_client, coordinator:
         yield
 
 
 app = FastAPI(lifespan=running)
 
 
-@app.put("/orders/{way}/{order}")
-async def on_order(way: str, order: str, pieces: int) -> str:
+@app.put("/orders/{mode}/{order}")
+async def on_order(mode: str, order: str, pieces: int) -> str:
     """Places an order. Status 409 means that it was refused. After any other error, or no response, `GET /orders` shows the outcome."""
-    if way not in MODES:
-        raise HTTPException(404, f"the mode must be one of {', '.join(MODES)}, got {way!r}")
-    await MODES[way](order, pieces)
+    if mode not in MODES:
+        raise HTTPException(404, f"the mode must be one of {', '.join(MODES)}, got {mode!r}")
+    await MODES[mode](order, pieces)
     return "sold"
 
 
@@ -187,8 +187,8 @@ async def explain(request: Request, error: QuorateError) -> JSONResponse:
 @app.get("/orders")
 async def on_list() -> dict[str, dict[str, int]]:
     """Returns the quantity of each order, grouped by mode."""
-    found: dict[str, dict[str, int]] = {way: {} for way in MODES}
+    found: dict[str, dict[str, int]] = {mode: {} for mode in MODES}
     async with local.engine.connect() as connection:
-        for order, way, pieces in await connection.execute(text("SELECT id, way, pieces FROM orders")):
-            found[way][order] = pieces
+        for order, mode, pieces in await connection.execute(text("SELECT id, way, pieces FROM orders")):
+            found[mode][order] = pieces
     return found

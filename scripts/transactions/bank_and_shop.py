@@ -62,9 +62,9 @@ class BankAndShop:
             await connection.execute(statement)
         await connection.close()
 
-    async def ask(self, question: str, database: str = "postgres") -> int:
+    async def query(self, statement: str, database: str = "postgres") -> int:
         connection = await asyncpg.connect(self._address(database))
-        answer = await connection.fetchval(question)
+        answer = await connection.fetchval(statement)
         await connection.close()
         return int(answer)
 
@@ -83,7 +83,7 @@ class BankAndShop:
             await connection.close()
 
     async def prepared_count(self, database: str) -> int:
-        return await self.ask(f"SELECT count(*) FROM pg_prepared_xacts WHERE database = '{database}'")
+        return await self.query(f"SELECT count(*) FROM pg_prepared_xacts WHERE database = '{database}'")
 
     async def has_voted(self, database: str) -> None:
         """Waits until a transaction is prepared in the database."""
@@ -95,21 +95,21 @@ class BankAndShop:
         end = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{database}'"
         await self.execute(f"ALTER DATABASE {database} ALLOW_CONNECTIONS false", end)
 
-    async def let_back(self, database: str) -> None:
+    async def restore(self, database: str) -> None:
         await self.execute(f"ALTER DATABASE {database} ALLOW_CONNECTIONS true")
 
     async def balances(self) -> tuple[int, int]:
-        return await self.ask("SELECT balance FROM account", "bank"), await self.ask("SELECT balance FROM account", "shop")
+        return await self.query("SELECT balance FROM account", "bank"), await self.query("SELECT balance FROM account", "shop")
 
-    async def wait_for_row(self, patience_s: float) -> str:
+    async def wait_for_row(self, timeout_s: float) -> str:
         """Updates the bank's row as another customer, and returns how long that took."""
         connection = await asyncpg.connect(self.bank)
         began_s = time.perf_counter()
         try:
-            await connection.execute(f"SET lock_timeout = '{patience_s:g}s'; {UPDATE.format(0)}")
+            await connection.execute(f"SET lock_timeout = '{timeout_s:g}s'; {UPDATE.format(0)}")
             return f"{time.perf_counter() - began_s:.2f} s"
         except asyncpg.LockNotAvailableError:
-            return f"longer than {patience_s:g} s"
+            return f"longer than {timeout_s:g} s"
         finally:
             await connection.close()
 

@@ -27,8 +27,8 @@ FINISHED_WITHIN_S = 60
 PAY = "import asyncio, sys, coordinator_dies; asyncio.run(coordinator_dies.pay(*sys.argv[1:]))"
 
 
-def declare(tx: Coordinator, *urls: str) -> list[Database]:
-    return [tx.database(name, url, mode="xa") for name, url in zip(("bank", "shop"), urls)]
+def declare(coordinator: Coordinator, *urls: str) -> list[Database]:
+    return [coordinator.database(name, url, mode="xa") for name, url in zip(("bank", "shop"), urls)]
 
 
 async def pay(endpoints: str, *urls: str) -> None:
@@ -36,9 +36,9 @@ async def pay(endpoints: str, *urls: str) -> None:
     if not endpoints:
         await naive_payment(*urls, 100)
         return
-    tx = Coordinator(endpoints)
-    databases = declare(tx, *urls)
-    async with tx, tx.begin(timeout=60):
+    coordinator = Coordinator(endpoints)
+    databases = declare(coordinator, *urls)
+    async with coordinator, coordinator.begin(timeout=60):
         for database, cents in zip(databases, (-100, 100)):
             async with database.session() as session:
                 await session.execute(text(UPDATE.format(cents)))
@@ -51,12 +51,12 @@ async def kill_leader(setup: BankAndShop) -> None:
 
 async def coordinator_dies(setup: BankAndShop, seconds: float) -> None:
     urls = setup.url("bank"), setup.url("shop")
-    tx = Coordinator(setup.cluster.endpoints)
-    declare(tx, *urls)
+    coordinator = Coordinator(setup.cluster.endpoints)
+    declare(coordinator, *urls)
     rows = [("COORDINATOR", "ANOTHER CUSTOMER WAITS", "BANK", "SHOP")]
     for name, arguments in ("naive", ("", setup.bank, setup.shop)), ("quorate", (setup.cluster.endpoints, *urls)):
         await setup.reset()
-        async with tx:  # This stands in for another process of the same service.
+        async with coordinator:  # This stands in for another process of the same service.
             process = await asyncio.create_subprocess_exec(sys.executable, "-c", PAY, *arguments, cwd=Path(__file__).parent)
             await setup.has_voted("bank")
             process.kill()

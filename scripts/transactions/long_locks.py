@@ -37,9 +37,9 @@ async def refund(session: AsyncSession, cents: int) -> None:
 
 
 async def long_locks(setup: BankAndShop, seconds: float) -> None:
-    tx = Coordinator(setup.cluster.endpoints)
-    change = tx.database("bank", setup.url("bank"), mode="xa").action(add)
-    reserve = tx.database("reservations", setup.url("bank"), mode="local").action(add)
+    coordinator = Coordinator(setup.cluster.endpoints)
+    change = coordinator.database("bank", setup.url("bank"), mode="xa").action(add)
+    reserve = coordinator.database("reservations", setup.url("bank"), mode="local").action(add)
     reserve.cancel(refund)
 
     async def pay(begun: AbstractAsyncContextManager[Transaction], action: Callable[[int], Awaitable[None]]) -> None:
@@ -48,12 +48,12 @@ async def long_locks(setup: BankAndShop, seconds: float) -> None:
             await asyncio.sleep(seconds)
 
     rows = [("PAYMENT", "ANOTHER CUSTOMER WAITS", "OUTCOME")]
-    async with tx:
+    async with coordinator:
         for name, payment in {
             "naive": lambda: naive_payment(setup.bank, setup.shop, 100, service_s=seconds),
-            f"timeout={DEADLINE_S}": lambda: pay(tx.begin(timeout=DEADLINE_S), change),
-            "phases=3": lambda: pay(tx.begin(phases=3), change),
-            "TCC": lambda: pay(tx.begin(), reserve),
+            f"timeout={DEADLINE_S}": lambda: pay(coordinator.begin(timeout=DEADLINE_S), change),
+            "phases=3": lambda: pay(coordinator.begin(phases=3), change),
+            "TCC": lambda: pay(coordinator.begin(), reserve),
         }.items():
             paying = asyncio.create_task(payment())
             await asyncio.sleep(BEGINNING_S)

@@ -71,49 +71,49 @@ class MemoryWork(Work):
 
 async def measure(endpoints: str, in_flight: int, lasts_s: float, rounds: int) -> None:
     async with connect(endpoints) as client:
-        tx, memory = Coordinator(client), Memory()
-        tx._participants.add_resource(memory)
+        coordinator, memory = Coordinator(client), Memory()
+        coordinator._participants.add_resource(memory)
 
         async def write() -> None:
             await client.put("key", b"x" * 100)
 
         async def send() -> None:
-            await tx.send("sent", BODY)
+            await coordinator.send("sent", BODY)
 
         async def decided() -> None:
-            topics, gid = tx._messages.opened(), tx._opened().new_gid()
+            topics, gid = coordinator._messages.opened(), coordinator._opened().new_gid()
             await topics.write(Hold(gid, topics.worker, "memory", 10_000, [topics.row("decided", BODY, "", gid)]))
             await topics.write(Decide(gid, True))
 
         async def alone() -> None:
-            async with tx.begin() as deal:
-                await deal.send("alone", BODY)
+            async with coordinator.begin() as tx:
+                await tx.send("alone", BODY)
 
         async def half() -> None:
-            async with tx.begin() as deal:
-                await deal.send("half", BODY)
-                async with deal.work_on(memory):
+            async with coordinator.begin() as tx:
+                await tx.send("half", BODY)
+                async with tx.work_on(memory):
                     pass
 
         loads = {"writes": write, "sent": send, "decided": decided, "alone": alone, "half": half}
         found: dict[str, list[float]] = {name: [] for name in (*loads, "consumed")}
-        async with tx:
+        async with coordinator:
             for round_ in range(rounds):
                 for name, load in loads.items():
                     driver = await closed_loop.measure(iter(load, None), in_flight, lasts_s, warm_s=WARM_S)
                     found[name].append(driver.rate())
                 available = min(CONSUMED, round(sum(found["sent"]) * lasts_s))  # Waiting for more would block forever.
-                found["consumed"].append(await consume(tx, f"round{round_}", available))
+                found["consumed"].append(await consume(coordinator, f"round{round_}", available))
         print(f"{'LOAD':10} {'PER SECOND':>10} {'RATIO TO WRITES':>16}")
         for name, rates in found.items():
             part = median(each / writes for each, writes in zip(rates, found["writes"]))
             print(f"{name:10} {median(rates):10,.0f} {part:16.2f}")
 
 
-async def consume(tx: Coordinator, group: str, wanted: int) -> float:
+async def consume(coordinator: Coordinator, group: str, wanted: int) -> float:
     count, began = 0, time.perf_counter()
-    async for message in tx.messages("sent", group=group):
-        await message.done()
+    async for message in coordinator.messages("sent", group=group):
+        await message.ack()
         count += 1
         if count >= wanted:
             break

@@ -101,13 +101,13 @@ class ByMessage(InDatabases):
 
     async def pay(self, service: Service, arriving: int) -> None:
         transfers, topic = self._transfers, f"payments of {arriving} at {time.monotonic()}"
-        async with transfers.begin() as deal:
+        async with transfers.begin() as tx:
             await transfers.debit(ACCOUNT, CENTS)
-            await deal.send(topic, [ACCOUNT, arriving])
+            await tx.send(topic, [ACCOUNT, arriving])
         async for message in transfers.coordinator.messages(topic, group="shop"):
             await service()
             await transfers.receive(message)
-            await message.done()
+            await message.ack()
             return
 
 
@@ -116,9 +116,9 @@ class InGroups(Payments):
 
     pause_s = 0.5  # Each update forces a payment that has read the key to retry.
 
-    def __init__(self, tx: Coordinator, setup: BankAndShop, running: AsyncExitStack) -> None:
-        self._tx = tx
-        self._keys = [tx.keys(name) for name in ("bank", "shop")]
+    def __init__(self, coordinator: Coordinator, setup: BankAndShop, running: AsyncExitStack) -> None:
+        self._coordinator = coordinator
+        self._keys = [coordinator.keys(name) for name in ("bank", "shop")]
         self._endpoints = setup.cluster.endpoints
         self._running = running
 
@@ -142,7 +142,7 @@ class InGroups(Payments):
         is_paid = False
         while not is_paid:
             with suppress(RolledBack):  # Another client has changed a key that the transaction read.
-                async with self._tx.begin():
+                async with self._coordinator.begin():
                     await self._add(0, -CENTS)
                     await service()
                     await self._add(1, arriving)
@@ -179,7 +179,7 @@ async def observe(payments: Payments, service: Service, arriving: int = CENTS) -
 
 async def modes(setup: BankAndShop, seconds: float) -> None:
     await setup.execute("DROP TRIGGER slow_vote ON account", database="shop")
-    tx = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints)
 
     async def service() -> None:
         await asyncio.sleep(SERVICE_S)
@@ -200,16 +200,16 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
     async with AsyncExitStack() as running:
         urls = setup.url("bank"), setup.url("shop")
         all_payments = {
-            "no coordination": InDatabases(UncoordinatedTransfers(tx, *urls)),
-            "two phases": InDatabases(TwoPhaseTransfers(tx, *urls)),
-            "three phases": InDatabases(ThreePhaseTransfers(tx, *urls)),
-            "keys": InGroups(tx, setup, running),
-            "AT mode": InDatabases(AtTransfers(tx, *urls)),
-            "reservations (TCC)": InDatabases(TccTransfers(tx, *urls)),
-            "steps (saga)": InDatabases(SagaTransfers(tx, *urls)),
-            "messages": ByMessage(TransactionalMessageTransfers(tx, *urls)),
+            "no coordination": InDatabases(UncoordinatedTransfers(coordinator, *urls)),
+            "two phases": InDatabases(TwoPhaseTransfers(coordinator, *urls)),
+            "three phases": InDatabases(ThreePhaseTransfers(coordinator, *urls)),
+            "keys": InGroups(coordinator, setup, running),
+            "AT mode": InDatabases(AtTransfers(coordinator, *urls)),
+            "reservations (TCC)": InDatabases(TccTransfers(coordinator, *urls)),
+            "steps (saga)": InDatabases(SagaTransfers(coordinator, *urls)),
+            "messages": ByMessage(TransactionalMessageTransfers(coordinator, *urls)),
         }
-        await running.enter_async_context(tx)
+        await running.enter_async_context(coordinator)
         rows = [("MODE", "OTHERS WAIT", "WRONG TOTAL", "REFUSED", "CUT OFF")]
         for name, payments in all_payments.items():
             await observe(payments, service)  # This warms up the connections.

@@ -58,7 +58,7 @@ class Consumer:
 async def program(url: str, consumer: Consumer | None = None) -> AsyncIterator[Outbox]:
     """Yields a running outbox, which has a relay only if a consumer is given."""
     shop = Connections("shop", url)
-    outbox = Outbox(shop, consumer and consumer.publish, RelaySettings(attempts=20, lease_s=60, pause_s_max=60))
+    outbox = Outbox(shop, consumer and consumer.publish, RelaySettings(attempts=20, lease_s=60, backoff_s_max=60))
     await outbox.start()
     yield outbox
     await outbox.stop()

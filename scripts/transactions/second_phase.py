@@ -24,11 +24,11 @@ from quorate.transactions import Coordinator
 
 
 async def second_phase(setup: BankAndShop, seconds: float) -> None:
-    tx = Coordinator(setup.cluster.endpoints)
-    bank, shop = (tx.database(name, setup.url(name), mode="xa") for name in ("bank", "shop"))
+    coordinator = Coordinator(setup.cluster.endpoints)
+    bank, shop = (coordinator.database(name, setup.url(name), mode="xa") for name in ("bank", "shop"))
 
     async def pay() -> None:
-        async with tx.begin():
+        async with coordinator.begin():
             for database, cents in (bank, -100), (shop, 100):
                 async with database.session() as session:
                     await session.execute(text(UPDATE.format(cents)))
@@ -39,13 +39,13 @@ async def second_phase(setup: BankAndShop, seconds: float) -> None:
     rows = [("COORDINATOR", "BANK", "SHOP", "PREPARED IN BANK"), await state("before")]
     for name in "naive", "quorate":
         await setup.reset()
-        async with tx:
+        async with coordinator:
             paying = asyncio.create_task(pay() if name == "quorate" else naive_payment(setup.bank, setup.shop, 100))
             await setup.has_voted("bank")
             await setup.cut_off("bank")
             with suppress(asyncpg.PostgresError, asyncpg.InterfaceError):
                 await paying
-            await setup.let_back("bank")
+            await setup.restore("bank")
             await asyncio.sleep(seconds)
             rows.append(await state(name))
     table(*rows)

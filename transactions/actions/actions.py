@@ -190,12 +190,12 @@ class SagaStep(CompensableAction[P, T]):
         branch = await self._register(transaction, args, kwargs)
         transaction.participants.running_steps[branch] = transaction.interrupt
         try:
-            async with transaction.at_work():
+            async with transaction.interruptible():
                 result = await self._call(transaction, branch, args, kwargs)
         finally:
             del transaction.participants.running_steps[branch]
         if self._cancel is None:
-            transaction.is_last(self.described(args, kwargs))
+            transaction.mark_last_step(self.described(args, kwargs))
         return result
 
     async def _call(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
@@ -207,7 +207,7 @@ class SagaStep(CompensableAction[P, T]):
                     return await self._function(*args, **kwargs)
             except Exception as error:
                 if isinstance(error, Refused) and attempt == 1:
-                    transaction.did_not_happen(branch.branch)
+                    transaction.mark_no_effect(branch.branch)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
                 if isinstance(error, Refused) or attempt == ATTEMPTS_MAX:

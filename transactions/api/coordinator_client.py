@@ -250,7 +250,7 @@ class Coordinator:
         running.push_async_callback(_cancel_and_wait, answering)
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                await worker.is_offering.wait()
+                await worker.is_registered.wait()
         except TimeoutError:
             raise Unavailable(f"the coordinator's group {GROUP} has no leader; run `quorate status` to see which nodes are down") from None
         return log
@@ -348,9 +348,9 @@ class Coordinator:
         Raises:
             BadRequest: If the body is too large or cannot be encoded, or the topics are full.
         """
-        participation = current.get()
-        if participation is not None and participation.log is self._opened() and not participation.is_closed:
-            await participation.send(topic, body, key=key, id=id)
+        context = current.get()
+        if context is not None and context.log is self._opened() and not context.is_closed:
+            await context.send(topic, body, key=key, id=id)
             return
         self._opened()
         topics = self._messages.opened()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cas
 from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
+from quorate._renamed import RenamedMembers, renamed_arguments
 from quorate.errors import BadRequest
 from quorate.transactions.actions.actions import TccAction, XaAction
 from quorate.transactions.actions.functions import name_of
@@ -36,7 +37,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Database(Generic[S]):
+class Database(RenamedMembers, Generic[S]):
     """A database that takes part in transactions. Create it with `Coordinator.database`.
 
     The type parameter `S` is the class of its sessions.
@@ -157,13 +158,14 @@ class Database(Generic[S]):
         self._participants.add_action(reservation)
         return reservation
 
+    @renamed_arguments
     def outbox(
         self,
         publisher: Publisher | Publish | None = None,
         *,
         attempts: int = 20,
         lease: float = 60.0,
-        pause: float = 60.0,
+        backoff: float = 60.0,
     ) -> Outbox:
         """Declares the transactional outbox of this database.
 
@@ -183,19 +185,19 @@ class Database(Generic[S]):
         Raises:
             BadRequest: If an argument is invalid, the database already has an outbox, or the coordinator has already been entered.
         """
-        if attempts < 1 or lease <= 0 or pause <= 0:
+        if attempts < 1 or lease <= 0 or backoff <= 0:
             raise BadRequest(
                 f"attempts must be at least 1, and lease and backoff must be positive, got attempts={attempts}, lease={lease}, "
-                f"backoff={pause}"
+                f"backoff={backoff}"
             )
         self._check_declaring(f"the outbox of {self.name!r}")
         if self._outbox is not None:
             raise BadRequest(f"database {self.name} already has an outbox; use that one, and let its publisher route messages by topic")
-        self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, pause))
+        self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff))
         self._participants.services.append(self._outbox)
         return self._outbox
 
-    async def first(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
+    async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
         """Records a message in the inbox, and returns whether the consumer is receiving it for the first time.
 
         Handle the message in the same database transaction. It then takes effect exactly once, however often it is redelivered within a
@@ -212,4 +214,4 @@ class Database(Generic[S]):
         Raises:
             BadRequest: If an argument is invalid, or the database user lacks the privileges for the inbox table.
         """
-        return await self._inbox.first(session, consumer, message_id)
+        return await self._inbox.is_first_delivery(session, consumer, message_id)

@@ -109,7 +109,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
             transaction.check_open()
             branch = transaction.next_branch(self.name)
 
-            async with transaction.at_work():
+            async with transaction.interruptible():
                 work = self._open_blocks[key] = await self.work(branch, timeout=transaction.left, check_free=transaction.check_free)
                 try:
                     yield work.session

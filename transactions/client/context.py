@@ -86,12 +86,12 @@ current: ContextVar["TransactionContext | None"] = ContextVar("quorate_transacti
 
 def current_context(log: CoordinatorLog | None = None) -> "TransactionContext":
     """Returns the current transaction. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
-    participation = current.get()
-    if participation is None:
+    context = current.get()
+    if context is None:
         raise NoTransaction("this must be called inside a transaction; wrap it in `async with coordinator.begin():`")
-    if log is not None and participation.log is not log:
+    if log is not None and context.log is not log:
         raise NoTransaction("the current transaction belongs to another Coordinator")
-    return participation
+    return context
 
 
 class OpenBranch:
@@ -103,28 +103,28 @@ class OpenBranch:
         self.id = id
         self.status = OpenBranchStatus.WORKING
         self.used_by: asyncio.Task[object] | None = None
-        self._freed: asyncio.Event | None = None
+        self._released: asyncio.Event | None = None
         """The event that is set when the branch is released. It exists only while other tasks are waiting."""
 
-    async def until_free(self, task: "asyncio.Task[object] | None") -> None:
+    async def wait_until_free(self, task: "asyncio.Task[object] | None") -> None:
         """Waits until no other task is using the branch."""
         while self.used_by is not None and self.used_by is not task:
-            self._freed = self._freed or asyncio.Event()
-            await self._freed.wait()
+            self._released = self._released or asyncio.Event()
+            await self._released.wait()
 
-    async def take(self, task: "asyncio.Task[object] | None") -> bool:
+    async def acquire(self, task: "asyncio.Task[object] | None") -> bool:
         """Acquires the branch for a task, because a session can serve only one task at a time.
 
         Returns False if the task already holds it, as in a nested block. Otherwise the caller must call `release`.
         """
-        await self.until_free(task)
+        await self.wait_until_free(task)
         was_free, self.used_by = self.used_by is None, task
         return was_free
 
-    def free(self) -> None:
-        if self._freed is not None:
-            self._freed.set()
-        self.used_by = self._freed = None
+    def release(self) -> None:
+        if self._released is not None:
+            self._released.set()
+        self.used_by = self._released = None
 
     async def prepare(self, ended_by: "asyncio.Task[object] | None") -> None:
         """Prepares the branch once no other task is using it.
@@ -132,14 +132,14 @@ class OpenBranch:
         `ended_by` is the task that ends the block. If that task still holds the session, for example in an abandoned generator or across an
         HTTP response, there is no need to wait for it.
         """
-        is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.take(asyncio.current_task())
+        is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.acquire(asyncio.current_task())
         try:
             if self.status is OpenBranchStatus.WORKING:
                 self.status = OpenBranchStatus.PREPARING
             await self.work.prepare()
         finally:
             if is_taken:
-                self.free()
+                self.release()
 
 
 class TransactionContext(ABC):
@@ -162,11 +162,11 @@ class TransactionContext(ABC):
         """After the block has ended, one line for each branch that did not follow the decision or has not been undone yet."""
         self.until = 0.0
         """The deadline, on the event loop's clock."""
-        self._wanted: dict[str, ResourceManager] = {}
+        self._requested: dict[str, ResourceManager] = {}
         """The resources in which a branch has begun or is about to begin, by name."""
         self.local: ResourceManager | None = None
         """The resource with `mode="local"` whose own commit decides the transaction, if there is one."""
-        self.parts: dict[str, OpenBranch] = {}
+        self.open_branches: dict[str, OpenBranch] = {}
         """The branches with an open local transaction, by resource name."""
         self.branches: dict[str, Branch] = {}
         """The branches that this process has registered, in order."""
@@ -183,7 +183,7 @@ class TransactionContext(ABC):
         self._registering = asyncio.Lock()
         self._registering_early: asyncio.Task[None] | None = None
         self.ended_by: asyncio.Task[object] | None = None
-        self._at_work: dict[asyncio.Timeout, asyncio.Event] = {}
+        self._interruptible: dict[asyncio.Timeout, asyncio.Event] = {}
         """For each running interruptible block, the timeout that interrupts it and the event that is set when it has ended."""
         self.working_tasks: list[asyncio.Task[object] | None] = []
         """The tasks that are inside an `interruptible` block."""
@@ -237,10 +237,10 @@ class TransactionContext(ABC):
     @asynccontextmanager
     async def work_on(self, resource: ResourceManager) -> AsyncIterator[Work]:
         """Yields this transaction's branch in a resource, and begins the branch on first use."""
-        part = await self._part(resource)
-        is_taken = await part.take(asyncio.current_task())
+        open_branch = await self._open_branch(resource)
+        is_taken = await open_branch.acquire(asyncio.current_task())
         try:
-            yield part.work
+            yield open_branch.work
         except GeneratorExit:  # Closing a generator early is not a failure.
             raise
         except BaseException as error:
@@ -248,14 +248,14 @@ class TransactionContext(ABC):
             raise
         finally:
             if is_taken:
-                part.free()
+                open_branch.release()
 
     async def idle_work(self, resource: ResourceManager) -> Work:
         """Returns the branch in a resource once no other task is using it. The caller may use it until its next `await`."""
-        part = await self._part(resource)
-        if part.used_by is not None:
-            await part.until_free(asyncio.current_task())
-        return part.work
+        open_branch = await self._open_branch(resource)
+        if open_branch.used_by is not None:
+            await open_branch.wait_until_free(asyncio.current_task())
+        return open_branch.work
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
         """Publishes a message if and only if the transaction commits. See `Coordinator.send` for the arguments."""
@@ -267,35 +267,35 @@ class TransactionContext(ABC):
             self.fail(error)
             raise
 
-    def check_together(self, resource: ResourceManager) -> None:
+    def check_compatible(self, resource: ResourceManager) -> None:
         """Raises BadRequest if a branch in this resource cannot be combined with the transaction's other branches."""
         local = resource if resource.decides else self.local
         if local is None or resource.name == TOPICS:
             return
-        if self._wanted.keys() - {resource.name, TOPICS} or self.branches or not self.can_be_decided_here:
+        if self._requested.keys() - {resource.name, TOPICS} or self.branches or not self.can_be_decided_here:
             raise local_mode_error(local.name)
 
-    async def _part(self, resource: ResourceManager) -> OpenBranch:
+    async def _open_branch(self, resource: ResourceManager) -> OpenBranch:
         self.check_open()
-        if (part := self.parts.get(resource.name)) is not None:
-            return part
-        self.check_together(resource)
-        self._wanted[resource.name] = resource
+        if (open_branch := self.open_branches.get(resource.name)) is not None:
+            return open_branch
+        self.check_compatible(resource)
+        self._requested[resource.name] = resource
         if resource.decides:
             self.local = resource
         self._register_early(resource)
         async with self._opening:
-            part = self.parts.get(resource.name)
-            if part is None:
+            open_branch = self.open_branches.get(resource.name)
+            if open_branch is None:
                 await self.participants.open(resource, self.log.id)
                 branch = BranchId(self.log.id, self.gid, resource.name + self._suffix)
                 work = await resource.begin(branch, timeout=self.left)
                 if self.is_closed:  # Another task ended the block in the meantime, and it does not know about this branch.
                     await work.abandon()
                     self.check_open()
-                part = self.parts[resource.name] = OpenBranch(resource, work, branch.branch)
+                open_branch = self.open_branches[resource.name] = OpenBranch(resource, work, branch.branch)
                 self._register_early(resource)
-            return part
+            return open_branch
 
     async def register_action(self, action: str, arguments: bytes, *, resource: str = "") -> BranchId:
         """Registers a call of an action in the log before it runs, so that it is always confirmed or compensated."""
@@ -308,7 +308,7 @@ class TransactionContext(ABC):
         return BranchId(self.log.id, self.gid, branch.id)
 
     @asynccontextmanager
-    async def at_work(self) -> AsyncIterator[None]:
+    async def interruptible(self) -> AsyncIterator[None]:
         """Wraps work that no database can roll back.
 
         The work must end before it is compensated. If it runs in another task when the transaction's block fails, it is interrupted.
@@ -316,12 +316,12 @@ class TransactionContext(ABC):
         ended, task = asyncio.Event(), asyncio.current_task()
         try:
             async with asyncio.timeout(None) as interruption:
-                self._at_work[interruption] = ended
+                self._interruptible[interruption] = ended
                 self.working_tasks.append(task)
                 try:
                     yield
                 finally:
-                    del self._at_work[interruption]
+                    del self._interruptible[interruption]
                     self.working_tasks.remove(task)
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError):
@@ -336,7 +336,7 @@ class TransactionContext(ABC):
 
     def interrupt(self) -> None:
         """Cancels all `interruptible` blocks, because the transaction is being rolled back."""
-        for interruption in self._at_work:
+        for interruption in self._interruptible:
             if not interruption.expired():
                 interruption.reschedule(asyncio.get_running_loop().time())
 
@@ -376,12 +376,12 @@ class TransactionContext(ABC):
         await self.log.settled(taken.gid, timeout=left)
         await asyncio.sleep(LOCK_RETRY_DELAY_S)
 
-    def did_not_happen(self, branch: str) -> None:
+    def mark_no_effect(self, branch: str) -> None:
         """Records that a branch definitely had no effect, so there is nothing to compensate."""
         del self.branches[branch]
         self.refused.append(branch)
 
-    def is_last(self, action: str) -> None:
+    def mark_last_step(self, action: str) -> None:
         self._last_step = action
         # A step in another task may finish after the block has ended, or after another step without a compensation.
         if self._status is Status.ACTIVE:
@@ -406,11 +406,15 @@ class TransactionContext(ABC):
 
     def _databases(self) -> list[ResourceManager]:
         """Returns the resources whose branches must be registered in the log and whose details are already known."""
-        return [each for each in self._wanted.values() if not each.asks_for_decisions and (each.name in self.parts or not each.has_details)]
+        return [
+            each
+            for each in self._requested.values()
+            if not each.asks_for_decisions and (each.name in self.open_branches or not each.has_details)
+        ]
 
     def _branch_in(self, resource: ResourceManager) -> Branch:
-        part = self.parts.get(resource.name)
-        details = pack(dict(part.work.details)) if part is not None and part.work.details else b""
+        open_branch = self.open_branches.get(resource.name)
+        details = pack(dict(open_branch.work.details)) if open_branch is not None and open_branch.work.details else b""
         return Branch(resource.name + self._suffix, Mode.XA, resource.name, details=details, worker=self.log.worker)
 
     async def announce(self) -> None:
@@ -432,7 +436,7 @@ class TransactionContext(ABC):
             for _, run in self._deferred:
                 await run()
         self._close()
-        for ended in list(self._at_work.values()):
+        for ended in list(self._interruptible.values()):
             await ended.wait()
         if self.failure is not None:
             raise RolledBack(f"one of its operations failed: {error_text(self.failure)}") from self.failure
@@ -440,16 +444,20 @@ class TransactionContext(ABC):
             await self._registering_early
             self._registering_early = None  # The task's context refers to this transaction, which would create a reference cycle.
         for branch in list(self.branches.values()):
-            if branch.mode == Mode.XA and branch.resource not in self.parts:
-                self.did_not_happen(branch.id)  # Its database was unreachable, and the application continued without it.
-        if self.parts:
-            if missing := [self._branch_in(part.resource) for part in self.parts.values() if part.id not in self.branches]:
+            if branch.mode == Mode.XA and branch.resource not in self.open_branches:
+                self.mark_no_effect(branch.id)  # Its database was unreachable, and the application continued without it.
+        if self.open_branches:
+            if missing := [
+                self._branch_in(open_branch.resource) for open_branch in self.open_branches.values() if open_branch.id not in self.branches
+            ]:
                 await self._register(missing)
-            await gather_all([part.prepare(self.ended_by) for part in self.parts.values()])
+            await gather_all([open_branch.prepare(self.ended_by) for open_branch in self.open_branches.values()])
 
     def leftovers(self) -> list[str]:
         """Returns one line for each local branch whose changes were not completely undone by the rollback."""
-        return [f"{part.id}: {part.work.leftover}" for part in self.parts.values() if part.work.leftover]
+        return [
+            f"{open_branch.id}: {open_branch.work.leftover}" for open_branch in self.open_branches.values() if open_branch.work.leftover
+        ]
 
     async def abandon(self) -> None:
         """Interrupts running work, and rolls back the branches that are not being prepared. Neither needs a decision."""
@@ -457,13 +465,13 @@ class TransactionContext(ABC):
         if self._registering_early is not None:
             await cancel_all(self._registering_early)
         self.interrupt()
-        for ended in list(self._at_work.values()):
+        for ended in list(self._interruptible.values()):
             await ended.wait()
-        open_parts = [part for part in self.parts.values() if part.status is not OpenBranchStatus.PREPARING]
-        await asyncio.gather(*(part.work.abandon() for part in open_parts))
-        for part in open_parts:
-            if part.id in self.branches:
-                self.did_not_happen(part.id)
+        unprepared = [open_branch for open_branch in self.open_branches.values() if open_branch.status is not OpenBranchStatus.PREPARING]
+        await asyncio.gather(*(open_branch.work.abandon() for open_branch in unprepared))
+        for open_branch in unprepared:
+            if open_branch.id in self.branches:
+                self.mark_no_effect(open_branch.id)
 
 
 def local_mode_error(database: str) -> BadRequest:

@@ -81,8 +81,8 @@ class TransactionMiddleware:
                     raise  # This also keeps the body and the background tasks from running.
                 if joined is not None:
                     with ending():
-                        answer = await joined.vote()
-                    message["headers"] = [*message.get("headers", ()), (ASGI_HEADER, answer.encode())]
+                        vote = await joined.vote()
+                    message["headers"] = [*message.get("headers", ()), (ASGI_HEADER, vote.encode())]
             await send(message)
 
         with PendingResponse() as response:
@@ -118,8 +118,8 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
         async with joined:
             try:
                 response = await handler(request)
-            except web.HTTPException as answer:
-                answer.headers[HEADER] = await joined.vote()
+            except web.HTTPException as vote:
+                vote.headers[HEADER] = await joined.vote()
                 raise
             if response.prepared:
                 raise BadRequest(

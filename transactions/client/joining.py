@@ -37,22 +37,22 @@ class JoinedTransaction(TransactionContext):
         ```
     """
 
-    def __init__(self, log: CoordinatorLog, participants: Participants, invitation: TransactionHeader, suffix: str) -> None:
-        super().__init__(log, participants, invitation.gid, f".{suffix}")
-        self._left = invitation.left
-        self._around: TransactionContext | None = None
-        self._answer = ""
+    def __init__(self, log: CoordinatorLog, participants: Participants, header: TransactionHeader, suffix: str) -> None:
+        super().__init__(log, participants, header.gid, f".{suffix}")
+        self._left = header.left
+        self._outer: TransactionContext | None = None
+        self._vote = ""
         self._become(Status.ACTIVE)
 
     async def __aenter__(self) -> "JoinedTransaction":
         self.until = asyncio.get_running_loop().time() + self._left
-        self._around = current.get()
+        self._outer = current.get()
         current.set(self)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if current.get() is self:  # A generator may be closed in another context.
-            current.set(self._around)
+            current.set(self._outer)
         if self._status is Status.VOTED:
             return
         self.fail(error or RolledBack("the request ended without a vote"))
@@ -111,13 +111,13 @@ class JoinedTransaction(TransactionContext):
                     application_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=error_text(error))
             if self.failure is not None:
                 await self.abandon()
-                self._answer = f"{self.gid}; failed=1"
+                self._vote = f"{self.gid}; failed=1"
             else:
                 voted = [*self.branches, *self.votes]
-                self._answer = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
+                self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
             if self._status is Status.CLOSED:  # Another task may have voted meanwhile.
                 self._become(Status.VOTED)
-        return self._answer
+        return self._vote
 
 
 def request_header(transaction: TransactionContext) -> str:
@@ -132,12 +132,12 @@ def record_vote(transaction: TransactionContext, header: str | None, service: st
     except BadRequest:
         gid, values = "", {}
     if gid != transaction.gid:
-        why = (
+        reason = (
             "the service failed, or it does not use the transaction middleware"
             if status >= 500
             else "the service does not use the transaction middleware"
         )
-        missing = NotJoined(f"{service} responded with status {status} and did not join transaction {transaction.gid}: {why}")
+        missing = NotJoined(f"{service} responded with status {status} and did not join transaction {transaction.gid}: {reason}")
         transaction.fail(missing)
         raise missing
     if "failed" in values:

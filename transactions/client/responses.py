@@ -42,14 +42,14 @@ class PendingResponse:
         """The open blocks, outermost first. A block that exits normally removes itself."""
 
     def __enter__(self) -> "PendingResponse":
-        self._around = _pending.get()
+        self._outer = _pending.get()
         _pending.set(self)
         return self
 
     def __exit__(self, *_: object) -> None:
         self.has_started = True
         if _pending.get() is self:  # A coroutine may be closed in another context.
-            _pending.set(self._around)
+            _pending.set(self._outer)
 
     async def start(self, status: int) -> None:
         """Ends the open blocks, innermost first, and raises the error of any block that cannot commit.

@@ -31,7 +31,7 @@ class StatusCheckResponder:
         self._declared = [each for each in participants.resources.values() if isinstance(each, DecidingResource) and each.settles]
         self._databases: dict[str, DecidingResource] = {}
         """The databases that have been opened, by identity."""
-        self._answering: dict[str, asyncio.Task[None]] = {}
+        self._responding: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
         if not self._declared:
@@ -42,11 +42,11 @@ class StatusCheckResponder:
             while True:
                 offered = dict(self._databases)
                 with suppress(QuorateError, TimeoutError):  # The leader has changed, or there is none.
-                    async with self._topics.questions(offered) as questions:
-                        await self._take(questions, len(offered))
+                    async with self._topics.status_checks(offered) as checks:
+                        await self._serve(checks, len(offered))
                 await asyncio.sleep(RETRY_DELAY_S)
         finally:
-            await cancel_all(*opening, *self._answering.values())
+            await cancel_all(*opening, *self._responding.values())
 
     async def _open(self, database: DecidingResource) -> None:
         """Opens a database, with retries. It runs in its own task, so that an unreachable database does not delay the checks of
@@ -59,9 +59,9 @@ class StatusCheckResponder:
                 return
             await asyncio.sleep(REOPEN_DELAY_S)
 
-    async def _take(self, questions: Subscription, offered_count: int) -> None:
+    async def _serve(self, checks: Subscription, offered_count: int) -> None:
         """Responds to checks until the leader no longer knows this process, or another database has been opened and must be announced."""
-        taking = asyncio.create_task(self._answer_all(questions))
+        taking = asyncio.create_task(self._respond_to_all(checks))
         try:
             while not taking.done():
                 await asyncio.wait([taking], timeout=HEARTBEAT_INTERVAL_S)
@@ -71,14 +71,14 @@ class StatusCheckResponder:
         finally:
             await cancel_all(taking)
 
-    async def _answer_all(self, questions: Subscription) -> None:
-        async for question in questions:
-            match question:
-                case [str(id), str(identity)] if identity in self._databases and id not in self._answering:
-                    task = self._answering[id] = asyncio.create_task(self._answer(id, self._databases[identity]))
-                    task.add_done_callback(lambda _, id=id: self._answering.pop(id, None))  # type: ignore[misc]
+    async def _respond_to_all(self, checks: Subscription) -> None:
+        async for check in checks:
+            match check:
+                case [str(id), str(identity)] if identity in self._databases and id not in self._responding:
+                    task = self._responding[id] = asyncio.create_task(self._respond(id, self._databases[identity]))
+                    task.add_done_callback(lambda _, id=id: self._responding.pop(id, None))  # type: ignore[misc]
 
-    async def _answer(self, id: str, database: DecidingResource) -> None:
+    async def _respond(self, id: str, database: DecidingResource) -> None:
         try:
             has_committed = await database.settle(BranchId(self._coordinator, gid_of(id), database.name))
             await self._topics.write(Decide(id, has_committed))

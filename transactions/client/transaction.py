@@ -75,7 +75,7 @@ class Transaction(TransactionContext):
         self.phases = phases
         self._timeout = timeout
         self._timer: asyncio.Timeout
-        self._around: TransactionContext | None = None
+        self._outer: TransactionContext | None = None
         """The transaction of the enclosing block, if there is one."""
         self._response: PendingResponse | None = None
         """The HTTP response before which the block must end, if a dependency or a middleware holds it."""
@@ -97,10 +97,10 @@ class Transaction(TransactionContext):
     async def __aenter__(self) -> "Transaction":
         if self._status is not Status.NEW:
             raise BadRequest(f"transaction {self.gid} can be entered only once; call `begin()` again for a new transaction")
-        around = self._around = current.get()
+        outer = self._outer = current.get()
         # A task may outlive the block in which it was created. The transactions that it begins after that are independent.
-        is_nested = around is not None and around.log is self.log and not around.is_closed
-        self.gid = around.gid if around is not None and is_nested else self.log.new_gid()
+        is_nested = outer is not None and outer.log is self.log and not outer.is_closed
+        self.gid = outer.gid if outer is not None and is_nested else self.log.new_gid()
         self._become(Status.NESTED if is_nested else Status.ACTIVE)
         self.until = asyncio.get_running_loop().time() + self._timeout
         self._timer = asyncio.timeout(self._timeout)
@@ -110,9 +110,9 @@ class Transaction(TransactionContext):
             self._response = response
             self._response.blocks.append(self._end_before_response)
         if is_nested:
-            return cast(Transaction, around)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
+            return cast(Transaction, outer)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
         current.set(self)
-        self.log.gathering.open_count += 1
+        self.log.group_commit.open_count += 1
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -130,7 +130,7 @@ class Transaction(TransactionContext):
             await self._leave(kind, error, trace)
         finally:
             if current.get() is self:  # A generator may be closed in another context.
-                current.set(self._around)
+                current.set(self._outer)
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
         """Publishes a message if and only if the transaction commits.
@@ -145,8 +145,8 @@ class Transaction(TransactionContext):
             BadRequest: If the body is too large or cannot be encoded. The transaction then rolls back.
             Closed: If the transaction's block has ended.
         """
-        if self._around is not None and self._status is Status.NESTED:
-            await self._around.send(topic, body, key=key, id=id)
+        if self._outer is not None and self._status is Status.NESTED:
+            await self._outer.send(topic, body, key=key, id=id)
         else:
             await super().send(topic, body, key=key, id=id)
 
@@ -173,15 +173,15 @@ class Transaction(TransactionContext):
         try:
             await self._timer.__aexit__(kind, error, trace)  # This never blocks.
         except TimeoutError:
-            late = f"timed out after {self._timeout:g} s"
+            timeout_text = f"timed out after {self._timeout:g} s"
             if is_nested:
-                raise self._fail_around(RolledBack(f"transaction {self.gid} {late} and will be rolled back")) from error
-            await run_to_completion(self._roll_back(late))
-            raise self._rolled_back(late) from error
+                raise self._fail_outer(RolledBack(f"transaction {self.gid} {timeout_text} and will be rolled back")) from error
+            await run_to_completion(self._roll_back(timeout_text))
+            raise self._rolled_back(timeout_text) from error
         else:
             if is_nested:
                 if error is not None:
-                    self._fail_around(error)
+                    self._fail_outer(error)
             elif kind is GeneratorExit:  # A generator is being closed or a task was destroyed, and neither can await.
                 self.log.spawn(self._roll_back("its generator was closed"))
             else:
@@ -189,7 +189,7 @@ class Transaction(TransactionContext):
         finally:
             self._holder = None  # The task's context refers to this transaction, which would create a reference cycle.
             if not is_nested:
-                self.log.gathering.open_count -= 1
+                self.log.group_commit.open_count -= 1
 
     async def _end(self, error: BaseException | None) -> None:
         self.ended_by = asyncio.current_task()
@@ -211,18 +211,18 @@ class Transaction(TransactionContext):
         """A message suffix that lists the branches that have not followed the decision, or an empty string if there are none."""
         return f"; {'; '.join(self.differences)}; see `quorate transactions show {self.gid}`" if self.differences else ""
 
-    def _fail_around(self, error: E) -> E:
-        assert self._around is not None, self
-        self._around.fail(error)
+    def _fail_outer(self, error: E) -> E:
+        assert self._outer is not None, self
+        self._outer.fail(error)
         return error
 
-    def _rolled_back(self, why: str) -> QuorateError:
+    def _rolled_back(self, reason: str) -> QuorateError:
         """Returns the error to raise after a rollback."""
         if self.outcome is Outcome.MIXED:
-            return Mixed(f"transaction {self.gid}: {why}; the rollback is incomplete{self._differences_text}", gid=self.gid)
+            return Mixed(f"transaction {self.gid}: {reason}; the rollback is incomplete{self._differences_text}", gid=self.gid)
         if self.outcome is Outcome.ROLLING_BACK:
-            return RollingBack(f"transaction {self.gid} is rolling back: {why}{self._differences_text}", gid=self.gid)
-        return RolledBack(f"transaction {self.gid} was rolled back: {why}{self._differences_text}")
+            return RollingBack(f"transaction {self.gid} is rolling back: {reason}{self._differences_text}", gid=self.gid)
+        return RolledBack(f"transaction {self.gid} was rolled back: {reason}{self._differences_text}")
 
     async def announce(self) -> None:
         """Writes the transaction to the log, so that other services can join it.
@@ -242,16 +242,16 @@ class Transaction(TransactionContext):
         """
         return not self._is_in_log and self.phases == 2
 
-    def _deciding_part(self) -> OpenBranch | None:
+    def _deciding_branch(self) -> OpenBranch | None:
         """Returns the branch whose own commit is the decision, if there is one, and records that decider with the messages."""
-        messages = self.parts.get(TOPICS)
-        deciding = self.parts.get(self.local.name) if self.local is not None else None
+        messages = self.open_branches.get(TOPICS)
+        deciding = self.open_branches.get(self.local.name) if self.local is not None else None
         if messages is not None:
             assert isinstance(messages.work, MessagesWork), messages
             if deciding is not None:
                 assert isinstance(deciding.resource, DecidingResource), deciding
                 messages.work.decider = deciding.resource.identity
-            elif len(self.parts) == 1 and self.can_be_decided_here and not self.branches:
+            elif len(self.open_branches) == 1 and self.can_be_decided_here and not self.branches:
                 messages.work.decider, deciding = None, messages
         if deciding is not None:
             deciding.status = OpenBranchStatus.DECIDING
@@ -300,14 +300,14 @@ class Transaction(TransactionContext):
         if self.failure is not None:
             await self._roll_back(f"{type(self.failure).__name__}: {self.failure}")
             raise self._rolled_back(f"one of its operations failed: {error_text(self.failure)}") from self.failure
-        deciding = self._deciding_part()
+        deciding = self._deciding_branch()
         try:
             async with asyncio.timeout(self.left):
                 await self.prepare()
         except Exception as error:
-            why = "timed out while preparing" if isinstance(error, TimeoutError) else error_text(error)
-            await self._roll_back(why)
-            raise self._rolled_back(why) from error
+            reason = "timed out while preparing" if isinstance(error, TimeoutError) else error_text(error)
+            await self._roll_back(reason)
+            raise self._rolled_back(reason) from error
         if not self._is_in_log and not self.branches:
             self.outcome = Outcome.COMMITTED  # The transaction is empty.
             self._become(Status.ENDED)
@@ -319,10 +319,10 @@ class Transaction(TransactionContext):
         try:
             if self._is_in_log:
                 ready = [*self.branches, *self.votes]
-                decision, why = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_TIMEOUT_S)
+                decision, reason = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_TIMEOUT_S)
             else:
                 self._is_in_log = True
-                decision, why = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_TIMEOUT_S)
+                decision, reason = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_TIMEOUT_S)
         except QuorateError as error:
             self._become(Status.IN_DOUBT)
             raise InDoubt(
@@ -330,14 +330,14 @@ class Transaction(TransactionContext):
             ) from error
         await self._finish(commit=decision is Outcome.COMMITTED)
         if decision is not Outcome.COMMITTED:
-            raise self._rolled_back(why)
+            raise self._rolled_back(reason)
         if self.outcome is Outcome.MIXED:
             raise Mixed(f"transaction {self.gid}: a participant did not follow the decision{self._differences_text}", gid=self.gid)
 
-    async def _decide_by(self, part: OpenBranch) -> None:
+    async def _decide_by(self, open_branch: OpenBranch) -> None:
         """Decides the transaction by committing one branch. The coordinator's log has no entry for such a transaction."""
         try:
-            await part.work.commit()
+            await open_branch.work.commit()
         except Uncertain as error:
             self._become(Status.IN_DOUBT)
             raise InDoubt(
@@ -346,16 +346,16 @@ class Transaction(TransactionContext):
         except QuorateError as error:
             await self._roll_back(error_text(error))
             raise self._rolled_back(error_text(error)) from error
-        del self.branches[part.id]  # This branch needs no phase two.
+        del self.branches[open_branch.id]  # This branch needs no phase two.
         await self._finish(commit=True)
 
-    async def _roll_back(self, why: str) -> None:
+    async def _roll_back(self, reason: str) -> None:
         self.outcome = Outcome.ROLLING_BACK
-        await self._end_inner_sessions(RolledBack(why))
+        await self._end_inner_sessions(RolledBack(reason))
         await self.abandon()
         if self._is_in_log:
             try:
-                await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_TIMEOUT_S)
+                await self.log.decide(self.gid, commit=False, refused=self.refused, reason=reason, timeout=DECIDE_TIMEOUT_S)
             except QuorateError as error:
                 # No other process can request a commit, so the coordinator will also roll back, at the latest at the deadline.
                 application_logger().warning("could not report a rollback to the coordinator", gid=self.gid, reason=str(error))
@@ -365,19 +365,19 @@ class Transaction(TransactionContext):
         """Runs phase two. Branches that may depend on each other are compensated in reverse order, and all others finish concurrently."""
         self._become(Status.COMMITTING if commit else Status.ROLLING_BACK)
         self.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
-        in_turn: dict[str, list[Branch]] = {}
+        ordered: dict[str, list[Branch]] = {}
         others = []
         for branch in reversed(self.branches.values()):
             if commit and branch.mode == Mode.AT:
                 self.log.spawn(self._finish_branch(branch, commit=True))  # The caller need not wait for the undo log to be deleted.
-            elif commit or branch.undone_in_turn is None:
+            elif commit or branch.undo_group is None:
                 others.append(self._finish_branch(branch, commit=commit))
             else:
-                in_turn.setdefault(branch.undone_in_turn, []).append(branch)
-        await gather_all([*others, *map(self._take_back, in_turn.values())])
+                ordered.setdefault(branch.undo_group, []).append(branch)
+        await gather_all([*others, *map(self._compensate, ordered.values())])
         leftovers = self.leftovers()
         # The branches' tasks refer to this transaction, so the sessions would otherwise be kept alive by a reference cycle.
-        self.parts.clear()
+        self.open_branches.clear()
         self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
         if leftovers:
             self.outcome, self.differences = Outcome.MIXED, (*leftovers, *self.differences)
@@ -397,7 +397,7 @@ class Transaction(TransactionContext):
         except QuorateError as error:
             return Verdict(Outcome.ROLLING_BACK, (*own.differences, f"the state of the services that joined is unknown ({error})"))
 
-    async def _take_back(self, steps: list[Branch]) -> None:
+    async def _compensate(self, steps: list[Branch]) -> None:
         for step in steps:
             if not await self._finish_branch(step, commit=False):
                 return  # A later retry resumes from this step.

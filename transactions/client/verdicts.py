@@ -34,7 +34,7 @@ def verdict_of(decision: Outcome, branches: Iterable[Branch], participants: Part
         if branch.state in contrary:
             cause = "it has no cancel handler" if branch.mode == Mode.ACTION else "its database did not follow the decision"
             differences.append(f"{branch.id}: {branch.note or cause}")
-        elif branch.state == BranchState.OPEN and not is_commit and branch.undone_in_turn is not None:
+        elif branch.state == BranchState.OPEN and not is_commit and branch.undo_group is not None:
             pending.append(f"{branch.id} has not been undone yet" + (f" ({branch.note})" if branch.note else ""))
             action = participants.actions.get(branch.action)
             is_uncertain |= action is None or not action.has_cancel

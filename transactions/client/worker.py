@@ -32,25 +32,25 @@ class Worker:
         self._log = log
         self._participants = participants
         self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
-        self._places: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(ORDERS_MAX))
-        self.is_offering = asyncio.Event()
+        self._limits: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(ORDERS_MAX))
+        self.is_registered = asyncio.Event()
         """An event that is set once the worker has registered with the leader."""
 
     async def run(self) -> None:
         try:
             while True:
                 with suppress(QuorateError):  # The leader has changed, or there is none, so the worker subscribes again.
-                    await self._offer()
-                self.is_offering.clear()
+                    await self._subscribe()
+                self.is_registered.clear()
                 await asyncio.sleep(RESUBSCRIBE_DELAY_S)
         finally:
             await cancel_all(*self._running.values())
 
-    async def _offer(self) -> None:
+    async def _subscribe(self) -> None:
         async with self._log.work(self._participants.capabilities()) as orders:
-            self.is_offering.set()
-            taking = asyncio.create_task(self._take(orders))
-            alive = asyncio.create_task(self._say_alive())
+            self.is_registered.set()
+            taking = asyncio.create_task(self._receive_orders(orders))
+            alive = asyncio.create_task(self._send_heartbeats())
             try:
                 done, _ = await asyncio.wait([taking, alive], return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
@@ -58,13 +58,13 @@ class Worker:
             finally:
                 await cancel_all(taking, alive)
 
-    async def _take(self, orders: Subscription) -> None:
+    async def _receive_orders(self, orders: Subscription) -> None:
         async for order in orders:
             match order:
                 case [str(gid), bool(commit), bytes(branch)]:
                     self._begin(gid, commit, branch)
 
-    async def _say_alive(self) -> None:
+    async def _send_heartbeats(self) -> None:
         """Sends heartbeats, and returns when the leader no longer knows this process."""
         is_known = True
         while is_known:
@@ -79,11 +79,11 @@ class Worker:
         if (interrupt := self._participants.running_steps.get(id)) is not None:
             interrupt()  # The compensation must not overtake its step. The leader will resend the order.
         elif key not in self._running and id not in self._participants.finishing:
-            task = self._running[key] = asyncio.create_task(self._carry_out(gid, branch, commit=commit))
+            task = self._running[key] = asyncio.create_task(self._execute(gid, branch, commit=commit))
             task.add_done_callback(lambda _: self._running.pop(key, None))
 
-    async def _carry_out(self, gid: str, branch: Branch, *, commit: bool) -> None:
-        async with self._places[capability(branch)]:
+    async def _execute(self, gid: str, branch: Branch, *, commit: bool) -> None:
+        async with self._limits[capability(branch)]:
             try:
                 state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit)
             except Exception as error:

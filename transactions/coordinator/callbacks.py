@@ -73,7 +73,7 @@ class ResponseKind(Enum):
 
 class ServiceResponse(NamedTuple):
     kind: ResponseKind
-    why: str = ""
+    reason: str = ""
     votes: tuple[str, ...] = ()
     """The branches that the service has registered and prepared itself."""
 
@@ -85,7 +85,7 @@ class Votes:
     ready: list[str] = field(default_factory=list)
     refused: list[str] = field(default_factory=list)
     """The branches that were definitely refused, so that nothing is reserved for them."""
-    why: str = ""
+    reason: str = ""
     """The reason given by the first response that was not a yes vote."""
 
 
@@ -96,7 +96,7 @@ class Callbacks:
         """With `tls`, the client trusts the cluster's CA and presents the node's certificate to HTTPS services that request one."""
         self._tls = FileReloader(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
         self._addresses = addresses
-        self._places = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
+        self._limits = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
         # Each service is limited by its semaphore. aiohttp's default limit of 100 connections is shared, so slow services would use it up.
         self._session = ClientSession(
             connector=TCPConnector(limit=0), timeout=ClientTimeout(total=CALL_TIMEOUT_S), cookie_jar=DummyCookieJar()
@@ -122,24 +122,24 @@ class Callbacks:
         context: ssl.SSLContext | bool = self._tls.current() if self._tls else True
         try:
             async with (
-                self._places[branch.resource],
+                self._limits[branch.resource],
                 self._session.post(address + path, data=branch.arguments, headers=headers, allow_redirects=False, ssl=context) as response,
             ):
-                said = (await response.content.read(RESPONSE_BYTES_MAX)).decode("utf-8", "replace").strip()
+                body = (await response.content.read(RESPONSE_BYTES_MAX)).decode("utf-8", "replace").strip()
                 status, votes = response.status, votes_of(gid, response.headers.get(HEADER))
         except QuorateError as error:
             return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource}: {error}")
         except (ClientError, TimeoutError, OSError) as error:
             what = "timed out" if isinstance(error, TimeoutError) else f"cannot be reached: {error}"
             return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} {what}")
-        why = f"service {branch.resource} responded with {status} to POST {path}{f': {said}' if said else ''}"
+        reason = f"service {branch.resource} responded with {status} to POST {path}{f': {body}' if body else ''}"
         if 200 <= status < 300:
             return (
                 ServiceResponse(ResponseKind.DONE, votes=votes)
                 if votes is not None
-                else ServiceResponse(ResponseKind.UNKNOWN, f"{why}, but voted no")
+                else ServiceResponse(ResponseKind.UNKNOWN, f"{reason}, but voted no")
             )
-        return ServiceResponse({409: ResponseKind.REFUSED, 425: ResponseKind.WORKING}.get(status, ResponseKind.UNKNOWN), why)
+        return ServiceResponse({409: ResponseKind.REFUSED, 425: ResponseKind.WORKING}.get(status, ResponseKind.UNKNOWN), reason)
 
     async def ask(self, transaction: TransactionRecord, *, left: float) -> Votes:
         """Runs the try phase concurrently for all branches that need it, for at most `left` seconds."""
@@ -151,30 +151,30 @@ class Callbacks:
                     tried.append(branch)
                 else:
                     votes.ready.append(branch.id)
-        answers = await asyncio.gather(*(self._try(transaction.gid, branch, left) for branch in tried))
-        for branch, answer in zip(tried, answers):
-            if answer.kind is ResponseKind.DONE:
-                votes.ready += [branch.id, *answer.votes]
+        results = await asyncio.gather(*(self._try(transaction.gid, branch, left) for branch in tried))
+        for branch, result in zip(tried, results):
+            if result.kind is ResponseKind.DONE:
+                votes.ready += [branch.id, *result.votes]
                 continue
-            votes.why = votes.why or answer.why
-            if answer.kind is ResponseKind.REFUSED:
+            votes.reason = votes.reason or result.reason
+            if result.kind is ResponseKind.REFUSED:
                 votes.refused.append(branch.id)
         return votes
 
     async def _try(self, gid: str, branch: Branch, left: float) -> ServiceResponse:
-        answer = ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} did not respond before the deadline")
+        result = ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} did not respond before the deadline")
         failure_count, pause = 0, TRY_BACKOFF_S.first
         try:
             async with asyncio.timeout(left):
                 while True:
-                    answer = await self.call(gid, branch, "")
-                    failure_count += answer.kind is ResponseKind.UNKNOWN
-                    if answer.kind in (ResponseKind.DONE, ResponseKind.REFUSED) or failure_count >= ATTEMPTS_MAX:
-                        return answer
+                    result = await self.call(gid, branch, "")
+                    failure_count += result.kind is ResponseKind.UNKNOWN
+                    if result.kind in (ResponseKind.DONE, ResponseKind.REFUSED) or failure_count >= ATTEMPTS_MAX:
+                        return result
                     await asyncio.sleep(pause)
                     pause = TRY_BACKOFF_S.after(pause)
         except TimeoutError:
-            return answer
+            return result
 
 
 class LeaderWorker(ConnectedWorker):
@@ -201,17 +201,17 @@ class ServiceFinisher:
         """Starts executing an order, unless it is already being executed."""
         key = order.transaction.gid, order.branch.id
         if key not in self._running:
-            task = self._running[key] = asyncio.create_task(self._carry_out(order))
+            task = self._running[key] = asyncio.create_task(self._execute(order))
             task.add_done_callback(lambda _: self._running.pop(key, None))
 
-    async def _carry_out(self, order: BranchOrder) -> None:
+    async def _execute(self, order: BranchOrder) -> None:
         gid, branch = order.transaction.gid, order.branch
         try:
-            steps = CallbackOptions.of(branch)
-            if steps.is_confirmed if order.commit else steps.is_cancelled:
-                answer = await self._callbacks.call(gid, branch, "/confirm" if order.commit else "/cancel")
-                if answer.kind is not ResponseKind.DONE:
-                    self._driver.on_failed(gid, branch.id, answer.why)
+            options = CallbackOptions.of(branch)
+            if options.is_confirmed if order.commit else options.is_cancelled:
+                result = await self._callbacks.call(gid, branch, "/confirm" if order.commit else "/cancel")
+                if result.kind is not ResponseKind.DONE:
+                    self._driver.on_failed(gid, branch.id, result.reason)
                     return
             self._log().finished(gid, branch.id, AS_DECIDED[order.transaction.state])
         except Exception as error:

@@ -51,12 +51,12 @@ class ConnectedWorker:
     capabilities: frozenset[str]
     """The kinds of branches that the process can finish. See `capability`."""
     send: Callable[[BranchOrder], None]
-    heard_ms: int
+    heartbeat_ms: int
     lost_ms: int | None = None
     """The time at which the connection was closed."""
 
     def is_gone(self, now_ms: int) -> bool:
-        return now_ms - self.heard_ms >= HEARTBEAT_TIMEOUT_MS or (
+        return now_ms - self.heartbeat_ms >= HEARTBEAT_TIMEOUT_MS or (
             self.lost_ms is not None and now_ms - self.lost_ms >= RECONNECT_TIMEOUT_MS
         )
 
@@ -101,14 +101,14 @@ class Driver:
             transaction = self.machine.unfinished.get(gid)
             for branch in transaction.open_branches if transaction is not None else ():
                 if branch.id in of_branches and capability(branch) in worker.capabilities:
-                    of_branches[branch.id].next_ms = worker.heard_ms
+                    of_branches[branch.id].next_ms = worker.heartbeat_ms
 
-    def on_heard(self, id: str, now_ms: int) -> bool:
+    def on_heartbeat(self, id: str, now_ms: int) -> bool:
         """Records a heartbeat. Returns False if the process is unknown and must reconnect."""
         worker = self.workers.get(id)
         if worker is None or worker.lost_ms is not None:
             return False
-        worker.heard_ms = now_ms
+        worker.heartbeat_ms = now_ms
         return True
 
     def on_decided(self, gid: str) -> None:
@@ -137,7 +137,7 @@ class Driver:
     def attempts(self, gid: str, branch: str) -> RetryState | None:
         return self._attempts.get(gid, {}).get(branch)
 
-    def able(self, branch: Branch) -> list[ConnectedWorker]:
+    def capable_workers(self, branch: Branch) -> list[ConnectedWorker]:
         """Returns the connected workers that can finish the branch."""
         needed = capability(branch)
         return [worker for worker in self.workers.values() if needed in worker.capabilities and worker.lost_ms is None]
@@ -148,7 +148,7 @@ class Driver:
         """Returns the time until the next scan, or None if there are no unfinished transactions."""
         return SCAN_INTERVAL_MS if self.machine.unfinished else None
 
-    def look(self, now_ms: int, unix_ms: int) -> DriverWork:
+    def scan(self, now_ms: int, unix_ms: int) -> DriverWork:
         """Scans the newly decided transactions and the next batch of all others, and returns the work that is due."""
         due = DriverWork()
         for worker in [worker for worker in self.workers.values() if worker.is_gone(now_ms)]:
@@ -203,8 +203,14 @@ class Driver:
         A saga step has no barrier in a database, so it stays with its own process until that process reports a failure. Only that process
         knows whether the step or its compensation is still running.
         """
-        able = self.able(branch)
-        able.sort(key=lambda worker: worker.id != branch.worker)
-        if able and able[0].id == branch.worker and branch.mode == Mode.ACTION and not branch.resource and not attempts.error:
-            return able[0]
-        return able[attempts.count % len(able)] if able else None
+        capable_workers = self.capable_workers(branch)
+        capable_workers.sort(key=lambda worker: worker.id != branch.worker)
+        if (
+            capable_workers
+            and capable_workers[0].id == branch.worker
+            and branch.mode == Mode.ACTION
+            and not branch.resource
+            and not attempts.error
+        ):
+            return capable_workers[0]
+        return capable_workers[attempts.count % len(capable_workers)] if capable_workers else None

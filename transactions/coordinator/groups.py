@@ -136,16 +136,16 @@ class GroupWorker:
         capabilities = frozenset((f"database:{TOPICS}", *(f"database:{name_of_group(group)}" for group in groups)))
 
         def send(order: BranchOrder) -> None:
-            node.start(self._note(order))
+            node.start(self._record_outcome(order))
 
         self._worker = ConnectedWorker(f"node {node.name}", capabilities, send, node.clock.now_ms())
 
     def offer(self) -> None:
         """Registers this worker with the driver, or renews its heartbeat."""
-        self._worker.heard_ms = self._node.clock.now_ms()
+        self._worker.heartbeat_ms = self._node.clock.now_ms()
         self._driver.workers[self._worker.id] = self._worker
 
-    async def _note(self, order: BranchOrder) -> None:
+    async def _record_outcome(self, order: BranchOrder) -> None:
         """Records the outcome of a branch in the log, once its group has finished it."""
         gid, branch = order.transaction.gid, order.branch
         try:

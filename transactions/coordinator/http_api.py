@@ -97,18 +97,18 @@ class HttpApi:
     def routes(self) -> list[web.RouteDef]:
         return [
             web.get("/transactions", self._list),
-            web.post("/transactions", self._changing(self._begin)),
+            web.post("/transactions", self._with_conflicts(self._begin)),
             web.get("/transactions/{gid}", self._show),
-            web.post("/transactions/{gid}/branches", self._changing(self._register)),
-            web.post("/transactions/{gid}/commit", self._changing(self._commit)),
-            web.post("/transactions/{gid}/rollback", self._changing(self._roll_back)),
+            web.post("/transactions/{gid}/branches", self._with_conflicts(self._register)),
+            web.post("/transactions/{gid}/commit", self._with_conflicts(self._commit)),
+            web.post("/transactions/{gid}/rollback", self._with_conflicts(self._roll_back)),
         ]
 
     # Reading
 
     async def _list(self, request: web.Request) -> web.Response:
         is_page = "text/html" in request.headers.get("Accept", "")
-        found, stale = await self._survey(limit=SHOWN_ON_PAGE if is_page else SHOWN_MAX)
+        found, stale = await self._report(limit=SHOWN_ON_PAGE if is_page else SHOWN_MAX)
         headers = {"Vary": "Accept", "Cache-Control": "no-store"}
         if is_page:
             from quorate.transactions.coordinator.page import render  # Imported lazily, because the templates are slow to load.
@@ -119,11 +119,11 @@ class HttpApi:
             )
         return web.json_response(found.as_json() | {"stale": stale or None}, headers=headers)
 
-    async def _survey(self, *, limit: int) -> tuple[StatusReport, str]:
+    async def _report(self, *, limit: int) -> tuple[StatusReport, str]:
         """Returns the leader's report. If the leader is unavailable, it returns this node's own report and the reason."""
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S):
-                return await self._connections.log().survey(limit=limit, timeout=REPORT_TIMEOUT_S), ""
+                return await self._connections.log().status(limit=limit, timeout=REPORT_TIMEOUT_S), ""
         except (QuorateError, TimeoutError) as error:
             here = build_report(local_machine(self._node), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())
             return here, str(error) or "the request to the leader timed out"
@@ -131,23 +131,23 @@ class HttpApi:
     async def _show(self, request: web.Request) -> web.Response:
         gid = _gid(request)
         known = await self._known(gid)
-        told = {"gid": gid, "outcome": known.outcome.value, "reason": known.reason, "finished": known.answer != ResultTag.OK}
-        if known.answer == ResultTag.OK:
-            found = await self._connections.log().survey(gid=gid, limit=1, timeout=REQUEST_TIMEOUT_S)
+        document = {"gid": gid, "outcome": known.outcome.value, "reason": known.reason, "finished": known.tag != ResultTag.OK}
+        if known.tag == ResultTag.OK:
+            found = await self._connections.log().status(gid=gid, limit=1, timeout=REQUEST_TIMEOUT_S)
             for each in found.shown:
-                told |= {name: value for name, value in each.as_json().items() if name in ("deadline_ms", "branches", "awaited")}
-        return web.json_response(told, headers={"Cache-Control": "no-store"})
+                document |= {name: value for name, value in each.as_json().items() if name in ("deadline_ms", "branches", "awaited")}
+        return web.json_response(document, headers={"Cache-Control": "no-store"})
 
     async def _known(self, gid: str) -> OutcomeLookup:
         """Looks up a transaction. Raises BadRequest if its outcome is no longer retained."""
         known = await self._connections.log().known(gid, timeout=REQUEST_TIMEOUT_S)
-        if known.answer == ResultTag.FORGOTTEN:
+        if known.tag == ResultTag.FORGOTTEN:
             raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
         return known
 
     # Writing
 
-    def _changing(self, handler: Handler) -> Handler:
+    def _with_conflicts(self, handler: Handler) -> Handler:
         """Wraps a handler so that a change after the decision gets the response 409 Conflict."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
@@ -159,34 +159,34 @@ class HttpApi:
         return handle
 
     async def _begin(self, request: web.Request) -> web.Response:
-        asked = await _body(request, BeginBody)
-        gid = await self._connections.log().begin_without_caller(lasts=asked.timeout)
-        return web.json_response({"gid": gid, "timeout": asked.timeout}, status=201, headers={"Location": f"/transactions/{gid}"})
+        body = await _body(request, BeginBody)
+        gid = await self._connections.log().begin_without_caller(lasts=body.timeout)
+        return web.json_response({"gid": gid, "timeout": body.timeout}, status=201, headers={"Location": f"/transactions/{gid}"})
 
     async def _register(self, request: web.Request) -> web.Response:
-        gid, asked = _gid(request), await _body(request, RegisterBody)
-        if asked.service not in self._settings.services:
+        gid, body = _gid(request), await _body(request, RegisterBody)
+        if body.service not in self._settings.services:
             known = ", ".join(sorted(self._settings.services)) or "none"
             raise BadRequest(
-                f"service {asked.service!r:.80} is not listed in the setting services.transactions.services; configured services: {known}"
+                f"service {body.service!r:.80} is not listed in the setting services.transactions.services; configured services: {known}"
             )
-        if asked.is_tried and not asked.is_cancelled:
+        if body.is_tried and not body.is_cancelled:
             raise BadRequest(
                 "a branch with `try` must also have `cancel`, or its effect could not be compensated when another branch votes no"
             )
-        id = asked.branch or f"{asked.service}.{token_hex(4)}"
-        steps = CallbackOptions(asked.is_tried, asked.is_confirmed, asked.is_cancelled)
+        id = body.branch or f"{body.service}.{token_hex(4)}"
+        options = CallbackOptions(body.is_tried, body.is_confirmed, body.is_cancelled)
         try:
-            arguments = json.dumps(asked.arguments, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+            arguments = json.dumps(body.arguments, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
         except ValueError:
             raise BadRequest("arguments must not contain infinity or NaN, which JSON does not support") from None
         trace = request.headers.get("traceparent", "")[:100]
-        branch = Branch(id, Mode.SERVICE, asked.service, asked.action, arguments, steps.packed(), LEADER, trace)
+        branch = Branch(id, Mode.SERVICE, body.service, body.action, arguments, options.packed(), LEADER, trace)
         await self._connections.log().register(gid, [branch], timeout=REQUEST_TIMEOUT_S)
         return web.json_response({"branch": id}, status=201)
 
     async def _commit(self, request: web.Request) -> web.Response:
-        gid, asked = _gid(request), await _body(request, CommitBody)
+        gid, body = _gid(request), await _body(request, CommitBody)
         log = self._connections.log()
         await self._known(gid)
         transaction = await log.show(gid, timeout=REQUEST_TIMEOUT_S)
@@ -196,20 +196,25 @@ class HttpApi:
                 return error_response(409, "Refused", f"transaction {gid} can be committed only by the process that began it")
             votes = await self._ask(transaction)
         outcome, reason = await log.decide(
-            gid, commit=not votes.why, ready=[*votes.ready, *asked.voted], refused=votes.refused, reason=votes.why, timeout=DECIDE_TIMEOUT_S
+            gid,
+            commit=not votes.reason,
+            ready=[*votes.ready, *body.voted],
+            refused=votes.refused,
+            reason=votes.reason,
+            timeout=DECIDE_TIMEOUT_S,
         )
         return _outcome(gid, outcome, reason, wanted=Outcome.COMMITTED)
 
     async def _ask(self, transaction: TransactionRecord) -> Votes:
         left = (transaction.deadline_ms - self._node.unix_ms()) / 1000
         if left <= 0:
-            return Votes(why="its deadline has passed")
+            return Votes(reason="its deadline has passed")
         return await self._connections.callbacks().ask(transaction, left=left)
 
     async def _roll_back(self, request: web.Request) -> web.Response:
-        gid, asked = _gid(request), await _body(request, RollbackBody)
+        gid, body = _gid(request), await _body(request, RollbackBody)
         await self._known(gid)
-        outcome, reason = await self._connections.log().decide(gid, commit=False, reason=asked.reason, timeout=DECIDE_TIMEOUT_S)
+        outcome, reason = await self._connections.log().decide(gid, commit=False, reason=body.reason, timeout=DECIDE_TIMEOUT_S)
         return _outcome(gid, outcome, reason, wanted=Outcome.ROLLED_BACK)
 
 

@@ -27,11 +27,11 @@ class Row(NamedTuple):
     waits_for: str
     since: str
     next: str
-    why: str
+    reason: str
 
 
-def render(survey: StatusReport, *, node: str, stale: str = "") -> str:
-    """Returns the page as HTML. If `stale` is set, it explains why the report comes from this node instead of the leader."""
+def render(report: StatusReport, *, node: str, stale: str = "") -> str:
+    """Returns the page as HTML. If `stale` is set, it explains reason the report comes from this node instead of the leader."""
     style = templating.source("style.css") + templating.source("transactions.css", PACKAGE)
     return (
         templating.environment(PACKAGE)
@@ -41,9 +41,9 @@ def render(survey: StatusReport, *, node: str, stale: str = "") -> str:
             policy=templating.policy(style, ""),
             node=node,
             stale=stale,
-            count=survey.total,
-            rows=[_row(each, survey.now_ms) for each in survey.shown],
-            now=datetime.fromtimestamp(survey.now_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
+            count=report.total,
+            rows=[_row(each, report.now_ms) for each in report.shown],
+            now=datetime.fromtimestamp(report.now_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
         )
     )
 
@@ -57,8 +57,8 @@ def _row(each: UnfinishedTransaction, now_ms: int) -> Row:
         kind = "heuristic" if any(awaited.is_heuristic for awaited in each.awaited) else "awaited"
         planned = f"retry {_relative_time(next_ms, now_ms)}" if next_ms else ""
     since = format_duration(max(0, now_ms - each.since_ms))
-    why = each.why if len(each.why) <= REASON_LENGTH_MAX else f"{each.why[:REASON_LENGTH_MAX]}..."
-    return Row(transaction.gid, STATES[transaction.state], kind, each.waits_for, since, planned, why)
+    reason = each.reason if len(each.reason) <= REASON_LENGTH_MAX else f"{each.reason[:REASON_LENGTH_MAX]}..."
+    return Row(transaction.gid, STATES[transaction.state], kind, each.waits_for, since, planned, reason)
 
 
 def _relative_time(at_ms: int, now_ms: int) -> str:

@@ -140,7 +140,7 @@ class TransactionsService(Service):
         connection.reply(id, None)
 
     def _alive(self, connection: ServerConnection, id: int, worker_id: str) -> None:
-        connection.reply(id, self._leading().on_heard(worker_id, self.node.clock.now_ms()))
+        connection.reply(id, self._leading().on_heartbeat(worker_id, self.node.clock.now_ms()))
 
     def _failed(self, connection: ServerConnection, id: int, gid: str, branch: str, error: str) -> None:
         self._leading().on_failed(gid, branch, error)
@@ -214,7 +214,7 @@ class TransactionsService(Service):
                 async for _ in replica.changes():
                     while (wait_ms := driver.wait_ms()) is not None:
                         groups.offer()
-                        due = driver.look(self.node.clock.now_ms(), self.node.unix_ms())
+                        due = driver.scan(self.node.clock.now_ms(), self.node.unix_ms())
                         for worker, order in due.orders:
                             worker.send(order)
                         await expire(self.node, replica, due.expired)

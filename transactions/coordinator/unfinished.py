@@ -84,7 +84,7 @@ def _pending_branch(gid: str, branch: Branch, driver: Driver | None, clock_ms: i
     if branch.state == BranchState.HEURISTIC:
         return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, branch.note)
     attempts = driver.attempts(gid, branch.id) if driver is not None else None
-    worker_count = len(driver.able(branch)) if driver is not None else None
+    worker_count = len(driver.capable_workers(branch)) if driver is not None else None
     if attempts is None:
         return PendingBranch(branch.id, participant(branch), False, worker_count, 0, 0, "")
     next_ms = attempts.next_ms + clock_ms if worker_count and attempts.next_ms else 0

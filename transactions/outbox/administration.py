@@ -58,15 +58,15 @@ class OutboxAdministration:
         self._store = OutboxStore(connections)
         self._now = now_ms(connections.dialect)
 
-    async def survey(self) -> OutboxStatus:
+    async def status(self) -> OutboxStatus:
         try:
-            return await self._survey()
+            return await self._status()
         except Refused as error:
             if "quorate_outbox" not in str(error):
                 raise
             raise Refused(f"database {self._name} has no outbox table; no application has declared an outbox in it") from None
 
-    async def _survey(self) -> OutboxStatus:
+    async def _status(self) -> OutboxStatus:
         age = self._now - func.min(OUTBOX.c.created_at)
         leases = select(OUTBOX.c.lease_token, func.count()).where(OUTBOX.c.lease_token.is_not(None), OUTBOX.c.due_at > self._now)
         letters = DEAD_LETTERS.c

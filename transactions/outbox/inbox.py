@@ -28,7 +28,7 @@ class Inbox:
         self._is_created = False
         self._creating = asyncio.Lock()
 
-    async def first(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
+    async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
         for what, name, length_max in ("consumer", consumer, CONSUMER_LENGTH_MAX), ("message_id", message_id, NAME_LENGTH_MAX):
             if not 0 < len(name) <= length_max:
                 raise BadRequest(f"{what} must be 1 to {length_max} characters long, got {len(name)}")

@@ -24,12 +24,12 @@ def gauges(registry: CollectorRegistry) -> tuple[Gauge, Gauge, Gauge]:
     )
 
 
-async def measure(registry: CollectorRegistry, survey: Callable[[], Awaitable[OutboxStatus]]) -> None:
+async def measure(registry: CollectorRegistry, read_status: Callable[[], Awaitable[OutboxStatus]]) -> None:
     """Updates the gauges until it is cancelled. While the database is unreachable, the gauges keep their last values."""
     waiting, oldest, dead = gauges(registry)
     while True:
         with suppress(QuorateError):
-            found = await survey()
+            found = await read_status()
             waiting.labels(found.database).set(found.waiting)
             oldest.labels(found.database).set(found.oldest_ms / 1000)
             dead.labels(found.database).set(found.dead)

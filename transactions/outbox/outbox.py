@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
+from quorate._renamed import RenamedMembers
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
@@ -31,7 +32,7 @@ transaction has ended.
 DELAY_S_MAX = 30 * 24 * 3600.0
 
 
-class Outbox(BackgroundService):
+class Outbox(BackgroundService, RenamedMembers):
     """A transactional outbox. Create it with `Database.outbox`.
 
     Messages are stored in a table as part of the caller's database transaction. After the commit, a relay publishes each message at least
@@ -58,7 +59,7 @@ class Outbox(BackgroundService):
         self._relay: Relay | None = None
         self._has_sent = asyncio.Event()
         """An event that is set when a transaction has written messages that another process must publish."""
-        self._notices: asyncio.Task[None] | None = None
+        self._notifications: asyncio.Task[None] | None = None
         self._registry: CollectorRegistry | None = None
         self._measuring: asyncio.Task[None] | None = None
 
@@ -111,7 +112,7 @@ class Outbox(BackgroundService):
         connection.info[HAS_SENT] = True
         return message.id
 
-    async def survey(self) -> OutboxStatus:
+    async def status(self) -> OutboxStatus:
         """Returns the current state of the outbox, for health checks and custom metrics.
 
         Returns:
@@ -122,7 +123,7 @@ class Outbox(BackgroundService):
         Raises:
             Unavailable: If the database cannot be reached.
         """
-        return await OutboxAdministration(self._connections).survey()
+        return await OutboxAdministration(self._connections).status()
 
     def export(self, registry: "CollectorRegistry | None" = None) -> None:
         """Exports the outbox's metrics through `prometheus_client`.
@@ -157,12 +158,14 @@ class Outbox(BackgroundService):
             self._relay = Relay(self._connections.name, self._store, self._destination, self._settings)
             self._relay.start()
         if self._connections.dialect.label == "PostgreSQL":
-            notices = notify(self._connections, self._has_sent) if self._relay is None else listen(self._connections, self._relay.wake)
-            self._notices = asyncio.create_task(notices)
+            notifications = (
+                notify(self._connections, self._has_sent) if self._relay is None else listen(self._connections, self._relay.wake)
+            )
+            self._notifications = asyncio.create_task(notifications)
         if self._registry is not None:
             from quorate.transactions.outbox.metrics import measure
 
-            self._measuring = asyncio.create_task(measure(self._registry, self.survey))
+            self._measuring = asyncio.create_task(measure(self._registry, self.status))
         event.listen(self._connections.engine.sync_engine, "checkin", self._on_checkin)
 
     async def stop(self) -> None:
@@ -172,11 +175,11 @@ class Outbox(BackgroundService):
         """
         if event.contains(self._connections.engine.sync_engine, "checkin", self._on_checkin):
             event.remove(self._connections.engine.sync_engine, "checkin", self._on_checkin)
-        if running := [task for task in (self._notices, self._measuring) if task is not None]:
+        if running := [task for task in (self._notifications, self._measuring) if task is not None]:
             for task in running:
                 task.cancel()
             await asyncio.wait(running)
-            self._notices = self._measuring = None
+            self._notifications = self._measuring = None
         if self._relay is not None:
             await self._relay.stop()
             self._relay = None

@@ -41,7 +41,7 @@ class RelaySettings:
     """The number of attempts after which a rejected message becomes a dead letter."""
     lease_s: float
     """How long this relay holds the messages that it has claimed. Publishing one message may take at most half of this time."""
-    pause_s_max: float
+    backoff_s_max: float
     """The maximum delay between two attempts."""
 
     def counts(self, attempts: int) -> bool:
@@ -50,8 +50,8 @@ class RelaySettings:
         """
         return attempts <= max(1, self.attempts // 2)
 
-    def pause_s(self, attempts: int, rng: Random) -> float:
-        backoff = Backoff(BACKOFF_S_MIN, self.pause_s_max, jitter=0.5)
+    def backoff_s(self, attempts: int, rng: Random) -> float:
+        backoff = Backoff(BACKOFF_S_MIN, self.backoff_s_max, jitter=0.5)
         return backoff.jittered(backoff.delay(attempts - 1), rng)
 
 
@@ -67,16 +67,16 @@ class Relay:
         self._name = name
         self._store = store
         self._destination = destination
-        self._evidence = FailureClassifier(settings.attempts)
+        self._classifier = FailureClassifier(settings.attempts)
         self._settings = settings
         self._rng = Random()
         self._running: asyncio.Task[None] | None = None
         self._woken = asyncio.Event()
         self._stopping = asyncio.Event()
         self._failed_claims = 0
-        self._silent = 0
+        self._unresponsive_count = 0
         """The number of consecutive claims in which the receiver did not respond to any message."""
-        self._answer_count = 0
+        self._response_count = 0
         self._in_flight = 0
         """The number of messages that are claimed but not settled yet."""
         self._published: list[ClaimedMessage] = []
@@ -109,7 +109,7 @@ class Relay:
             async with asyncio.TaskGroup() as publishing:
                 while not self._stopping.is_set():
                     self._woken.clear()
-                    room = PROBE_COUNT if self._silent else BATCH_MAX
+                    room = PROBE_COUNT if self._unresponsive_count else BATCH_MAX
                     begin_until = asyncio.get_running_loop().time() + self._settings.lease_s / 2
                     claimed = await self._claim(room)
                     batch = Batch(len(claimed))
@@ -125,12 +125,18 @@ class Relay:
     # Claim
 
     async def _claim(self, count: int) -> Collection[ClaimedMessage]:
-        choice = ClaimOrder.OLDEST if not self._silent else ClaimOrder.OLDEST_OF_EACH_TOPIC if self._silent % 2 else ClaimOrder.LEAST_TRIED
+        choice = (
+            ClaimOrder.OLDEST
+            if not self._unresponsive_count
+            else ClaimOrder.OLDEST_OF_EACH_TOPIC
+            if self._unresponsive_count % 2
+            else ClaimOrder.LEAST_TRIED
+        )
         try:
             claimed = await self._store.claim(count, self._settings.lease_s, choice=choice)
         except QuorateError as error:
             self._failed_claims += 1
-            self._complain("cannot claim outbox messages", error)
+            self._warn("cannot claim outbox messages", error)
             return ()
         self._failed_claims = 0
         self._in_flight += len(claimed)
@@ -139,15 +145,15 @@ class Relay:
     async def _wait(self, *, is_more: bool) -> None:
         """Waits until another claim may find messages and there is room for them."""
         if self._failed_claims:
-            await wait_until_set(self._stopping, self._settings.pause_s(self._failed_claims, self._rng))
+            await wait_until_set(self._stopping, self._settings.backoff_s(self._failed_claims, self._rng))
             return
-        if not is_more and not self._silent:
+        if not is_more and not self._unresponsive_count:
             await wait_until_set(self._woken, POLL_INTERVAL_S)
-        while self._in_flight > (0 if self._silent else IN_FLIGHT_MAX - BATCH_MAX) and not self._stopping.is_set():
+        while self._in_flight > (0 if self._unresponsive_count else IN_FLIGHT_MAX - BATCH_MAX) and not self._stopping.is_set():
             self._has_settled.clear()
             await self._has_settled.wait()
-        if self._silent:
-            await wait_until_set(self._stopping, self._settings.pause_s(self._silent, self._rng))
+        if self._unresponsive_count:
+            await wait_until_set(self._stopping, self._settings.backoff_s(self._unresponsive_count, self._rng))
 
     # Publish
 
@@ -178,7 +184,7 @@ class Relay:
     def _lookahead_count(self, failure: _Failure) -> int:
         """Returns how many messages behind a failed one should be tried to find out whether the failure is an outage."""
         if failure.cause is Cause.OUTAGE:
-            return self._evidence.take_lookahead(failure.returned.claimed.message.id)
+            return self._classifier.take_lookahead(failure.returned.claimed.message.id)
         return 1 if failure.cause is Cause.ONLY_FAILURE and failure.returned.is_dead else 0
 
     async def _attempt(self, claimed: ClaimedMessage, batch: Batch) -> _Failure | None:
@@ -189,7 +195,7 @@ class Relay:
             )
         if not claimed.has_valid_headers:
             return _Failure(ReturnedMessage(claimed, "the stored headers are not a JSON object", is_dead=True))
-        silent, answer_count, attempt_index = self._silent, self._answer_count, self._evidence.begin()
+        unresponsive_count, response_count, attempt_index = self._unresponsive_count, self._response_count, self._classifier.begin()
         try:
             await self._destination.publish(claimed.message, timeout_s=self._settings.lease_s / 2)
         except (Exception, asyncio.CancelledError) as error:
@@ -197,20 +203,20 @@ class Relay:
                 self._return(ReturnedMessage(claimed))
                 raise
             is_classified = is_outage(error) or self._destination.is_rejection(error)
-            cause = None if is_classified else self._evidence.on_failed(claimed.message.id, batch, attempt_index)
+            cause = None if is_classified else self._classifier.on_failed(claimed.message.id, batch, attempt_index)
             if cause is Cause.ONLY_FAILURE and is_network_error(error):
                 cause = Cause.OUTAGE
             # As long as fewer messages fail than fit in a batch, they cannot crowd others out of a claim, so the relay does not back off.
-            if not is_outage(error) and (cause is not Cause.OUTAGE or self._evidence.failing_count < BATCH_MAX):
-                self._on_answer()
-                self._complain("outbox message was rejected", error, message=claimed.message.id)
-            elif answer_count == self._answer_count:
-                if not self._silent:
-                    self._complain("cannot publish outbox messages; they will be retried", error)
-                self._silent = max(self._silent, silent + 1)  # Concurrent failures count as one.
+            if not is_outage(error) and (cause is not Cause.OUTAGE or self._classifier.failing_count < BATCH_MAX):
+                self._on_response()
+                self._warn("outbox message was rejected", error, message=claimed.message.id)
+            elif response_count == self._response_count:
+                if not self._unresponsive_count:
+                    self._warn("cannot publish outbox messages; they will be retried", error)
+                self._unresponsive_count = max(self._unresponsive_count, unresponsive_count + 1)  # Concurrent failures count as one.
             return _Failure(self._returned_after(claimed, error, is_blamed=not is_outage(error) and cause is not Cause.OUTAGE), cause)
-        self._on_answer()
-        self._evidence.on_published(claimed.message.id, batch, attempt_index)
+        self._on_response()
+        self._classifier.on_published(claimed.message.id, batch, attempt_index)
         self._published.append(claimed)
         self._has_results.set()
         return None
@@ -219,14 +225,14 @@ class Relay:
         return ReturnedMessage(
             claimed,
             f"{type(error).__name__}: {error}",
-            self._settings.pause_s(claimed.attempts, self._rng),
+            self._settings.backoff_s(claimed.attempts, self._rng),
             is_tried=is_blamed or self._settings.counts(claimed.attempts),
             is_dead=is_blamed and claimed.attempts >= self._settings.attempts,
         )
 
-    def _on_answer(self) -> None:
-        self._silent = 0
-        self._answer_count += 1
+    def _on_response(self) -> None:
+        self._unresponsive_count = 0
+        self._response_count += 1
 
     def _return(self, *returned: ReturnedMessage) -> None:
         for each in returned:
@@ -249,7 +255,7 @@ class Relay:
             else:
                 failures += 1
                 self._has_results.set()
-                await asyncio.sleep(self._settings.pause_s(failures, self._rng))
+                await asyncio.sleep(self._settings.backoff_s(failures, self._rng))
 
     async def _settle(self) -> bool:
         """Records all pending results in one transaction, and returns whether that succeeded."""
@@ -263,18 +269,18 @@ class Relay:
             self._published[:0], self._returned[:0] = published, returned
             if not isinstance(error, QuorateError):
                 raise
-            self._complain("cannot mark outbox messages as published; they may be published again", error)
+            self._warn("cannot mark outbox messages as published; they may be published again", error)
             return False
         self._in_flight -= len(published) + len(returned)
         self._has_settled.set()
         if any(each.message.key is not None for each in published) or returned:
             self.wake()  # The messages behind them can now be published.
         for each in returned:
-            if 0 < each.pause_s < POLL_INTERVAL_S:
-                asyncio.get_running_loop().call_later(each.pause_s, self.wake)
+            if 0 < each.backoff_s < POLL_INTERVAL_S:
+                asyncio.get_running_loop().call_later(each.backoff_s, self.wake)
         return True
 
-    def _complain(self, what: str, error: BaseException, **details: str) -> None:
+    def _warn(self, what: str, error: BaseException, **details: str) -> None:
         application_logger().warning(what, database=self._name, reason=f"{type(error).__name__}: {error}", **details)
 
 

@@ -81,7 +81,7 @@ class ReturnedMessage:
 
     claimed: ClaimedMessage
     error: str | None = None
-    pause_s: float = 0.0
+    backoff_s: float = 0.0
     """The delay before the message may be claimed again."""
     is_tried: bool = True
     is_dead: bool = False
@@ -181,17 +181,17 @@ class OutboxStore:
                 is_it = and_(OUTBOX.c.seq == each.claimed.seq, self._has_lease(each.claimed.token))
                 changed = await connection.execute(update_by_key(OUTBOX).where(is_it).values(self._after(each)))
                 if each.is_dead and changed.rowcount:
-                    await self._bury(connection, OUTBOX.c.seq == each.claimed.seq)
+                    await self._move_to_dead_letters(connection, OUTBOX.c.seq == each.claimed.seq)
 
     def _after(self, returned: ReturnedMessage) -> dict[str, object]:
-        after: dict[str, object] = {"lease_token": None, "due_at": self._now + round(returned.pause_s * 1000)}
+        after: dict[str, object] = {"lease_token": None, "due_at": self._now + round(returned.backoff_s * 1000)}
         if not returned.is_tried:
             after["attempts"] = returned.claimed.attempts - 1
         if returned.error is not None:
             after["last_error"] = _storable(returned.error[:ERROR_LENGTH_MAX])
         return after
 
-    async def _bury(self, connection: AsyncConnection, is_it: ColumnElement[bool]) -> None:
+    async def _move_to_dead_letters(self, connection: AsyncConnection, is_it: ColumnElement[bool]) -> None:
         kept = [column.name for column in DEAD_LETTERS.c if column.name != "died_at"]
         letter = select(*(OUTBOX.c[name] for name in kept), self._now).where(is_it)
         await connection.execute(insert(DEAD_LETTERS).from_select([*kept, "died_at"], letter))

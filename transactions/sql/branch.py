@@ -71,7 +71,7 @@ class SqlWork(_BranchWork):
         if self._preparing is None:
             self._preparing = self._database.spawn(self._prepare())
         elif self._preparing.done() and isinstance(self._preparing.exception(), Uncertain):
-            self._preparing = self._database.spawn(self._ask())
+            self._preparing = self._database.spawn(self._check_prepared())
         # Cancelling a PREPARE would leave its outcome unknown, so it is shielded, and `finish` waits for it.
         await asyncio.shield(self._preparing)
 
@@ -90,7 +90,7 @@ class SqlWork(_BranchWork):
             if database.dialect.failure(error) is Failure.LOST:
                 database.works.pop(self._branch, None)
                 await transaction.lose()
-                await self._ask()
+                await self._check_prepared()
                 return
             await self._roll_back()
             if is_tombstone(error, self._branch):
@@ -103,7 +103,7 @@ class SqlWork(_BranchWork):
         if self._branch in self._database.works and self._transaction.stage is Stage.PREPARED:
             self._held = asyncio.get_running_loop().call_later(CONNECTION_HOLD_S, lambda: self._database.spawn(self.leave()))
 
-    async def _ask(self) -> None:
+    async def _check_prepared(self) -> None:
         """Checks whether a PREPARE whose response was lost succeeded. If it did not, this ensures that it never will."""
         try:
             if self._branch in await self._database.prepared():

@@ -64,7 +64,7 @@ class Connections:
                 "are in use"
             ) from None
         except Exception as error:
-            raise Unavailable(f"{self} cannot be reached: {self._said(error)}") from None
+            raise Unavailable(f"{self} cannot be reached: {self._redacted_message(error)}") from None
 
     async def begin(
         self, branch: BranchId | None, *, isolation: str | None, timeout: float, for_application: bool = False
@@ -127,8 +127,8 @@ class Connections:
         if isinstance(error, TimeoutError):
             return Unavailable(f"a request to {self} timed out")
         if self.dialect.failure(error) in (Failure.LOST, Failure.BLOCKED):
-            return Unavailable(f"{self}: {self._said(error)}")
-        return Refused(f"{self} returned an error: {self._said(error)}")
+            return Unavailable(f"{self}: {self._redacted_message(error)}")
+        return Refused(f"{self} returned an error: {self._redacted_message(error)}")
 
     def __str__(self) -> str:
         url = self.engine.url
@@ -136,7 +136,7 @@ class Connections:
             return f"database {self.name} at {','.join(url.normalized_query['host'])}"
         return f"database {self.name} at {url.host}:{url.port or '(default port)'}" if url.host else f"database {self.name}"
 
-    def _said(self, error: Exception) -> str:
+    def _redacted_message(self, error: Exception) -> str:
         line = first_line(error)
         password = self.engine.url.password
         return line.replace(str(password), "***") if password else line

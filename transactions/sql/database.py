@@ -273,8 +273,8 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             finally:
                 await transaction.rollback()
         except Exception as error:
-            said = self.connections.explained(error)
-            raise Uncertain(f"the {operation.value} phase of branch {branch} may have taken effect and must be retried: {said}") from None
+            cause = self.connections.explained(error)
+            raise Uncertain(f"the {operation.value} phase of branch {branch} may have taken effect and must be retried: {cause}") from None
 
     # The interface for branches
 

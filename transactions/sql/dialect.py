@@ -117,7 +117,7 @@ class Dialect(ABC):
         raise NotImplementedError(self.label)
 
     @abstractmethod
-    async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
+    async def dry_run(self, connection: AsyncConnection, statement: str) -> None:
         """Raises the error that the statement would raise, for example for a missing privilege, without letting it take effect."""
 
     async def isolation(self, connection: AsyncConnection) -> str | None:
@@ -203,9 +203,9 @@ def root(error: BaseException) -> BaseException:
 
 def first_line(error: BaseException) -> str:
     """Returns the first line of the driver's message. The other lines repeat the statement and its parameters."""
-    said = root(error)
-    message = said.args[1] if len(said.args) == 2 else said  # MariaDB drivers put the error number first.
-    return str(message).strip().partition("\n")[0] or type(said).__name__
+    cause = root(error)
+    message = cause.args[1] if len(cause.args) == 2 else cause  # MariaDB drivers put the error number first.
+    return str(message).strip().partition("\n")[0] or type(cause).__name__
 
 
 async def verbatim(connection: AsyncConnection, statement: str) -> None:

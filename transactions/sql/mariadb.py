@@ -192,7 +192,7 @@ class MariaDB(Dialect):
         except DBAPIError as error:
             raise BadRequest(f"the server does not support XA transactions: {error.orig}") from None
 
-    async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
+    async def dry_run(self, connection: AsyncConnection, statement: str) -> None:
         """Checks the privileges by preparing the statement, because CREATE TABLE cannot be rolled back."""
         await connection.execute(text("SET @quorate_statement = :statement"), {"statement": statement})
         await connection.exec_driver_sql("PREPARE quorate_statement FROM @quorate_statement")

@@ -71,7 +71,7 @@ class OpenTransaction:
         self.timeout = timeout
         self._is_used = False
         self._has_begun = False
-        self._ended_because = ""
+        self._end_reason = ""
         """The reason why the server has ended the transaction. The stage stays OPEN, because the connection still needs a rollback."""
         self._is_flushed = False
         self.leftover = ""
@@ -129,8 +129,8 @@ class OpenTransaction:
 
     async def _roll_back(self, send: Send) -> None:
         # A failed COMMIT or PREPARE also ends the transaction, as does an error that `on_error` has seen. Neither commits anything.
-        is_end_explained = self._is_flushed or self._ended_because not in ("", ENDED_UNSEEN)
-        if not is_end_explained and (self._ended_because or self._dialect.has_left_transaction(*self._driver)):
+        is_end_explained = self._is_flushed or self._end_reason not in ("", ENDED_UNSEEN)
+        if not is_end_explained and (self._end_reason or self._dialect.has_left_transaction(*self._driver)):
             self.leftover = ENDED_UNSEEN
         kept = await self._dialect.rollback(send, self._branch)
         if kept and not (kept == ENDED_UNSEEN and is_end_explained):
@@ -162,10 +162,10 @@ class OpenTransaction:
 
     def check(self) -> None:
         """Raises Refused if the application may no longer use the transaction."""
-        if self.stage is Stage.OPEN and self._has_begun and not self._ended_because and self._dialect.has_left_transaction(*self._driver):
-            self._ended_because = ENDED_UNSEEN
-        if self._ended_because:
-            raise Refused(self._ended_because)
+        if self.stage is Stage.OPEN and self._has_begun and not self._end_reason and self._dialect.has_left_transaction(*self._driver):
+            self._end_reason = ENDED_UNSEEN
+        if self._end_reason:
+            raise Refused(self._end_reason)
         if self.stage is not Stage.OPEN:
             raise Refused(f"this transaction has been {self.stage.value}")
 
@@ -223,7 +223,7 @@ class OpenTransaction:
 
     def on_error(self, connection: Connection, error: BaseException) -> None:
         """Checks whether the server has rolled back the whole transaction or only the failed statement."""
-        if self.stage is not Stage.OPEN or self._ended_because or self._dialect.failure(error) is Failure.LOST:
+        if self.stage is not Stage.OPEN or self._end_reason or self._dialect.failure(error) is Failure.LOST:
             return
         try:
             self._now(connection, self._dialect.refresh_status)
@@ -231,7 +231,7 @@ class OpenTransaction:
         except Exception:
             has_ended = True
         if has_ended:
-            self._ended_because = (
+            self._end_reason = (
                 f"the database rolled back the whole transaction after this error: {first_line(error)}. "
                 "Retry the whole transaction, not the statement"
             )

@@ -154,7 +154,7 @@ class PostgreSQL(Dialect):
                 "max_connections, and restart the server"
             )
 
-    async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
+    async def dry_run(self, connection: AsyncConnection, statement: str) -> None:
         send = await self.sender_of(connection)
         await send("BEGIN")
         try:

@@ -73,7 +73,7 @@ class SQLite(Dialect):
     async def schema(self, connection: AsyncConnection) -> str:
         return "main."
 
-    async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
+    async def dry_run(self, connection: AsyncConnection, statement: str) -> None:
         await verbatim(connection, f"EXPLAIN {statement}")
 
     async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:

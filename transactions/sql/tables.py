@@ -114,16 +114,16 @@ class Tables:
             self._raise_unless_missing(error)
             return ""
 
-    async def rehearse(self, connection: AsyncConnection) -> None:
+    async def dry_run(self, connection: AsyncConnection) -> None:
         """Raises BadRequest if the user lacks a privilege that `open` or a branch needs. It changes nothing."""
         uses = (
             f"INSERT INTO {self.coordinator} SELECT singleton, id FROM {self.coordinator} WHERE 1 = 0",
             f"INSERT INTO {self.branches} VALUES ('', '', 1, '')",
             f"DELETE FROM {self.branches} WHERE gid = ''",
         )
-        await self.rehearse_statements(connection, uses, self.create())
+        await self.dry_run_statements(connection, uses, self.create())
 
-    async def rehearse_statements(self, connection: AsyncConnection, uses: Sequence[str], creates: Sequence[str]) -> None:
+    async def dry_run_statements(self, connection: AsyncConnection, uses: Sequence[str], creates: Sequence[str]) -> None:
         """Checks the privileges for the statements in `uses`. If one of their tables is missing, it also checks those in `creates`."""
         if any([await self._lacks_table(connection, statement) for statement in uses]):
             for statement in creates:
@@ -131,7 +131,7 @@ class Tables:
 
     async def _lacks_table(self, connection: AsyncConnection, statement: str) -> bool:
         try:
-            await self._dialect.rehearse(connection, statement)
+            await self._dialect.dry_run(connection, statement)
         except SQLAlchemyError as error:
             self._raise_unless_missing(error)
             return True
@@ -156,7 +156,7 @@ class Tables:
         """Raises BadRequest if the user may not list prepared branches. The error also lists any missing table privileges."""
         if grants := await self._dialect.missing_xa_grants(connection):
             try:
-                await self.rehearse(connection)
+                await self.dry_run(connection)
             except BadRequest:
                 raise self.missing_privileges(*grants) from None
             raise self.advice('lacks the privilege to run XA RECOVER, which mode="xa" needs to finish branches after a failure', grants)

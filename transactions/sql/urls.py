@@ -38,8 +38,8 @@ def supported(backend: str, driver: str) -> Dialect:
     """Returns the dialect for an engine. Raises BadRequest if the database or the driver is not supported."""
     dialect = DIALECTS.get(backend)
     if dialect is None or driver not in dialect.drivers:
-        there_are = ", ".join(f"{name}+{driver}" for name, each in DIALECTS.items() for driver in each.drivers)
-        raise BadRequest(f"{backend}+{driver} is not supported; use one of {there_are}")
+        choices = ", ".join(f"{name}+{driver}" for name, each in DIALECTS.items() for driver in each.drivers)
+        raise BadRequest(f"{backend}+{driver} is not supported; use one of {choices}")
     return dialect
 
 

@@ -1,4 +1,4 @@
-# PostgreSQL, MariaDB and RabbitMQ from Debian's packages, each with its databases made: docker-compose.yml says which of them a container runs.
+# PostgreSQL, MariaDB and RabbitMQ from Debian's packages, with the databases already created. docker-compose.yml selects the server to run.
 FROM python:3.11-slim-bookworm
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends mariadb-server postgresql rabbitmq-server \

@@ -181,7 +181,7 @@ class MessageDrivenTransfers(Transfers):
     async def receive(self, message: OutboxMessage | TopicMessage) -> None:
         account, cents = message.body  # type: ignore[misc]
         async with self.shop.engine.begin() as connection:
-            if await self.shop.first(connection, "shop", message.id):
+            if await self.shop.is_first_delivery(connection, "shop", message.id):
                 await deposit(connection, account, cents)
 
 
@@ -217,7 +217,7 @@ class TransactionalMessageTransfers(MessageDrivenTransfers):
     async def serve(self) -> None:
         async for message in self.coordinator.messages(self.topic, group="shop"):
             await self.receive(message)
-            await message.done()
+            await message.ack()
 
 
 KINDS = {

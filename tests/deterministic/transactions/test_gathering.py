@@ -10,11 +10,11 @@ from quorate.transactions.tasks import gather_all
 
 async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, turn_s: float) -> list[int]:
     """Of three commands that come in three turns running."""
-    gathering, turn = GroupCommit(), 0
-    gathering.open_count = open_count
+    group_commit, turn = GroupCommit(), 0
+    group_commit.open_count = open_count
 
     async def command() -> int:
-        await gathering.wait()
+        await group_commit.wait()
         return turn
 
     commands = []
@@ -40,11 +40,11 @@ async def test_long_turns_end_the_wait_early(monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def test_a_decision_takes_along_what_waits() -> None:
-    gathering = GroupCommit()
-    gathering.open_count = OPEN_MIN
-    waiting = asyncio.create_task(gathering.wait())
+    group_commit = GroupCommit()
+    group_commit.open_count = OPEN_MIN
+    waiting = asyncio.create_task(group_commit.wait())
     await asyncio.sleep(0)
-    gathering.end()
+    group_commit.end()
     await asyncio.sleep(0)
 
     assert waiting.done()

@@ -41,7 +41,7 @@ async def die(process: Process) -> None:
 
 def published_count(cluster: SimulatedCluster) -> int:
     client, process = cluster.client("operator")
-    survey = cluster.run(process.spawn(TopicsAdministration(client, "", lambda size: "00" * size).survey()))
+    survey = cluster.run(process.spawn(TopicsAdministration(client, "", lambda size: "00" * size).status()))
     return sum(topic.message_count for topic in survey.topics)
 
 
@@ -163,7 +163,7 @@ def test_without_asking_the_database_the_message_of_a_committed_transaction_is_l
     async def presume_abort(answering: StatusCheckResponder, id: str, database: DecidingResource) -> None:
         await answering._topics.write(Decide(id, False))
 
-    monkeypatch.setattr(StatusCheckResponder, "_answer", presume_abort)
+    monkeypatch.setattr(StatusCheckResponder, "_respond", presume_abort)
 
     assert 0 == published_count_after_death(commits=True)
 

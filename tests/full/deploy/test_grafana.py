@@ -113,7 +113,7 @@ async def write_consume_and_back_up(cluster: LocalCluster, folder: Path) -> None
         await client.put("greeting", "hello")
         await coordinator.send("orders", 7)
         async with aclosing(coordinator.messages("orders", group="billing")) as messages:
-            await (await anext(messages)).done()
+            await (await anext(messages)).ack()
     Tour(folder).run("quorate backup backup", codes=[0])
 
 

@@ -62,7 +62,7 @@ class Process:
     """A connected process that consumes messages or responds to status checks for its databases."""
 
     id: str
-    heard_ms: int
+    heartbeat_ms: int
     lost_ms: int | None = None
     connection: object = None
     """The most recent connection of the process."""
@@ -71,7 +71,7 @@ class Process:
     consumers: list[Consumer] = field(default_factory=list)
 
     def is_gone(self, now_ms: int) -> bool:
-        return now_ms - self.heard_ms >= HEARTBEAT_TIMEOUT_MS or (
+        return now_ms - self.heartbeat_ms >= HEARTBEAT_TIMEOUT_MS or (
             self.lost_ms is not None and now_ms - self.lost_ms >= RECONNECT_TIMEOUT_MS
         )
 
@@ -122,7 +122,7 @@ class Feed:
         else:
             self._free_key(sequence)
 
-    def give_back(self, consumer: Consumer) -> None:
+    def requeue(self, consumer: Consumer) -> None:
         """Requeues a consumer's unacknowledged messages for other consumers."""
         for sequence in sorted(consumer.has, reverse=True):
             if self.holders.pop(sequence, None) is not None:
@@ -180,7 +180,7 @@ class Feed:
     def _next(self) -> int | None:
         if self._ready:
             return self._ready.popleft()
-        while self._cursor < self.topic.next and self._may_go_on():
+        while self._cursor < self.topic.next and self._may_advance():
             sequence = self._cursor
             self._cursor += 1
             message = None if sequence in self.holders or self.group.has_settled(sequence) else self.topic.messages.get(sequence)
@@ -188,7 +188,7 @@ class Feed:
                 return sequence
         return None
 
-    def _may_go_on(self) -> bool:
+    def _may_advance(self) -> bool:
         return self._cursor - self.group.position < AHEAD_MAX and len(self.group.failed) < FAILED_MAX
 
     def _take_key(self, sequence: int, key: str) -> bool:
@@ -231,13 +231,13 @@ class Delivery:
         self._changed: dict[str, None] = {}
         """The topics that need to be scanned."""
         self._began_ms = now_ms
-        self._looked_ms = 0
+        self._scanned_ms = 0
         """The time of the last full scan."""
         self._charged: dict[tuple[Group, int], Fail] = {}
         """The failures caused by dead processes that are not in the log yet, by group and sequence number. The group may have no consumers
         left.
         """
-        self._asked: dict[str, tuple[int, int]] = {}
+        self._status_checks: dict[str, tuple[int, int]] = {}
         """The number of status checks so far and the time of the next one, by the id of the held messages."""
 
     # Events from the state machine
@@ -294,20 +294,20 @@ class Delivery:
     ) -> Process:
         """Registers a process that has connected or reconnected."""
         process = self.processes.setdefault(id, Process(id, now_ms))
-        process.heard_ms, process.lost_ms = now_ms, None
+        process.heartbeat_ms, process.lost_ms = now_ms, None
         if ask is not None:
             process.databases, process.ask = databases, ask
-            for id_, (count, _) in self._asked.items():
-                self._asked[id_] = count, now_ms
+            for id_, (count, _) in self._status_checks.items():
+                self._status_checks[id_] = count, now_ms
         self._on_work()
         return process
 
-    def on_heard(self, id: str, now_ms: int) -> bool:
+    def on_heartbeat(self, id: str, now_ms: int) -> bool:
         """Records a heartbeat. Returns False if the process is unknown and must reconnect."""
         process = self.processes.get(id)
         if process is None or process.lost_ms is not None:
             return False
-        process.heard_ms = now_ms
+        process.heartbeat_ms = now_ms
         return True
 
     def on_lost(self, process: Process, now_ms: int) -> None:
@@ -342,7 +342,7 @@ class Delivery:
         feed = feeds.get(consumer.group)
         if feed is not None and consumer in feed.consumers:
             feed.consumers.remove(consumer)
-            feed.give_back(consumer)
+            feed.requeue(consumer)
             if not feed.consumers:
                 del feeds[consumer.group]
                 if not feeds:
@@ -356,13 +356,13 @@ class Delivery:
         is_waiting = self.machine.held or self._charged or any(feed.is_waiting for feeds in self._feeds.values() for feed in feeds.values())
         return SCAN_INTERVAL_MS if is_waiting or any(process.lost_ms is not None for process in self.processes.values()) else None
 
-    def look(self, now_ms: int, unix_ms: int) -> DeliveryWork:
+    def scan(self, now_ms: int, unix_ms: int) -> DeliveryWork:
         due = DeliveryWork()
         changed, self._changed = self._changed, {}
-        if now_ms - self._looked_ms >= SCAN_INTERVAL_MS:
-            self._looked_ms = now_ms
+        if now_ms - self._scanned_ms >= SCAN_INTERVAL_MS:
+            self._scanned_ms = now_ms
             for process in [process for process in self.processes.values() if process.is_gone(now_ms)]:
-                self._bury(process)
+                self._remove_dead(process)
             due.charged = list(self._charged.values())
             due.undecided = self._ask(now_ms, unix_ms)
             changed = dict.fromkeys(self._feeds)
@@ -371,7 +371,7 @@ class Delivery:
                 feed.deliver(unix_ms)
         return due
 
-    def _bury(self, process: Process) -> None:
+    def _remove_dead(self, process: Process) -> None:
         """Removes a dead process and redelivers its messages.
 
         Each consumer was probably handling its oldest message, so that message is charged with a failure. A message that keeps crashing its
@@ -396,15 +396,15 @@ class Delivery:
         Returns the held messages that the coordinator decides, so that the caller can query it.
         """
         held_by_id = self.machine.held
-        self._asked = {id: asked for id, asked in self._asked.items() if id in held_by_id}
+        self._status_checks = {id: asked for id, asked in self._status_checks.items() if id in held_by_id}
         undecided: list[HeldMessages] = []
         for held in held_by_id.values():
             if len(undecided) >= QUERIES_MAX:
                 break
-            count, next_ms = self._asked.get(held.id, (0, now_ms))
-            if next_ms > now_ms or not self._is_left(held, now_ms, unix_ms):
+            count, next_ms = self._status_checks.get(held.id, (0, now_ms))
+            if next_ms > now_ms or not self._is_abandoned(held, now_ms, unix_ms):
                 continue
-            self._asked[held.id] = count + 1, now_ms + STATUS_CHECK_BACKOFF_MS.delay(count)
+            self._status_checks[held.id] = count + 1, now_ms + STATUS_CHECK_BACKOFF_MS.delay(count)
             if not held.decider:
                 undecided.append(held)
                 continue
@@ -415,7 +415,7 @@ class Delivery:
                 ask(held)
         return undecided
 
-    def _is_left(self, held: HeldMessages, now_ms: int, unix_ms: int) -> bool:
+    def _is_abandoned(self, held: HeldMessages, now_ms: int, unix_ms: int) -> bool:
         """Returns True if the sending process is unlikely to report the decision."""
         if held.due_ms <= unix_ms:
             return True

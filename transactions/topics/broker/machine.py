@@ -399,8 +399,8 @@ class TopicsMachine(StateMachine):
         if topic.name not in named:
             return f"the topics are full ({BYTES_MAX >> 20} MiB), so nothing was sent; `quorate transactions messages` shows the largest"
         slowest = min(topic.groups.items(), key=lambda item: item[1].position, default=None)
-        why = f"is waiting for group {slowest[0]!r}" if slowest is not None else "has no consumer group"
-        return f"the topics are full ({BYTES_MAX >> 20} MiB), so nothing was sent; the largest is {topic.name!r}, which {why}"
+        reason = f"is waiting for group {slowest[0]!r}" if slowest is not None else "has no consumer group"
+        return f"the topics are full ({BYTES_MAX >> 20} MiB), so nothing was sent; the largest is {topic.name!r}, which {reason}"
 
     # Queries
 

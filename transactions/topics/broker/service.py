@@ -154,7 +154,7 @@ class TopicsService(Service):
         connection.reply(id, None)
 
     def _alive(self, connection: ServerConnection, id: int, worker: str) -> None:
-        connection.reply(id, self._leading().on_heard(worker, self.node.clock.now_ms()))
+        connection.reply(id, self._leading().on_heartbeat(worker, self.node.clock.now_ms()))
 
     def _databases(self, connection: ServerConnection, id: int) -> None:
         """Responds with the databases for which a connected process can handle status checks, for display to operators."""
@@ -181,7 +181,7 @@ class TopicsService(Service):
         try:
             while True:
                 work.clear()
-                due = delivery.look(self.node.clock.now_ms(), self.node.unix_ms())
+                due = delivery.scan(self.node.clock.now_ms(), self.node.unix_ms())
                 await self._propose(replica, due.charged)
                 # This runs in a separate task, so that delivery continues while the coordinator has no leader.
                 if due.undecided and (deciding is None or deciding.done()):

@@ -23,7 +23,7 @@ class TopicsStatus(NamedTuple):
     databases: list[str]
     """The identities of the databases for which a connected process can handle status checks."""
 
-    def why(self, waiting: HeldSummary) -> str:
+    def waits_for(self, waiting: HeldSummary) -> str:
         """Describes what the held messages are waiting for."""
         if not waiting.decider:
             return "the coordinator's decision"
@@ -36,7 +36,7 @@ class TopicsStatus(NamedTuple):
 class TopicsAdministration(Topics):
     """Extends the client of topics with administrative operations."""
 
-    async def survey(self, *, limit: int = LISTED_MAX) -> TopicsStatus:
+    async def status(self, *, limit: int = LISTED_MAX) -> TopicsStatus:
         found = await self._ask(operations.GetOverview(limit))
         databases = await self._client.call("topics_databases", timeout=CALL_TIMEOUT_S, repeatable=True)
         assert isinstance(databases, list), databases
@@ -73,7 +73,7 @@ class TopicsAdministration(Topics):
             found = await self._ask(operations.Find(topic, since_ms))
             if not isinstance(found, operations.Position):
                 raise BadRequest(f"topic {topic!r} does not exist")
-            groups = [each for known in (await self.survey()).topics if known.name == topic for each in known.groups if each.name == group]
+            groups = [each for known in (await self.status()).topics if known.name == topic for each in known.groups if each.name == group]
             sequence = min([found.sequence, *(each.position for each in groups)])
         return (await self.write(operations.Replay(topic, group, sequence))).sequence
 

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from msgpack import Packer, packb, unpackb
 
+from quorate._renamed import RenamedMembers
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.client.scheduling import wait_until_done
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
@@ -57,7 +58,7 @@ def decode_body(body: bytes) -> object:
         raise UndecodableBody(f"{type(error).__name__}: {error}") from None
 
 
-class TopicMessage:
+class TopicMessage(RenamedMembers):
     """One delivery of a message from a topic, as yielded by `Coordinator.messages`.
 
     Call `ack` after handling the message, or `nack` to have it redelivered.
@@ -70,32 +71,32 @@ class TopicMessage:
         attempt: The number of this delivery attempt, starting at 1.
     """
 
-    def __init__(self, consuming: "ConsumerLoop", row: list[Any], failure_count: int) -> None:
+    def __init__(self, consumer: "ConsumerLoop", row: list[Any], failure_count: int) -> None:
         self.sequence: int
         self.sequence, self._published_ms, self.id, self.key, body = row
         self.body: Any = decode_body(body)
         self.attempt = failure_count + 1
         self._failure_count = failure_count
-        self._consuming = consuming
-        self._generation = consuming.generation
+        self._consumer = consumer
+        self._generation = consumer.generation
 
     def __repr__(self) -> str:
-        return f"<TopicMessage {self.sequence} of {self._consuming.topic} attempt={self.attempt}>"
+        return f"<TopicMessage {self.sequence} of {self._consumer.topic} attempt={self.attempt}>"
 
     @property
     def published(self) -> float:
         """The publication time in Unix seconds, on the cluster's clock."""
         return float(self._published_ms / 1000)
 
-    async def done(self) -> None:
+    async def ack(self) -> None:
         """Acknowledges the message, so that it is not delivered to this group again.
 
         Acknowledgements are written in batches in the background. If the process is killed right after this call, the message may be
         redelivered.
         """
-        await self._answer(self.sequence)
+        await self._settle(self.sequence)
 
-    async def again(self, *, delay: float | None = None, reason: str = "") -> None:
+    async def nack(self, *, delay: float | None = None, reason: str = "") -> None:
         """Reports a failure, so that the message is redelivered later to any consumer in the group.
 
         After 16 failures, the message becomes a dead letter.
@@ -111,12 +112,12 @@ class TopicMessage:
             raise BadRequest(f"delay must be at most {DELAY_S_MAX:.0f} seconds, got {delay!r}")
         delay_ms = -1 if delay is None else max(0, int(delay * 1000))
         storable = reason[:500].encode(errors="backslashreplace").decode()  # File names in errors may not be valid UTF-8.
-        await self._answer(Failure(self.sequence, self._failure_count, delay_ms, storable))
+        await self._settle(Failure(self.sequence, self._failure_count, delay_ms, storable))
 
-    async def _answer(self, what: int | Failure) -> None:
-        if self._generation == self._consuming.generation:  # Otherwise the group was replayed, and the message will be redelivered.
-            await self._consuming.topics.answer(self._consuming, what)
-        self._consuming.forget(self)  # This comes last, because a caller that is cancelled while waiting has not settled the message.
+    async def _settle(self, what: int | Failure) -> None:
+        if self._generation == self._consumer.generation:  # Otherwise the group was replayed, and the message will be redelivered.
+            await self._consumer.topics.settle(self._consumer, what)
+        self._consumer.forget(self)  # This comes last, because a caller that is cancelled while waiting has not settled the message.
 
 
 class ConsumerLoop:
@@ -129,43 +130,43 @@ class ConsumerLoop:
         self.number = number
         self.generation = 0
         self._lease = lease
-        self.unanswered: dict[int, tuple[TopicMessage, asyncio.TimerHandle]] = {}
+        self.unsettled: dict[int, tuple[TopicMessage, asyncio.TimerHandle]] = {}
         """The messages that the application has not settled yet, each with the timer that expires its lease."""
 
-    def hand_out(self, message: TopicMessage) -> TopicMessage:
+    def start_lease(self, message: TopicMessage) -> TopicMessage:
         def expire() -> None:
-            self.topics.spawn(message.again(reason=f"not acknowledged within {self._lease:g} s"))
+            self.topics.spawn(message.nack(reason=f"not acknowledged within {self._lease:g} s"))
 
-        if (earlier := self.unanswered.get(message.sequence)) is not None:  # The leader presumed this process dead in the meantime.
+        if (earlier := self.unsettled.get(message.sequence)) is not None:  # The leader presumed this process dead in the meantime.
             self.forget(earlier[0])
-        self.unanswered[message.sequence] = message, asyncio.get_running_loop().call_later(self._lease, expire)
+        self.unsettled[message.sequence] = message, asyncio.get_running_loop().call_later(self._lease, expire)
         return message
 
     def forget(self, message: TopicMessage) -> None:
-        known, timer = self.unanswered.get(message.sequence, (None, None))
+        known, timer = self.unsettled.get(message.sequence, (None, None))
         if known is message and timer is not None:
             timer.cancel()
-            del self.unanswered[message.sequence]
+            del self.unsettled[message.sequence]
 
-    async def set_aside(self, sequence: int, failure_count: int, reason: str) -> None:
+    async def dead_letter(self, sequence: int, failure_count: int, reason: str) -> None:
         """Turns a message into a dead letter immediately, by reporting all of its remaining failures together."""
         application_logger().warning(
             "moving a message to the dead letters", topic=self.topic, group=self.group, number=sequence, reason=reason
         )
         for before in range(failure_count, max(FAILURES_MAX, failure_count + 1)):
-            await self.topics.answer(self, Failure(sequence, before, -1, reason))
+            await self.topics.settle(self, Failure(sequence, before, -1, reason))
 
-    def go_on_with(self, generation: int) -> None:
+    def switch_generation(self, generation: int) -> None:
         """Switches to the group's current generation. Messages from an earlier generation can no longer be settled."""
         if generation != self.generation:
-            for message, _ in list(self.unanswered.values()):
+            for message, _ in list(self.unsettled.values()):
                 self.forget(message)
             self.generation = generation
 
     async def leave(self) -> None:
         """Reports all unsettled messages as failed. Otherwise a message that makes the loop body raise would be redelivered forever."""
-        for message, _ in list(self.unanswered.values()):
-            await message.again(reason="the consumer left the loop without acknowledging the message")
+        for message, _ in list(self.unsettled.values()):
+            await message.nack(reason="the consumer left the loop without acknowledging the message")
 
 
 class Topics(TaskOwner):
@@ -179,10 +180,10 @@ class Topics(TaskOwner):
         self._waiting: deque[tuple[bytes, asyncio.Future[list[Any]]]] = deque()
         self._writing_count = 0
         """The number of writer tasks. A writer exits as soon as the queue is empty."""
-        self._answers: dict[tuple[str, str, int, type], list[int | Failure]] = {}
+        self._pending_acks: dict[tuple[str, str, int, type], list[int | Failure]] = {}
         """The acknowledgements and failures that have not been written yet, by topic, group, generation and type."""
-        self._answer_count = 0
-        self._answering: asyncio.Task[None] | None = None
+        self._pending_ack_count = 0
+        self._ack_writer: asyncio.Task[None] | None = None
         self._numbers = count(1)
         self._alive: asyncio.Task[None] | None = None
         self.is_closed = False
@@ -299,69 +300,69 @@ class Topics(TaskOwner):
 
     # Acknowledgements
 
-    async def answer(self, consuming: ConsumerLoop, what: int | Failure) -> None:
+    async def settle(self, consumer: ConsumerLoop, what: int | Failure) -> None:
         """Queues an acknowledgement or a failure for writing in the background. It waits only while the queue is full."""
-        while self._answer_count >= PENDING_ACKS_MAX and self._answering is not None:
-            await asyncio.wait([self._answering])
-        self._answers.setdefault((consuming.topic, consuming.group, consuming.generation, type(what)), []).append(what)
-        self._answer_count += 1
-        if self._answering is None:
-            self._answering = asyncio.create_task(self._write_answers())
+        while self._pending_ack_count >= PENDING_ACKS_MAX and self._ack_writer is not None:
+            await asyncio.wait([self._ack_writer])
+        self._pending_acks.setdefault((consumer.topic, consumer.group, consumer.generation, type(what)), []).append(what)
+        self._pending_ack_count += 1
+        if self._ack_writer is None:
+            self._ack_writer = asyncio.create_task(self._write_acks())
 
-    async def _write_answers(self) -> None:
+    async def _write_acks(self) -> None:
         """Writes the queued acknowledgements, with retries. The leader would otherwise wait for them for as long as this
         process is alive.
         """
         try:
-            while self._answers:
-                answers, self._answers, self._answer_count = self._answers, {}, 0
+            while self._pending_acks:
+                answers, self._pending_acks, self._pending_ack_count = self._pending_acks, {}, 0
                 works = [self.write(_report(topic, group, generation, rows)) for (topic, group, generation, _), rows in answers.items()]
                 results = await asyncio.gather(*works, return_exceptions=True)
                 left = {key: rows for (key, rows), result in zip(answers.items(), results) if _is_retryable(result)}
                 if left and self.is_closed:
                     return  # These messages will be redelivered to another process.
                 for key, rows in left.items():
-                    self._answers.setdefault(key, []).extend(rows)
-                    self._answer_count += len(rows)
+                    self._pending_acks.setdefault(key, []).extend(rows)
+                    self._pending_ack_count += len(rows)
                 if left:
                     await asyncio.sleep(RETRY_DELAY_S)
         finally:
-            self._answering = None
+            self._ack_writer = None
 
     async def _flush(self) -> None:
-        while self._answering is not None:
-            await wait_until_done(self._answering)
+        while self._ack_writer is not None:
+            await wait_until_done(self._ack_writer)
 
     # Consuming
 
     async def messages(self, topic: str, group: str, *, window: int, lease: float) -> AsyncGenerator[TopicMessage, None]:
-        consuming = ConsumerLoop(self, topic, group, next(self._numbers), lease)
+        consumer = ConsumerLoop(self, topic, group, next(self._numbers), lease)
         self._alive = self._alive or asyncio.create_task(self._keep_alive())
         try:
             while not self.is_closed:
                 try:
-                    async with aclosing(self._subscribed(consuming, window)) as messages:
+                    async with aclosing(self._subscribed(consumer, window)) as messages:
                         async for message in messages:
                             yield message
                 except (Overloaded, Unavailable, Uncertain):  # The leader has changed, or there is none.
                     await asyncio.sleep(RETRY_DELAY_S)
             raise Unavailable(f"cannot consume topic {topic!r} any further because the Coordinator is closed")
         finally:
-            await consuming.leave()
+            await consumer.leave()
 
-    async def _subscribed(self, consuming: ConsumerLoop, window: int) -> AsyncGenerator[TopicMessage, None]:
+    async def _subscribed(self, consumer: ConsumerLoop, window: int) -> AsyncGenerator[TopicMessage, None]:
         """Yields messages until the subscription ends."""
         await self._flush()
-        await self.write(Join(consuming.topic, consuming.group))
+        await self.write(Join(consumer.topic, consumer.group))
         subscription = self._client.subscribe(
             "topics_consume",
             self.worker,
-            consuming.number,
-            consuming.topic,
-            consuming.group,
+            consumer.number,
+            consumer.topic,
+            consumer.group,
             window,
-            consuming.generation,
-            packb(list(consuming.unanswered)),
+            consumer.generation,
+            packb(list(consumer.unsettled)),
             end="topics_leave",
             timeout=CALL_TIMEOUT_S,
         )
@@ -372,20 +373,20 @@ class Topics(TaskOwner):
                     generation, rows = unpackb(packed)
                     if generation == GONE:
                         return
-                    consuming.go_on_with(generation)
+                    consumer.switch_generation(generation)
                     for row, failure_count in rows:
                         try:
-                            message = TopicMessage(consuming, row, failure_count)
+                            message = TopicMessage(consumer, row, failure_count)
                         except UndecodableBody as error:
-                            await consuming.set_aside(row[0], failure_count, f"the body cannot be decoded: {error}")
+                            await consumer.dead_letter(row[0], failure_count, f"the body cannot be decoded: {error}")
                         else:
-                            yield consuming.hand_out(message)
+                            yield consumer.start_lease(message)
             except (GeneratorExit, asyncio.CancelledError):
                 # Unsettled messages are redelivered when the subscription ends, so their results must be written first. Otherwise other
                 # consumers would handle them concurrently.
-                await consuming.leave()
-                if self._answering is not None:
-                    await asyncio.wait([self._answering], timeout=LEAVE_TIMEOUT_S)
+                await consumer.leave()
+                if self._ack_writer is not None:
+                    await asyncio.wait([self._ack_writer], timeout=LEAVE_TIMEOUT_S)
                 raise
 
     async def _keep_alive(self) -> None:
@@ -398,7 +399,7 @@ class Topics(TaskOwner):
         """Sends a heartbeat to the leader. Returns False if this process must subscribe again."""
         return bool(await self._client.call("topics_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True))
 
-    def questions(self, databases: Iterable[str]) -> Subscription:
+    def status_checks(self, databases: Iterable[str]) -> Subscription:
         """Subscribes to status checks for transactions in these databases. Each notification is [id, database]."""
         return self._client.subscribe("topics_answer", self.worker, sorted(databases), end="topics_leave", timeout=CALL_TIMEOUT_S)
 

@@ -91,8 +91,8 @@ class Audit:
             await self._log.open()
         answer = unpackb(await self._client.group(GROUP).query(packb((Query.LIST, "", SHOWN_MAX)), timeout=5))
         if answer[1]:
-            survey = await self._log.survey(limit=SHOWN_MAX)
-            described = [f"{each.transaction.gid} waits for {each.waits_for} ({each.why})" for each in survey.shown]
+            survey = await self._log.status(limit=SHOWN_MAX)
+            described = [f"{each.transaction.gid} waits for {each.waits_for} ({each.reason})" for each in survey.shown]
             return f"{survey.total} transactions: {'; '.join(described)}"
         for ledger in self._ledgers:
             if branches := await ledger.prepared(self._log.id):

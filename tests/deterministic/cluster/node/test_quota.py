@@ -235,7 +235,7 @@ def test_consumers_free_the_memory_of_topics() -> None:
 
             async with aclosing(tx.messages("orders", group="billing")) as messages:
                 for _ in range(sent):
-                    await (await anext(messages)).done()
+                    await (await anext(messages)).ack()
             await asyncio.sleep(1)
             assert await fill(client) >= 2 * PER_MIB - 1
 
@@ -250,7 +250,7 @@ def test_trimming_does_not_undo_a_concurrent_change_of_retention() -> None:
     async def consume(client: Client) -> None:
         async with coordinator(client) as tx, aclosing(tx.messages("orders", group="billing")) as messages:
             await tx.send("orders", "consumed")
-            await (await anext(messages)).done()
+            await (await anext(messages)).ack()
 
     with limited(2) as (cluster, client):
         do(cluster, consume(client))

@@ -35,11 +35,11 @@ class World:
         self.driver.on_worker(worker)
         return worker
 
-    def look(self, at_ms: int) -> DriverWork:
-        return self.driver.look(at_ms, NOW_MS + at_ms)
+    def scan(self, at_ms: int) -> DriverWork:
+        return self.driver.scan(at_ms, NOW_MS + at_ms)
 
     def orders(self, at_ms: int) -> list[tuple[str, str, bool]]:
-        return [(worker.id, order.branch.id, order.commit) for worker, order in self.look(at_ms).orders]
+        return [(worker.id, order.branch.id, order.commit) for worker, order in self.scan(at_ms).orders]
 
 
 def _send(order: BranchOrder) -> None: ...

@@ -39,9 +39,9 @@ def test_a_process_that_connects_need_not_wait_for_the_next_attempt() -> None:
     assert [] == world.orders(0)
     world.connect("unable", 1, "database:b")
     assert [] == world.orders(1)
-    world.connect("able", 2, "database:a")
+    world.connect("capable_workers", 2, "database:a")
 
-    assert [("able", "a", True)] == world.orders(2)
+    assert [("capable_workers", "a", True)] == world.orders(2)
 
 
 def test_local_transactions_of_one_database_are_undone_one_by_one_and_committed_all_at_once() -> None:
@@ -71,26 +71,26 @@ def test_steps_are_taken_back_one_by_one_the_latest_first() -> None:
 def test_what_a_dead_process_has_not_decided_is_rolled_back_long_before_its_deadline() -> None:
     world = World(branch("a"))
     caller = world.driver.workers["caller"]
-    world.driver.on_heard("caller", HEARTBEAT_TIMEOUT_MS)
-    assert [] == world.look(HEARTBEAT_TIMEOUT_MS + 1).expired
+    world.driver.on_heartbeat("caller", HEARTBEAT_TIMEOUT_MS)
+    assert [] == world.scan(HEARTBEAT_TIMEOUT_MS + 1).expired
     caller.lost_ms = HEARTBEAT_TIMEOUT_MS + 1
 
-    assert [] == world.look(HEARTBEAT_TIMEOUT_MS + RECONNECT_TIMEOUT_MS).expired
-    assert [(GID, "caller")] == world.look(HEARTBEAT_TIMEOUT_MS + 1 + RECONNECT_TIMEOUT_MS).expired
+    assert [] == world.scan(HEARTBEAT_TIMEOUT_MS + RECONNECT_TIMEOUT_MS).expired
+    assert [(GID, "caller")] == world.scan(HEARTBEAT_TIMEOUT_MS + 1 + RECONNECT_TIMEOUT_MS).expired
 
 
 def test_a_new_leader_gives_callers_time_to_connect() -> None:
     world = World(branch("a"), workers=())
 
-    assert [] == world.look(HEARTBEAT_TIMEOUT_MS - 1).expired
-    assert [(GID, "caller")] == world.look(HEARTBEAT_TIMEOUT_MS).expired
+    assert [] == world.scan(HEARTBEAT_TIMEOUT_MS - 1).expired
+    assert [(GID, "caller")] == world.scan(HEARTBEAT_TIMEOUT_MS).expired
 
 
 def test_a_transaction_past_its_deadline_is_rolled_back() -> None:
     world = World(branch("a"))
-    world.driver.on_heard("caller", 60_000)
+    world.driver.on_heartbeat("caller", 60_000)
 
-    assert [(GID, "")] == world.look(60_000).expired
+    assert [(GID, "")] == world.scan(60_000).expired
 
 
 def test_of_very_many_each_look_goes_through_some_and_those_just_decided_come_first() -> None:
@@ -99,10 +99,10 @@ def test_of_very_many_each_look_goes_through_some_and_those_just_decided_come_fi
     for gid in others:
         world.write(0, Command.BEGIN, gid, "", 1_000, 2, [branch("a", "other")])
 
-    assert 0 == len(world.look(1).expired)
+    assert 0 == len(world.scan(1).expired)
     world.write(1, Command.DECIDE, others[-1], True, ["a"], [], "")
     world.driver.on_decided(others[-1])
-    due = world.look(2_000)
+    due = world.scan(2_000)
 
     assert [others[-1]] == [order.transaction.gid for _, order in due.orders]
     assert EXPIRED_MAX == len(due.expired)

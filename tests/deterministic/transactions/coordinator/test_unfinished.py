@@ -25,12 +25,12 @@ def told(world: World, at_ms: int) -> StatusReport:
 def test_who_is_awaited_is_told_with_the_attempts_the_next_one_and_the_last_error() -> None:
     world = World(branch("a"), workers=("other",))
     world.write(0, Command.DECIDE, GID, True, ["a"], [], "")
-    world.look(100)
+    world.scan(100)
     world.driver.on_failed(GID, "a", "the disk is full")
     [found] = told(world, 200).shown
     [awaited] = found.awaited
 
-    assert ("database a", 1, 1, "the disk is full") == (awaited.participant, awaited.worker_count, awaited.attempt_count, awaited.why)
+    assert ("database a", 1, 1, "the disk is full") == (awaited.participant, awaited.worker_count, awaited.attempt_count, awaited.reason)
     assert NOW_MS + 100 < awaited.next_ms
     assert 1 == world.driver.retry(200, database="a")
     assert NOW_MS + 200 == told(world, 200).shown[0].awaited[0].next_ms
@@ -46,7 +46,9 @@ def test_what_an_operator_has_to_resolve_comes_first_and_what_is_undecided_last(
     found = told(world, 10)
 
     assert [heuristic, awaited, GID] == [each.transaction.gid for each in found.shown]
-    assert ["heuristic: rolled back, against the decision", "no connected process can finish it", ""] == [each.why for each in found.shown]
+    assert ["heuristic: rolled back, against the decision", "no connected process can finish it", ""] == [
+        each.reason for each in found.shown
+    ]
     values = {(name, *labels.values()): value for name, _, _, labels, value in samples(world.machine, NOW_MS + 3_000)}
     assert {
         ("quorate_transactions_unfinished", "undecided"): 1,
@@ -80,7 +82,7 @@ def test_a_node_that_does_not_lead_tells_what_its_log_has_and_claims_nothing_abo
 
     assert ["database a"] == [each.waits_for for each in found.shown]
     assert None is found.shown[0].awaited[0].worker_count
-    assert "no connected process" not in found.shown[0].why
+    assert "no connected process" not in found.shown[0].reason
 
 
 def test_a_database_that_is_away_is_named_until_it_is_back() -> None:
@@ -100,7 +102,7 @@ def test_a_database_that_is_away_is_named_until_it_is_back() -> None:
             return gid
 
         async def ask(gid: str) -> StatusReport:
-            return await log.survey(gid=gid, limit=1)
+            return await log.status(gid=gid, limit=1)
 
         gid = cluster.run(operator.spawn(leave()))
         process.spawn(tx.__aenter__())
@@ -111,5 +113,5 @@ def test_a_database_that_is_away_is_named_until_it_is_back() -> None:
         cluster.run_for(SECOND)
         back = cluster.run(operator.spawn(ask(gid)))
 
-    assert [("database one", "Unavailable: one is down")] == [(each.waits_for, each.why) for each in away.shown]
+    assert [("database one", "Unavailable: one is down")] == [(each.waits_for, each.reason) for each in away.shown]
     assert ((), 0) == (back.shown, back.total)

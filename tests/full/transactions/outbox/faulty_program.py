@@ -19,7 +19,7 @@ from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.sql.connections import Connections
 
-SETTINGS = RelaySettings(attempts=20, lease_s=3, pause_s_max=0.2)
+SETTINGS = RelaySettings(attempts=20, lease_s=3, backoff_s_max=0.2)
 AGAIN_S = 0.1
 
 
@@ -30,7 +30,7 @@ async def main(url: str, *, sells: bool) -> None:
     async def bill(topic: str, message: OutboxMessage) -> None:
         try:
             async with AsyncSession(shop.engine) as session, session.begin():
-                if await inbox.first(session, "billing", message.id):
+                if await inbox.is_first_delivery(session, "billing", message.id):
                     insert = text("INSERT INTO bill (seller, number) VALUES (:seller, :number)")
                     await session.execute(insert, message.body)
         except (SQLAlchemyError, OSError) as error:

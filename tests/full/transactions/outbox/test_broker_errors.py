@@ -38,14 +38,14 @@ async def publish(publisher: Publisher, topic: str, data: bytes = b"1", headers:
 
 async def dead_letter_errors(shop: Connections, publisher: Publisher, *messages: tuple[str, bytes, Mapping[str, str]]) -> list[str]:
     """Relays the messages until none is left."""
-    outbox = Outbox(shop, publisher, RelaySettings(attempts=3, lease_s=60, pause_s_max=0.05))
+    outbox = Outbox(shop, publisher, RelaySettings(attempts=3, lease_s=60, backoff_s_max=0.05))
     await outbox.start()
     try:
         async with shop.engine.begin() as connection:
             for topic, body, headers in messages:
                 await outbox.send(connection, topic, body, headers=headers)
         await until_empty(shop)
-        return [str(letter.error) for letter in (await outbox.survey()).dead_letters]
+        return [str(letter.error) for letter in (await outbox.status()).dead_letters]
     finally:
         await outbox.stop()
 

@@ -29,7 +29,7 @@ __all__ = ["nats_server", "rabbitmq_server", "redis_server"]
 
 Arrived = tuple[str, bytes, str]
 """Id, data, and a header."""
-SETTINGS = RelaySettings(attempts=3, lease_s=60, pause_s_max=0.2)
+SETTINGS = RelaySettings(attempts=3, lease_s=60, backoff_s_max=0.2)
 
 
 async def in_rabbitmq(url: str, topic: str) -> list[Arrived]:

@@ -134,10 +134,10 @@ async def test_a_relay_notices_the_messages_of_other_processes_and_the_inbox_wor
     async def bill(topic: str, message: OutboxMessage) -> None:
         for _ in range(2):
             async with relaying.engine.begin() as connection:
-                if await inbox.first(connection, "billing", message.id):
+                if await inbox.is_first_delivery(connection, "billing", message.id):
                     billed.append(message.body)
 
-    settings = RelaySettings(attempts=1, lease_s=60, pause_s_max=1)
+    settings = RelaySettings(attempts=1, lease_s=60, backoff_s_max=1)
     relay, sender = Outbox(relaying, bill, settings), Outbox(sending, None, settings)
     async with AsyncExitStack() as stack:
         for connections, outbox in (relaying, relay), (sending, sender):
@@ -148,4 +148,4 @@ async def test_a_relay_notices_the_messages_of_other_processes_and_the_inbox_wor
             await send(sender, sending, number)
             await until_empty(sending)
 
-        assert (list(range(8)), 0) == (billed, (await relay.survey()).dead)
+        assert (list(range(8)), 0) == (billed, (await relay.status()).dead)

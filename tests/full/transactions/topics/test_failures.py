@@ -85,15 +85,15 @@ async def no_more_held(tx: Coordinator) -> None:
     topics = TopicsAdministration(tx._cluster, "", token_hex)
 
     async def none_is_held() -> bool:
-        return not (await topics.survey()).held_count
+        return not (await topics.status()).held_count
 
     await until(none_is_held, "no message is held")
 
 
 async def why_held(tx: Coordinator) -> str:
     assert tx._cluster is not None
-    found = await TopicsAdministration(tx._cluster, "", token_hex).survey()
-    return found.why(found.held[0])
+    found = await TopicsAdministration(tx._cluster, "", token_hex).status()
+    return found.waits_for(found.held[0])
 
 
 async def test_the_nodes_deliver_what_the_coordinator_has_committed_though_no_process_is_left(cluster: LocalCluster) -> None:
@@ -117,11 +117,11 @@ async def test_the_nodes_deliver_what_the_coordinator_has_committed_though_no_pr
         topics = TopicsAdministration(client, "", token_hex)
 
         async def is_finished() -> bool:
-            return not (await topics.survey()).held_count and not (await Administration(client).survey(limit=1)).total
+            return not (await topics.status()).held_count and not (await Administration(client).status(limit=1)).total
 
         await until(is_finished, "no message is held and no transaction is open")
 
-        assert [1] == [topic.message_count for topic in (await topics.survey()).topics if topic.name == "seats"]
+        assert [1] == [topic.message_count for topic in (await topics.status()).topics if topic.name == "seats"]
 
 
 async def test_every_order_is_billed_though_the_leader_is_killed(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -133,7 +133,7 @@ async def test_every_order_is_billed_though_the_leader_is_killed(cluster: LocalC
         async def bill() -> None:
             async for message in shop.tx.messages("busy", group="billing"):
                 billed.add(message.body["order"])
-                await message.done()
+                await message.ack()
 
         async def order(number: int) -> None:
             try:

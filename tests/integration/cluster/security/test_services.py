@@ -67,7 +67,7 @@ async def test_a_transaction_with_a_forbidden_key_or_topic_is_rolled_back_whole_
             assert [RolledBack, RolledBack, type(None)] == list(map(type, ended))
             assert [b"app/2"] == [item.key async for item in n1.admin.scan()]
             async for message in tx.messages("orders", group="billing"):
-                await message.done()
+                await message.ack()
                 break
             assert "app/2" == message.body
             with pytest.raises(Forbidden):

@@ -50,8 +50,8 @@ async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_lo
             await deal.announce()
 
             assert first.done()
-            assert 1 == deal.log.gathering.open_count
-        assert 0 == deal.log.gathering.open_count
+            assert 1 == deal.log.group_commit.open_count
+        assert 0 == deal.log.group_commit.open_count
 
 
 async def test_a_second_embedded_coordinator_on_one_directory_recommends_a_cluster(tmp_path: Path) -> None:

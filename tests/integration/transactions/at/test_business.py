@@ -50,4 +50,4 @@ async def test_nothing_is_lost_and_nothing_is_left(shop: Shop) -> None:
 async def is_finished(shop: Shop) -> bool:
     """Whether no transaction and no undo record is left."""
     assert shop.tx._cluster is not None
-    return (await Administration(shop.tx._cluster).survey(limit=10)).total + await shop.records() == 0
+    return (await Administration(shop.tx._cluster).status(limit=10)).total + await shop.records() == 0

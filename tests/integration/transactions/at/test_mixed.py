@@ -30,7 +30,7 @@ async def test_messages_are_visible_only_if_the_rows_stay(shop: Shop) -> None:
                 assert START == await shop.rows(ALL)
         async for message in shop.tx.messages("orders", group="billing"):
             assert 2 == message.body
-            await message.done()
+            await message.ack()
             break
 
     assert (Outcome.COMMITTED, [(2,)]) == (deal.outcome, await shop.rows("SELECT n FROM item WHERE id = 1"))

@@ -23,7 +23,7 @@ class Shop:
         self.database = MemoryDatabase("shop", self.server)
         self.tx._participants.add_resource(self.database)
         self.calls: list[str] = []
-        self.at_work = asyncio.Event()
+        self.interruptible = asyncio.Event()
         self.may_go_on = asyncio.Event()
         self.book = self.tx.action(self.book_seat)
         self.book.cancel(self._give_back)
@@ -31,7 +31,7 @@ class Shop:
 
     async def book_seat(self, seat: str) -> None:
         self.calls.append(f"book {seat}")
-        self.at_work.set()
+        self.interruptible.set()
         if seat == "slow":
             await self.may_go_on.wait()
 
@@ -67,7 +67,7 @@ async def test_an_action_that_was_interrupted_is_taken_back_though_the_program_g
     with pytest.raises(RolledBack, match="a part of it failed"):
         async with shop.tx.begin():
             booking = asyncio.create_task(shop.book("slow"))
-            await shop.at_work.wait()
+            await shop.interruptible.wait()
             booking.cancel()
             await asyncio.wait([booking])
 
@@ -134,7 +134,7 @@ async def test_a_session_that_opens_while_the_block_ends_leaves_nothing_open(sho
 
 async def test_a_step_still_at_work_in_another_task_ends_before_it_is_taken_back(shop: Shop) -> None:
     async def fail() -> None:
-        await shop.at_work.wait()
+        await shop.interruptible.wait()
         raise LookupError
 
     async def book() -> None:
@@ -153,7 +153,7 @@ async def test_a_step_still_at_work_in_another_task_ends_before_it_is_taken_back
 async def test_the_end_of_the_block_waits_for_a_step_in_another_task(shop: Shop) -> None:
     async with shop.tx.begin() as deal:
         booking = asyncio.create_task(shop.book("slow"))
-        await shop.at_work.wait()
+        await shop.interruptible.wait()
         asyncio.get_running_loop().call_later(0.01, shop.may_go_on.set)
 
     assert (True, Outcome.COMMITTED) == (booking.done(), deal.outcome)

@@ -10,7 +10,7 @@ from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.sql.connections import Connections
 from tests.support.waiting import until
 
-FAST = RelaySettings(attempts=3, lease_s=60, pause_s_max=0.01)
+FAST = RelaySettings(attempts=3, lease_s=60, backoff_s_max=0.01)
 
 
 class Receiver:

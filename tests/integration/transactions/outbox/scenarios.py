@@ -62,7 +62,7 @@ async def claims_behind_a_message(shop: Connections, kind: type[OutboxStore]) ->
 
     [first] = await store.claim(1, LONG_S)
     others = await store.claim(10, LONG_S)
-    await store.settle(others, [ReturnedMessage(first, "refused", pause_s=LONG_S)])
+    await store.settle(others, [ReturnedMessage(first, "refused", backoff_s=LONG_S)])
     return [bodies(others), bodies(await store.claim(10, LONG_S))]
 
 
@@ -71,6 +71,6 @@ async def deliveries_after_a_rollback(shop: Connections, kind: type[Inbox]) -> l
     inbox, is_new = kind(shop), []
     for commits in (False, True, True):
         async with AsyncSession(shop.engine) as session:
-            is_new.append(await inbox.first(session, "billing", "1"))
+            is_new.append(await inbox.is_first_delivery(session, "billing", "1"))
             await (session.commit() if commits else session.rollback())
     return is_new

@@ -28,9 +28,9 @@ class WithoutOrder(OutboxStore):
 
 
 class InTransactionOfItsOwn(Inbox):
-    async def first(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
+    async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
         async with AsyncSession(self._connections.engine) as own, own.begin():
-            return await super().first(own, consumer, message_id)
+            return await super().is_first_delivery(own, consumer, message_id)
 
 
 async def test_without_the_lock_two_relays_claim_a_message(server_shop: Connections) -> None:

@@ -27,10 +27,10 @@ async def new_backlog(shop: Connections) -> None:
 async def test_an_operator_sees_what_waits_and_sends_dead_letters_again(shop: Connections) -> None:
     await new_backlog(shop)
     administration = OutboxAdministration(shop)
-    before = await administration.survey()
+    before = await administration.status()
     again = await administration.retry(["id of 0", "id of 7"])
     removed = await administration.drop([])
-    after = await administration.survey()
+    after = await administration.status()
 
     assert (2, [1], 2) == (before.waiting, list(before.claimed.values()), before.dead)
     assert {("id of 0", "ValueError: no such customer"), ("id of 1", "ValueError: no such customer")} == {
@@ -42,7 +42,7 @@ async def test_an_operator_sees_what_waits_and_sends_dead_letters_again(shop: Co
 
 async def test_a_database_without_the_table_says_so(shop: Connections) -> None:
     with pytest.raises(Refused, match="no local message table"):
-        await OutboxAdministration(shop).survey()
+        await OutboxAdministration(shop).status()
 
 
 def test_the_command_lists_retries_and_drops(quorate: Command, tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ async def test_an_outage_with_an_unknown_error_makes_no_dead_letters(shop: Conne
             raise RuntimeError("503 Service Unavailable")
 
     is_down, receiver = False, Receiver(answer)
-    async with relaying(shop, receiver, RelaySettings(attempts, lease_s=60, pause_s_max=0.01)) as outbox:
+    async with relaying(shop, receiver, RelaySettings(attempts, lease_s=60, backoff_s_max=0.01)) as outbox:
         await send(outbox, shop, "before")
         await receiver.until_received("before")
         is_down = True

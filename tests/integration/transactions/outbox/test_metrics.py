@@ -15,7 +15,7 @@ async def test_what_waits_is_exported_for_each_database(tmp_path: Path) -> None:
     registry = CollectorRegistry()
     for name, count in ("shop", 2), ("bank", 0):
         connections = Connections(name, f"sqlite+aiosqlite:///{tmp_path}/{name}.db")
-        outbox = Outbox(connections, None, RelaySettings(attempts=20, lease_s=60, pause_s_max=60))
+        outbox = Outbox(connections, None, RelaySettings(attempts=20, lease_s=60, backoff_s_max=60))
         for number in range(count):
             async with AsyncSession(outbox.engine) as session, session.begin():
                 await outbox.send(session, "orders", {"order": number})

@@ -52,7 +52,7 @@ async def test_the_backlog_is_worked_off_between_open_senders(server_shop: Conne
     while claimed := await store.claim(BATCH_MAX, LONG_S):
         await store.settle(claimed, [])
         published_count += len(claimed)
-    survey = await administration.survey()
+    survey = await administration.status()
 
     assert ((1, 1), count - 1, 0, 0) == (moved, published_count, survey.waiting, survey.dead)
 
@@ -61,10 +61,10 @@ async def test_the_backlog_is_worked_off_between_open_senders(server_shop: Conne
 async def test_old_inbox_rows_are_removed_beside_an_open_consumer(server_shop: Connections, count: int) -> None:
     inbox = Inbox(server_shop)
     async with AsyncSession(server_shop.engine) as consumer:
-        await inbox.first(consumer, "billing", "2 is open")
+        await inbox.is_first_delivery(consumer, "billing", "2 is open")
         async with server_shop.engine.begin() as connection:
             await connection.execute(insert(INBOX), [{"consumer": "billing", "message_id": str(id), "seen_at": 1} for id in range(count)])
-            await inbox.first(connection, "billing", "recent")
+            await inbox.is_first_delivery(connection, "billing", "recent")
         async with server_shop.control() as connection:
             while await inbox.remove_old(connection) == REMOVED_MAX:
                 pass
@@ -79,4 +79,4 @@ async def test_the_first_use_of_the_inbox_may_follow_a_read(server_shop: Connect
         await store.add(await session.connection(), message(1), 0)
         await session.execute(select(func.count()).select_from(OUTBOX))
 
-        assert [True, False] == [await Inbox(server_shop).first(session, "billing", "1") for _ in range(2)]
+        assert [True, False] == [await Inbox(server_shop).is_first_delivery(session, "billing", "1") for _ in range(2)]

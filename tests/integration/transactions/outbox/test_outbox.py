@@ -20,7 +20,7 @@ from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.waiting import PATIENCE_S
 
-SETTINGS = RelaySettings(attempts=3, lease_s=60, pause_s_max=1)
+SETTINGS = RelaySettings(attempts=3, lease_s=60, backoff_s_max=1)
 
 
 async def sender(shop: Connections, closing: AsyncExitStack) -> Outbox:
@@ -98,9 +98,9 @@ async def test_a_relay_can_publish_to_the_topics_of_its_own_coordinator(tmp_path
             await outbox.send(session, "orders", {"order": 7})
         async for message in tx.messages("orders", group="billing"):
             assert {"order": 7} == message.body
-            await message.done()
+            await message.ack()
             break
-        assert 0 == (await outbox.survey()).dead
+        assert 0 == (await outbox.status()).dead
 
 
 async def test_an_outbox_is_declared_once_and_before_the_coordinator_is_entered(tmp_path: Path) -> None:

@@ -76,9 +76,9 @@ async def test_a_call_that_outlasts_its_attempt_is_awaited_and_not_repeated(shop
         may_return.wait(PATIENCE_S)
 
     async def has_timed_out() -> bool:
-        return "TimeoutError" in str((await outbox.survey()).error)
+        return "TimeoutError" in str((await outbox.status()).error)
 
-    outbox = Outbox(shop, publish, RelaySettings(attempts=1_000, lease_s=0.4, pause_s_max=0.01))
+    outbox = Outbox(shop, publish, RelaySettings(attempts=1_000, lease_s=0.4, backoff_s_max=0.01))
     await outbox.start()
     closing.push_async_callback(outbox.stop)
     await send(outbox, shop, 1)

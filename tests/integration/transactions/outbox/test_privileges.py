@@ -75,7 +75,7 @@ async def test_one_piece_of_advice_is_enough_for_the_outbox_and_is_repeated_afte
     await user.revoke("UPDATE", "quorate_outbox")
     await user.follow_advice(store.claim(10, LONG_S))
     await user.revoke("SELECT", "quorate_outbox")
-    await user.follow_advice(administration.survey())
+    await user.follow_advice(administration.status())
 
     assert [2, 3] == bodies(await store.claim(10, LONG_S))
 
@@ -85,7 +85,7 @@ async def test_one_piece_of_advice_is_enough_for_the_inbox_and_is_repeated_after
 
     async def first() -> bool:
         async with user.connections.engine.begin() as connection:
-            return await inbox.first(connection, "billing", "1")
+            return await inbox.is_first_delivery(connection, "billing", "1")
 
     await user.follow_advice(first())
     assert await first()

@@ -43,7 +43,7 @@ async def test_a_message_that_is_published_twice_takes_effect_once(shop: Connect
 
     async def bill(body: object) -> None:
         async with AsyncSession(shop.engine) as session, session.begin():
-            if await inbox.first(session, "billing", f"order {body}"):
+            if await inbox.is_first_delivery(session, "billing", f"order {body}"):
                 billed.append(body)
 
     receiver = Receiver(bill)
@@ -192,7 +192,7 @@ async def test_a_message_without_an_answer_delays_no_other(shop: Connections) ->
             await is_answered.wait()
 
     receiver = Receiver(hang)
-    async with relaying(shop, receiver, RelaySettings(attempts=3, lease_s=3_600, pause_s_max=0.01)) as outbox:
+    async with relaying(shop, receiver, RelaySettings(attempts=3, lease_s=3_600, backoff_s_max=0.01)) as outbox:
         await send(outbox, shop, "hangs", *range(100))
         await receiver.until_received(*range(100))
         assert (1, False) == (receiver.attempts["hangs"], "hangs" in receiver.received)
@@ -201,7 +201,7 @@ async def test_a_message_without_an_answer_delays_no_other(shop: Connections) ->
 
 async def test_a_message_without_an_answer_is_tried_again_and_kept(shop: Connections) -> None:
     receiver = Receiver(lambda body: asyncio.Event().wait())
-    async with relaying(shop, receiver, RelaySettings(attempts=1_000, lease_s=0.5, pause_s_max=0.01)) as outbox:
+    async with relaying(shop, receiver, RelaySettings(attempts=1_000, lease_s=0.5, backoff_s_max=0.01)) as outbox:
         await send(outbox, shop, "hangs")
         await until(lambda: receiver.attempts["hangs"] > 1)
 

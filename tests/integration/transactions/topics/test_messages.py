@@ -120,7 +120,7 @@ async def test_a_loop_that_is_left_has_its_answers_written_before_others_get_its
         async for message in tx.messages("orders", group="billing"):
             got.append((message.body, message.attempt))
             is_consuming.set()
-            await message.done()
+            await message.ack()
             if message.body == "last":
                 break
 
@@ -132,7 +132,7 @@ async def test_a_loop_that_is_left_has_its_answers_written_before_others_get_its
             other = asyncio.create_task(consume())
             await is_consuming.wait()
             if is_done:
-                await message.done()
+                await message.ack()
         async with asyncio.timeout(PATIENCE_S):
             await other
 
@@ -144,7 +144,7 @@ async def test_a_loop_over_messages_ends_with_its_coordinator(tmp_path: Path) ->
 
     async def consume() -> None:
         async for message in tx.messages("orders", group="billing"):
-            await message.done()
+            await message.ack()
 
     async with tx:
         consuming = asyncio.create_task(consume())
@@ -173,7 +173,7 @@ async def test_a_stored_body_that_cannot_be_decoded_is_a_dead_letter(shop: Shop,
     await shop.tx.send("orders", "behind it", key="one")
     async with aclosing(shop.tx.messages("orders", group="billing")) as messages, asyncio.timeout(PATIENCE_S):
         received = await anext(messages)
-        await received.done()
+        await received.ack()
     [letter] = await topics.dead_letters("orders", "billing")
 
     assert "behind it" == received.body

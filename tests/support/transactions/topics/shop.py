@@ -39,7 +39,7 @@ class Shop:
         await self.tx.send(self.topic, "last")
         bodies: list[object] = []
         async for message in self.tx.messages(self.topic, group=group):
-            await message.done()
+            await message.ack()
             if message.body == "last":
                 break
             bodies.append(message.body)

@@ -79,8 +79,8 @@ class World:
         if message.key and self.done[message.id] == 1:
             self.order.setdefault(message.key, []).append(message.id)
 
-    def look(self) -> None:
-        due = self.delivery.look(self.log.now_ms, self.log.now_ms)
+    def scan(self) -> None:
+        due = self.delivery.scan(self.log.now_ms, self.log.now_ms)
         for each in due.charged:
             self.log.write(*each.row)
 
@@ -101,9 +101,9 @@ class World:
             case "fail" if program.has:
                 program.answer(done=False)
         for each in self.programs:
-            self.delivery.on_heard(each.id, self.log.now_ms)
+            self.delivery.on_heartbeat(each.id, self.log.now_ms)
         self.log.now_ms += self.rng.choice((1, 50, 300))
-        self.look()
+        self.scan()
 
     def run(self) -> None:
         for number in range(MESSAGES):
@@ -147,13 +147,13 @@ def test_a_new_leader_leaves_to_consumers_what_they_have() -> None:
     world = World(0)
     for number in range(6):
         world.log.write(Operation.SEND, [row(f"m{number}")])
-    world.look()
+    world.scan()
     had = [set(program.has) for program in world.programs]
 
     world.lead()
     for program in world.programs:
         program.subscribe()
-    world.look()
+    world.scan()
 
     assert had == [set(program.has) for program in world.programs]
 
@@ -174,11 +174,11 @@ def test_a_message_of_which_processes_die_is_a_dead_letter_and_its_neighbours_ar
             if program.has:
                 program.answer(done=True)
             world.log.now_ms += 1_000
-            assert program.process is not None and world.delivery.on_heard(program.id, world.log.now_ms)
-            world.look()
+            assert program.process is not None and world.delivery.on_heartbeat(program.id, world.log.now_ms)
+            world.scan()
         world.delivery.on_lost(program.process, world.log.now_ms)
         world.log.now_ms += RECONNECT_TIMEOUT_MS
-        world.look()
+        world.scan()
 
     assert [1] == list(group.dead)
     assert FAILURES_MAX == group.dead[1].failure_count
@@ -192,11 +192,11 @@ def test_the_death_of_the_last_consumer_is_written_once(is_forgotten: bool) -> N
     world.programs = [Program(world, "w0")]
     world.programs[0].subscribe()
     world.log.write(Operation.SEND, [row("m0")])
-    world.look()
+    world.scan()
     assert world.programs[0].process is not None
     world.delivery.on_lost(world.programs[0].process, world.log.now_ms)
     world.log.now_ms += RECONNECT_TIMEOUT_MS
-    [charged] = world.delivery.look(world.log.now_ms, world.log.now_ms).charged
+    [charged] = world.delivery.scan(world.log.now_ms, world.log.now_ms).charged
 
     if is_forgotten:
         world.log.write(Operation.FORGET, TOPIC, GROUP)
@@ -204,7 +204,7 @@ def test_the_death_of_the_last_consumer_is_written_once(is_forgotten: bool) -> N
         world.log.write(*charged.row)
     world.log.now_ms += RECONNECT_TIMEOUT_MS
 
-    assert [] == world.delivery.look(world.log.now_ms, world.log.now_ms).charged
+    assert [] == world.delivery.scan(world.log.now_ms, world.log.now_ms).charged
     assert world.delivery.wait_ms() is None
 
 
@@ -217,7 +217,7 @@ def test_consumers_of_a_group_that_was_removed_get_the_messages_of_the_next_one_
     world.programs[0].subscribe()
     for number in range(10):
         world.log.write(Operation.SEND, [row(f"m{number}")])
-        world.look()
+        world.scan()
         world.programs[0].answer(done=True)
 
     assert 10 == len(world.done)
@@ -237,9 +237,9 @@ def test_a_process_is_asked_about_messages_whose_own_process_is_gone_and_not_bef
 
     def wait(ms: int) -> None:
         log.now_ms += ms
-        delivery.on_heard("w1", log.now_ms)
-        delivery.on_heard("w2", log.now_ms)
-        delivery.look(log.now_ms, log.now_ms)
+        delivery.on_heartbeat("w1", log.now_ms)
+        delivery.on_heartbeat("w2", log.now_ms)
+        delivery.scan(log.now_ms, log.now_ms)
 
     wait(2_000)
     assert [] == asked

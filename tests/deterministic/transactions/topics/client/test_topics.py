@@ -107,16 +107,16 @@ async def test_what_was_said_of_a_message_before_its_group_was_replayed_does_not
     consuming = ConsumerLoop(topics, "t", "g", 1, 60)
     row = [7, 0, "id", "", packb("body")]
 
-    before = consuming.hand_out(TopicMessage(consuming, row, 0))
-    consuming.go_on_with(1)
-    again = consuming.hand_out(TopicMessage(consuming, row, 0))
-    await before.done()
-    assert [7] == list(consuming.unanswered)
-    await again.again(reason="no file \udc80")
+    before = consuming.start_lease(TopicMessage(consuming, row, 0))
+    consuming.switch_generation(1)
+    again = consuming.start_lease(TopicMessage(consuming, row, 0))
+    await before.ack()
+    assert [7] == list(consuming.unsettled)
+    await again.nack(reason="no file \udc80")
     await topics.close()
 
     assert [[[Operation.FAIL, "t", "g", 1, [[7, 0, -1, "no file \\udc80"]]]]] == log.commands
-    assert {} == consuming.unanswered
+    assert {} == consuming.unsettled
 
 
 async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_anew() -> None:
@@ -134,12 +134,12 @@ async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_an
 
 async def test_a_delay_that_cannot_be_leaves_the_message_unanswered() -> None:
     consuming = ConsumerLoop(new_topics(Log()), "t", "g", 1, 60)
-    message = consuming.hand_out(TopicMessage(consuming, [7, 0, "id", "", packb("body")], 0))
+    message = consuming.start_lease(TopicMessage(consuming, [7, 0, "id", "", packb("body")], 0))
 
     with pytest.raises(BadRequest, match="at most"):
-        await message.again(delay=float("inf"))
+        await message.nack(delay=float("inf"))
 
-    assert [7] == list(consuming.unanswered)
+    assert [7] == list(consuming.unsettled)
     consuming.forget(message)
 
 
@@ -149,7 +149,7 @@ async def test_what_a_program_says_of_a_message_is_written_again_until_the_clust
     log.failures.append(Unavailable("no leader"))
     log.answers.set()
 
-    await topics.answer(ConsumerLoop(topics, "t", "g", 1, 60), 7)
+    await topics.settle(ConsumerLoop(topics, "t", "g", 1, 60), 7)
     await until(lambda: len(log.commands) == 2, "the retry in the background")
     await topics.close()
 
