@@ -86,8 +86,8 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
                 return findings
         await database.open(log.id)
     except QuorateError as error:
-        return [*findings, Finding(name, "tables and privileges" if findings else "settings", False, error.message)]
-    findings.append(Finding(name, "tables and privileges", True, f"used by this coordinator, {log.id}"))
+        return [*findings, Finding(name, "tables and rights" if findings else "settings", False, error.message)]
+    findings.append(Finding(name, "tables and rights", True, f"used by this coordinator, {log.id}"))
     if mode != "xa":
         return findings
     orphans = await _orphans(database, log)

@@ -27,4 +27,4 @@ def test_the_page_fits_its_window_and_fetches_nothing(tmp_path: Path, name: str,
     found = opened(render(SURVEYS[name], node="n1", stale="no answer in time" if name == "a few" else ""), tmp_path, width=width)
 
     assert ([], [], [], 0) == (found.errors, found.violations, found.resources, found.too_wide)
-    assert ("No transaction is unfinished" if name == "none" else "database ") in found.text
+    assert ("No unfinished transactions" if name == "none" else "database ") in found.text

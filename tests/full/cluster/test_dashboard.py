@@ -64,7 +64,7 @@ async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_tra
                     transactions = await line_about(cluster, "Transactions", "1 unfinished")
                 [_, invoice], _ = await list_wait_queues(client)
             await line_about(cluster, "Locks", "none held")
-            await line_about(cluster, "Transactions", "none is unfinished")
+            await line_about(cluster, "Transactions", "none unfinished")
 
     assert f"2 held, 1 waiting; the most contended is invoice/42, held by {invoice.holders[0].who}" == locks
     assert re.fullmatch(r"1 unfinished, the oldest since \d[\d.]* (ms|s|min)", transactions), transactions

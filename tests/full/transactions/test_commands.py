@@ -62,9 +62,9 @@ def test_a_transaction_is_shown_with_its_branches_until_it_is_resolved(typed: Co
     after = typed("show", stuck)
 
     assert ("committed", False) == (before["state"], before["finished"])
-    assert "waits for database bank" in text and "BRANCH" in text
+    assert "waiting for database bank" in text and "BRANCH" in text
     assert (0, "branch bank is resolved\n") == (resolved.code, resolved.out)
-    assert (0, "committed; every branch has carried that out\n") == (after.code, after.out)
+    assert (0, "committed; all branches have finished\n") == (after.code, after.out)
 
 
 def test_locks_and_retries_go_by_the_database(typed: Command, stuck: str) -> None:
@@ -73,7 +73,7 @@ def test_locks_and_retries_go_by_the_database(typed: Command, stuck: str) -> Non
     assert ("bank", stuck) in [(lock["database"], lock["gid"]) for lock in locks]
     assert 0 == typed("retry", "--database", "bank").code
     assert 0 == typed("retry", stuck).code
-    assert (1, "nothing is waiting there\n") == typed("retry", "--database", "shop")[:2]
+    assert (1, "no pending branches\n") == typed("retry", "--database", "shop")[:2]
 
 
 def test_rows_that_are_locked_are_named(typed: Command, world: World) -> None:
@@ -102,21 +102,21 @@ def test_only_what_is_undecided_is_rolled_back(typed: Command, undecided: str, s
 
     assert (0, "rolled back: the import was stopped\n") == rolled_back[:2]
     assert 5 == refused.code
-    assert "cannot be taken back" in refused.err
+    assert "cannot be rolled back" in refused.err
 
 
 MISTAKES: list[tuple[list[str], int, str]] = [
     (["show", "abc"], 2, "32 hexadecimal digits"),
     (["show", UNKNOWN], 1, ""),
     (["rollback", UNKNOWN], 1, ""),
-    (["retry"], 2, "name a transaction, or a database"),
+    (["retry"], 2, "pass either a transaction id or --database"),
     (["resolve", UNKNOWN, "bank", "maybe", "--reason", "x"], 2, "`committed` or `rolled-back`"),
     (["resolve", UNKNOWN, "bank", "committed", "--reason", "x"], 5, "nothing to resolve"),
-    (["doctor", "--database", "bank=postgresql://me:secret@host/bank"], 2, "others can read on a command line"),
-    (["explain", "DELETE FROM item", "--database", "postgresql://me:secret@host/bank"], 2, "can be read by others"),
+    (["doctor", "--database", "bank=postgresql://me:secret@host/bank"], 2, "other users can read the command line"),
+    (["explain", "DELETE FROM item", "--database", "postgresql://me:secret@host/bank"], 2, "must not contain a password"),
     (["explain", "TRUNCATE TABLE item", "--database", "sqlite://"], 2, "TRUNCATE"),
     (["work", "--database", "bank=env:NO_SUCH_VARIABLE"], 2, "NO_SUCH_VARIABLE is empty"),
-    (["work", "--database", "bank=file:/bin/true"], 2, "its address cannot be read"),
+    (["work", "--database", "bank=file:/bin/true"], 2, "cannot read the URL of bank"),
 ]
 
 

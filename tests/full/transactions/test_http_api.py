@@ -37,7 +37,7 @@ async def test_one_definite_no_cancels_all_other_branches(nodes: list[Node], sto
     await nodes[0].finished(gid)
 
     assert 409 == committed.status
-    assert {"gid": gid, "outcome": "rolled back", "reason": "service stock answered 409 to POST /pack: sold out"} == committed.body
+    assert {"gid": gid, "outcome": "rolled back", "reason": "service stock responded with 409 to POST /pack: sold out"} == committed.body
     assert ["/pack", "/reserve", "/reserve/cancel"] == sorted(stock.paths(gid))
 
 
@@ -94,15 +94,19 @@ async def test_what_nobody_decides_is_cancelled_after_its_deadline(nodes: list[N
 
 
 BAD: list[tuple[str, Callable[[str], tuple[str, object]], str]] = [
-    ("a service that is not configured", lambda gid: (f"/{gid}/branches", RESERVE | {"service": "http://x"}), "there are: stock"),
+    ("a service that is not configured", lambda gid: (f"/{gid}/branches", RESERVE | {"service": "http://x"}), "configured services: stock"),
     ("an action that leads elsewhere", lambda gid: (f"/{gid}/branches", RESERVE | {"action": "../admin"}), "action"),
     ("a field that does not exist", lambda gid: (f"/{gid}/branches", RESERVE | {"url": "http://x"}), "url"),
-    ("a try without cancel", lambda gid: (f"/{gid}/branches", RESERVE | {"cancel": False}), "needs `cancel`"),
+    ("a try without cancel", lambda gid: (f"/{gid}/branches", RESERVE | {"cancel": False}), "must also have `cancel`"),
     ("arguments that are too large", lambda gid: (f"/{gid}/branches", RESERVE | {"arguments": {"x": "y" * 70_000}}), "at most 65536"),
     ("an id that is none", lambda gid: ("/1234/commit", {}), "32 hexadecimal digits"),
     ("a time that is none", lambda gid: ("", {"timeout": -1}), "timeout"),
     ("a time that is a boolean", lambda gid: ("", {"timeout": True}), "timeout: expected a duration"),
-    ("a number that JSON lacks", lambda gid: (f"/{gid}/branches", RESERVE | {"arguments": {"x": float("inf")}}), "no infinite numbers"),
+    (
+        "a number that JSON lacks",
+        lambda gid: (f"/{gid}/branches", RESERVE | {"arguments": {"x": float("inf")}}),
+        "must not contain infinity",
+    ),
 ]
 
 
@@ -171,7 +175,7 @@ async def test_without_a_leader_a_node_shows_what_it_has_itself(world: World, no
     await node.finished(gid)
 
     assert gid in [each["gid"] for each in listed["transactions"]]
-    assert "The leader of the coordinator does not answer" in page
+    assert "The coordinator's leader is not responding" in page
 
 
 async def test_browsers_get_a_page_and_programs_get_json(nodes: list[Node]) -> None:
@@ -181,4 +185,4 @@ async def test_browsers_get_a_page_and_programs_get_json(nodes: list[Node]) -> N
     await nodes[0].post(f"/transactions/{gid}/rollback")
 
     assert [True] * 3 == [gid in [each["gid"] for each in answer.body["transactions"]] for answer in listed]
-    assert gid in page and "whoever began it, to decide" in page
+    assert gid in page and "its initiator to decide" in page

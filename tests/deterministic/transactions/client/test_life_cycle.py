@@ -36,7 +36,7 @@ class Application:
             await self.write(transaction)
         with pytest.raises(Closed):
             await self.write(transaction)
-        with pytest.raises(BadRequest, match="entered once"):
+        with pytest.raises(BadRequest, match="entered only once"):
             await transaction.__aenter__()
         await transaction.abandon()
         return transaction

@@ -40,7 +40,7 @@ def test_a_providers_url_gets_a_driver_that_honours_it(url: str, driver: str) ->
         (async_sessionmaker(), {}, "not bound to an engine"),
         (sessionmaker(create_engine("sqlite://")), {}, "must be an async_sessionmaker"),
         ("sqlite://", {"sessionmaker": Session}, "must be an async_sessionmaker"),
-        ("postgresql://ada:secret@host:port/bank", {}, "cannot be read"),
+        ("postgresql://ada:secret@host:port/bank", {}, "cannot be parsed"),
         ("postgresql://host/bank?sslmode=required", {}, "sslmode must be one of"),
         ("postgresql://host/bank?schema=shop", {}, "unknown parameter 'schema'"),
         ("postgresql://host/bank?connect_timeout=soon", {}, "invalid parameter"),

@@ -41,16 +41,17 @@ def test_topics_are_listed_with_who_is_behind_and_what_waits_for_whom(world: Wor
     told = json.loads(typed("--json").out)
 
     assert ["parcels", "billing", "2"] == next(row for row in listed if row[0] == "parcels")[:3]
-    assert [gid(1), "parcels", "a process that declares database vault: none is connected"] == [listed[-1][each] for each in (0, 1, 3)]
+    assert [gid(1), "parcels", "a process that declares database vault (none is connected)"] == [listed[-1][each] for each in (0, 1, 3)]
     assert [1] == [group["dead_count"] for topic in told["topics"] if topic["name"] == "parcels" for group in topic["groups"]]
     assert (0, "dropped\n") == typed("resolve", gid(1), "drop")[:2]
     assert (0, "dropped\n") == typed("resolve", gid(1), "publish")[:2]  # the first decision counts
     assert "no such customer" in typed("dead", "parcels", "billing").out
-    assert (0, "1 message delivered again\n") == typed("retry", "parcels", "billing", "1")[:2]
-    assert (0, "the group goes on with message 2\n") == typed("replay", "parcels", "billing", "--from", "2")[:2]
-    assert (0, "the group goes on with message 2\n") == typed("replay", "parcels", "billing", "--since", "0s")[:2]
+    assert (0, "1 message queued for redelivery\n") == typed("retry", "parcels", "billing", "1")[:2]
+    assert (0, "the group continues at message 2\n") == typed("replay", "parcels", "billing", "--from", "2")[:2]
+    assert (0, "the group continues at message 2\n") == typed("replay", "parcels", "billing", "--since", "0s")[:2]
     assert (0, "0 messages dropped\n") == typed("drop", "parcels", "billing")[:2]
-    assert (0, "kept for 2 h, while there are at most 100,000, of 32 MiB\n") == typed("keep", "parcels", "--for", "2h")[:2]
-    assert "has groups: billing; remove these first" in typed("forget", "parcels").err
+    kept = "consumed messages are kept for 2 h, up to a limit of 100,000 messages or 32 MiB\n"
+    assert (0, kept) == typed("keep", "parcels", "--for", "2h")[:2]
+    assert "has groups: billing; remove them first" in typed("forget", "parcels").err
     assert (0, "removed\n") == typed("forget", "parcels", "billing")[:2]
     assert (0, "removed\n") == typed("forget", "parcels")[:2]

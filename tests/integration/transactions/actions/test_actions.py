@@ -50,7 +50,7 @@ async def test_arguments_that_the_log_cannot_give_back_are_refused_before_anythi
 
     action = declared(tx, book, book)
     async with tx:
-        with pytest.raises(BadRequest, match="the log keeps its arguments"):
+        with pytest.raises(BadRequest, match="are stored in the log"):
             async with tx.begin():
                 await action(argument)
 
@@ -121,7 +121,7 @@ async def test_with_three_phases_a_step_that_cannot_be_taken_back_is_refused_bef
         calls.append("charge")
 
     async with tx:
-        with pytest.raises(BadRequest, match=r"declare `@charge.cancel`, or begin with phases=2"):
+        with pytest.raises(BadRequest, match=r"declare `@charge.cancel`, or use phases=2"):
             async with tx.begin(phases=3):
                 await charge()
 
@@ -135,7 +135,7 @@ async def test_an_action_of_a_database_is_declared_before_the_coordinator_runs(t
     async def reserve(session: object) -> None: ...
 
     async with tx:
-        with pytest.raises(BadRequest, match="before `async with`"):
+        with pytest.raises(BadRequest, match="must be declared before"):
             shop.action(reserve)
 
 

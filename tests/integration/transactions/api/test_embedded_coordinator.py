@@ -33,7 +33,7 @@ async def test_a_call_that_cannot_be_logged_rolls_back_the_whole_also_if_its_err
         done.append(("gave back", seat))
 
     async with tx:
-        with pytest.raises(RolledBack, match="the log keeps its arguments"):
+        with pytest.raises(RolledBack, match="are stored in the log"):
             async with tx.begin():
                 await book("12A")
                 with suppress(BadRequest):

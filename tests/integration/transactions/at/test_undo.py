@@ -122,7 +122,7 @@ async def test_a_row_that_others_have_changed_is_kept_and_parked_until_somebody_
         gid, notes = await undo_after_others(shop)
         note = await parked(shop, gid)
         left = await shop.rows(ALL)
-        with pytest.raises(Refused, match=f"shop: item 2 is locked by transaction {gid}, which is being undone"):
+        with pytest.raises(Refused, match=f"shop: item 2 is locked by transaction {gid}, which is being rolled back"):
             await change(shop, "UPDATE item SET n = 6 WHERE id = 2")
         assert shop.tx._cluster is not None
         await Administration(shop.tx._cluster).resolve(gid, "shop.1", "5 is right")

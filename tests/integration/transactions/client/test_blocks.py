@@ -64,7 +64,7 @@ async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
 
 
 async def test_an_action_that_was_interrupted_is_taken_back_though_the_program_goes_on(shop: Shop) -> None:
-    with pytest.raises(RolledBack, match="a part of it failed"):
+    with pytest.raises(RolledBack, match="one of its operations failed"):
         async with shop.tx.begin():
             booking = asyncio.create_task(shop.book("slow"))
             await shop.interruptible.wait()
@@ -230,7 +230,7 @@ async def test_an_inner_block_that_fails_rolls_back_the_whole_though_its_excepti
 
 
 async def test_an_inner_block_has_a_deadline_of_its_own(shop: Shop) -> None:
-    with pytest.raises(RolledBack, match=r"0\.01 s are over"):
+    with pytest.raises(RolledBack, match=r"timed out after 0\.01 s"):
         async with shop.tx.begin(timeout=PATIENCE_S), shop.tx.begin(timeout=0.01):
             await asyncio.Event().wait()
 

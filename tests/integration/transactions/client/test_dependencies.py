@@ -70,7 +70,7 @@ async def test_a_transaction_that_commits_after_the_response_is_reported(shop: W
             async with shop.in_process(shop.application(has_join=has_join)):
                 await shop.client.post("/order")
 
-        assert has_join != ("app.add_middleware(Join, coordinator=tx)" in caplog.text)
+        assert has_join != ("app.add_middleware(TransactionMiddleware, coordinator=coordinator)" in caplog.text)
 
 
 @pytest.mark.full

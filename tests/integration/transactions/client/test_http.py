@@ -133,13 +133,15 @@ async def test_a_service_that_fails_before_it_answers_is_told_apart(world: World
     app = Starlette(routes=[Route("/", fail)], middleware=[Middleware(TransactionMiddleware, coordinator=world.stock_tx)])
     transport = httpx.ASGITransport(app=app, raise_app_exceptions=False)
     async with httpx.AsyncClient(transport=transport, event_hooks=dict(world.shop_tx.httpx)) as client:
-        with pytest.raises(NotJoined, match=r"http://stock answered 500, .* it failed, or lacks the middleware"):
+        with pytest.raises(
+            NotJoined, match=r"http://stock responded with status 500 .* failed, or it does not use the transaction middleware"
+        ):
             async with world.shop_tx.begin():
                 await client.get("http://stock/")
 
 
 async def test_a_header_that_nobody_can_read_is_the_answer_of_a_service_that_did_not_take_part(world: World) -> None:
-    with pytest.raises(RolledBack, match="did not take part"):
+    with pytest.raises(RolledBack, match="did not join"):
         async with world.shop_tx.begin() as deal:
             await world.add(world.shop_tx, world.shop, 3)
             with suppress(QuorateError):  # as an application may do

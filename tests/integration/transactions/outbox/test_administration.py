@@ -41,7 +41,7 @@ async def test_an_operator_sees_what_waits_and_sends_dead_letters_again(shop: Co
 
 
 async def test_a_database_without_the_table_says_so(shop: Connections) -> None:
-    with pytest.raises(Refused, match="no local message table"):
+    with pytest.raises(Refused, match="no outbox table"):
         await OutboxAdministration(shop).status()
 
 

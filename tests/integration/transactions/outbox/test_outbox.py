@@ -70,15 +70,15 @@ async def test_what_cannot_be_sent_is_refused_with_the_reason(shop: Connections,
     closing.push_async_callback(other.close)
     async with AsyncSession(shop.engine) as session, AsyncSession(other.engine) as elsewhere:
         for refused, said in (
-            (lambda: outbox.send(session, "orders", object()), "bytes, or what JSON can hold"),
-            (lambda: outbox.send(session, "orders", float("nan")), "what JSON can hold"),
-            (lambda: outbox.send(session, "orders", bytes(SIZE_MAX + 1)), "send a key to the data"),
-            (lambda: outbox.send(session, "orders", {("shirt", "L"): 2}), "what JSON can hold"),
-            (lambda: outbox.send(session, "orders", reduce(lambda inner, _: [inner], range(200_000), [])), "what JSON can hold"),
+            (lambda: outbox.send(session, "orders", object()), "bytes or a JSON-serializable value"),
+            (lambda: outbox.send(session, "orders", float("nan")), "JSON-serializable value"),
+            (lambda: outbox.send(session, "orders", bytes(SIZE_MAX + 1)), "store the data and send its key"),
+            (lambda: outbox.send(session, "orders", {("shirt", "L"): 2}), "JSON-serializable value"),
+            (lambda: outbox.send(session, "orders", reduce(lambda inner, _: [inner], range(200_000), [])), "JSON-serializable value"),
             (lambda: outbox.send(session, "orders", 1, headers={"trace": b"1"}), "headers must map strings to strings"),
             (lambda: outbox.send(session, "", 1), "topic has 1 to 255 characters"),
             (lambda: outbox.send(session, "orders", 1, key="x" * 256), "key has 1 to 255 characters"),
-            (lambda: outbox.send(session, "orders", 1, delay=-1), "delay is 0 to"),
+            (lambda: outbox.send(session, "orders", 1, delay=-1), "delay must be between 0 and"),
             (lambda: outbox.send(elsewhere, "orders", 1), "make it with shop.engine"),
         ):
             with pytest.raises(BadRequest, match=said):
@@ -107,8 +107,8 @@ async def test_an_outbox_is_declared_once_and_before_the_coordinator_is_entered(
     tx = Coordinator(data=tmp_path / "log")
     shop = tx.database("shop", f"sqlite+aiosqlite:///{tmp_path}/shop.db", mode="local")
     shop.outbox()
-    with pytest.raises(BadRequest, match="has an outbox already"):
+    with pytest.raises(BadRequest, match="already has an outbox"):
         shop.outbox()
     async with tx:
-        with pytest.raises(BadRequest, match="declare it before"):
+        with pytest.raises(BadRequest, match="must be declared before"):
             shop.outbox()

@@ -195,7 +195,7 @@ async def test_who_was_asked_about_before_its_commit_cannot_commit_any_more(acco
     assert not await other.settle(branch)
     work = await database.begin(branch, timeout=PATIENCE_S)
     await account.add(work, 1)
-    with pytest.raises(Refused, match="taken for left and rolled back"):
+    with pytest.raises(Refused, match="presumed abandoned and rolled back"):
         await work.prepare()
     await work.abandon()
 

@@ -31,9 +31,9 @@ async def account(server: Server) -> AsyncIterator[Account]:
 @pytest.mark.parametrize(
     ("name", "address", "mode", "said"),
     [
-        ("two words", "sqlite+aiosqlite://", "local", "a name is"),
-        ("bank", "no address with secret", "xa", "cannot be read"),
-        ("bank", "oracle://ada:secret@host/bank", "xa", "not supported; there are postgresql\\+asyncpg"),
+        ("two words", "sqlite+aiosqlite://", "local", "name must be"),
+        ("bank", "no address with secret", "xa", "cannot be parsed"),
+        ("bank", "oracle://ada:secret@host/bank", "xa", "not supported; use one of postgresql\\+asyncpg"),
         ("bank", "postgresql+psycopg2://ada:secret@host/bank", "xa", "not supported"),
         ("bank", "sqlite+aiosqlite:///bank.db", "xa", 'mode="local"'),
     ],

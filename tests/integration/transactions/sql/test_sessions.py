@@ -73,7 +73,7 @@ async def test_a_commit_past_the_session_is_refused(world: Account) -> None:
     manager = await world.manager()
     work = await manager.begin(new_branch(), timeout=PATIENCE_S)
     await add(work.session, 1)
-    with pytest.raises(BadRequest, match="leave out"):
+    with pytest.raises(BadRequest, match="remove the call"):
         await (await work.session.connection()).commit()
     await work.abandon()
 

@@ -56,7 +56,7 @@ def test_a_command_takes_a_providers_url(postgresql: Server, quorate: Command) -
     url = f"postgres://admin@127.0.0.1:{postgresql.port}/postgres?sslmode=disable"
 
     assert 0 == quorate("transactions", "explain", "SELECT 1", "--database", url).code
-    assert "can be read by others" in quorate("transactions", "explain", "SELECT 1", "--database", f"{url}&password=secret").err
+    assert "must not contain a password" in quorate("transactions", "explain", "SELECT 1", "--database", f"{url}&password=secret").err
 
 
 @pytest.mark.parametrize("statement", ["TRUNCATE \x1b[2J", 'DELETE FROM "a\x1b[2J"', "VACUUM '\x1b[2J'"])

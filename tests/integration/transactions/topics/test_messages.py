@@ -77,7 +77,7 @@ async def test_beside_a_local_session_there_are_only_messages(tmp_path: Path, ot
 
     await shop.create()
     async with shop.tx:
-        with pytest.raises((BadRequest, RolledBack), match='mode="local": nothing would undo'):
+        with pytest.raises((BadRequest, RolledBack), match='mode="local", so its session cannot be undone'):
             async with shop.tx.begin() as deal:
                 await deal.send("orders", 1)
                 if is_first:
@@ -156,9 +156,9 @@ async def test_a_loop_over_messages_ends_with_its_coordinator(tmp_path: Path) ->
 
 
 async def test_a_body_that_consumers_could_not_decode_is_refused(shop: Shop) -> None:
-    with pytest.raises(BadRequest, match="could not decode"):
+    with pytest.raises(BadRequest, match="not be able to decode"):
         await shop.tx.send("orders", {("shirt", "L"): 2})
-    with pytest.raises(BadRequest, match="could not decode"):
+    with pytest.raises(BadRequest, match="not be able to decode"):
         async with shop.tx.begin() as deal:
             await deal.send("orders", [{("shirt", "L"): 2}])
     await shop.tx.send("orders", {7: 2})

@@ -193,7 +193,7 @@ def test_full_topics_refuse_new_messages_and_say_who_has_to_consume_them_but_nev
     while (answer := log.write(Operation.SEND, [row(f"m{count}", body=body)]))[0] == ResultTag.OK:
         count += 1
 
-    assert "most is in 'orders', which waits for group 'billing'. Nothing was sent" in str(answer[1])
+    assert "nothing was sent; the largest is 'orders', which is waiting for group 'billing'" in str(answer[1])
     to_another = str(log.write(Operation.SEND, [["other", "m", "", body]])[1])
     assert ("the topics are full" in to_another, "orders" in to_another) == (True, False)
     assert [ResultTag.OK, State.COMMITTED] == log.write(Operation.DECIDE, gid(1), True)
