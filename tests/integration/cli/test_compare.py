@@ -15,7 +15,7 @@ def test_a_quick_run_prints_the_table_and_writes_page_and_figures(quorate: Comma
 
     assert 0 == ran.code, ran.err
     assert f"wrote {figures}\nwrote {page}\n" == ran.err
-    assert ["messages", "of", "a", "lone", "write", "6", "8"] in [line.split() for line in ran.out.splitlines()]
+    assert ["messages", "for", "a", "single", "write", "6", "8"] in [line.split() for line in ran.out.splitlines()]
     assert "a follower 100,000 writes behind: --quick" in ran.out
     assert "raft did not run" in ran.out
     assert 6 == told["rows"]["write.messages"]["engines"]["zab"]["median"]

@@ -50,15 +50,15 @@ def test_a_zab_seed_gives_the_same_trace_under_any_hash_seed() -> None:
 
 PRINTS = """
 from quorate.testkit.engine_simulator.engines import load
-from quorate.testkit.engine_simulator.measuring.commits import lone
+from quorate.testkit.engine_simulator.measuring.commits import single_request
 from quorate.testkit.engine_simulator.measuring.elections import crash, crash_with_lag
-from quorate.testkit.engine_simulator.measuring.partitions import SHAPES, behaviour
+from quorate.testkit.engine_simulator.measuring.partitions import SHAPES, measure_partition
 from quorate.testkit.engine_simulator.world.network import frame_bytes
 from tests.support.protocols.measured_options import OPTIONS, RAFT, RAFT_OPTIONS
 for engine in OPTIONS:
     one = load(engine), OPTIONS[engine], frame_bytes, 3
-    print(lone(*one), crash(*one, nodes=5, closes=True), crash_with_lag(*one, nodes=3, lag=100))
-print(behaviour(RAFT, RAFT_OPTIONS, frame_bytes, 3, SHAPES[2]))
+    print(single_request(*one), crash(*one, nodes=5, closes=True), crash_with_lag(*one, nodes=3, lag=100))
+print(measure_partition(RAFT, RAFT_OPTIONS, frame_bytes, 3, SHAPES[2]))
 """
 
 

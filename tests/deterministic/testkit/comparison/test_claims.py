@@ -142,7 +142,7 @@ def test_the_evidence_holds_the_figures() -> None:
 
     assert "multipaxos 6 messages, paxos 8 messages per value" == said[PROMISE_ONCE, "messages"]
     assert (
-        "raft 6.1 ms, zab 9.5 ms from leading to the first write; 12 seeds"
+        "raft 6.1 ms, zab 9.5 ms from the election to the first write; 12 seeds"
         == said[SERVES_FIRST, "3 nodes, a follower 1,000 writes behind, needed for a quorum"]
     )
 

@@ -53,7 +53,7 @@ def pgbouncer(postgresql: Server) -> Iterator[Server]:
             )
             return [str(self.program(self.binary)), "pgbouncer.ini"]
 
-        def _answers(self) -> bool:
+        def _is_ready(self) -> bool:
             with socket.socket() as probe:
                 return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
