@@ -12,8 +12,9 @@ Token = int
 """The identifier of a request to a core. The token of a proposal is its origin (see `origin`). Other tokens only need to be unique."""
 
 COUNTER_BITS = 36
-"""The width of the counter in an origin. It lasts 39 days at 20,000 proposals per second, after which the runtime starts a new
-incarnation.
+"""The width of the counter in an origin, in bits.
+
+At 20,000 proposals per second, the counter lasts 39 days. The runtime then starts a new incarnation.
 """
 INCARNATION_BITS = 20
 NUMBER_BITS = 8
@@ -336,7 +337,7 @@ class ForcePrimary:
     """A change that makes a node the primary, even if acknowledged writes are lost as a result. Only log shipping supports it."""
 
     name: NodeId
-    """The name of the node to promote. The request must be sent to that node."""
+    """The name of the node to promote. Only that node can carry out the change."""
 
 
 MembershipChange = AddLearner | PromoteLearner | RemoveMember | MoveMember | ForcePrimary

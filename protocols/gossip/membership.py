@@ -56,8 +56,9 @@ class GossipOptions:
     sync_ms: int = 30_000
     """The interval between full state exchanges with a random member, in milliseconds. It grows in proportion beyond 100 members."""
     reunion_ms: int = 10_000
-    """The interval between attempts to contact a dead member or an unresponsive join address, in milliseconds. These attempts heal
-    partitions.
+    """The interval between attempts to contact a dead member or an unresponsive join address, in milliseconds.
+
+    These attempts reunite the group after a partition.
     """
     kept_ms: int = 86_400_000
     """How long a member that is down is remembered and retried, in milliseconds."""

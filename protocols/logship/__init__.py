@@ -38,7 +38,7 @@ Phases of a generation
 Messages (messages.py). All carry the sender's generation.
     message         from -> to            when                                             carries
     Ship            primary -> all        once per turn, after fsync of new entries; one   previous_index, previous_term, entries;
-                                          at a time while probing; empty to request an ack commit, round
+                                          at a time while probing; empty to get an ack     commit, round
     Shipped         replica -> primary    once per turn, after fsync of the entries        match: the last matching index; round
     Mismatch        replica -> primary    the logs do not match at the previous index      previous_index; term, index: where they may
                                                                                            match, or where its log begins; round

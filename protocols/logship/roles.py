@@ -44,7 +44,7 @@ class Retired:
     notified_at: int
     token: Token | None = None
     deadline: int = 0
-    """The timer tick at which the operator is told that the successor has not taken over yet."""
+    """The timer tick at which the operator is notified that the successor has not taken over yet."""
 
 
 @dataclass(slots=True)

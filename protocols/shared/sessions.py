@@ -237,7 +237,7 @@ class Sessions:
         return freeing or iter(())
 
     def forget_sessions(self) -> None:
-        """Drops all sessions. Their clients will be told that the sessions have expired."""
+        """Drops all sessions. Their clients will be notified that the sessions have expired."""
         self._sessions, self._by_nonce, self._bytes = {}, {}, 0
         self._idleness = _IdleTracker()
 

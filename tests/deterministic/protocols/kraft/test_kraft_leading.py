@@ -247,7 +247,7 @@ def test_a_late_vote_for_a_leader_changes_nothing() -> None:
 def test_figures_that_contradict_each_other_are_refused() -> None:
     with pytest.raises(ValueError, match=r"fetch_retry_ticks \(10\) must be greater than heartbeat_ticks \(10\)"):
         KRaftOptions(fetch_retry_ticks=10)
-    with pytest.raises(ValueError, match="window_bytes must be at least 1, not 0"):
+    with pytest.raises(ValueError, match="window_bytes must be at least 1, got 0"):
         KRaftOptions(window_bytes=0)
-    with pytest.raises(TypeError, match="options must be KRaftOptions, not int"):
+    with pytest.raises(TypeError, match="options must be KRaftOptions, got int"):
         kraft("n1", THREE, 1, Lone().core.state.rng, 1, None, None, [])

@@ -374,7 +374,7 @@ def test_a_joiner_without_configuration_never_campaigns() -> None:
         ("lease_ticks", 95, "plus its margin must be less than election_ticks"),
         ("failover_ticks_max", 100, "must be at least failover_ticks_min"),
         ("entry_bytes_max", 1 << 30, "could never be accepted"),
-        ("priority", -2, "priority must be -1, 0 or a rank"),
+        ("priority", -2, "priority must be -1, 0 or a positive rank"),
         ("priority", 7, "target_priority"),
         ("margin_bytes", -1, "must not be negative"),
     ],
