@@ -130,7 +130,7 @@ def test_all_mistakes_are_told_at_once(path: Path) -> None:
 def test_a_missing_setting_is_named(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text('cluster = "demo"')
 
-    assert "node: needed" in refused(tmp_path / "node.toml")
+    assert "node: required" in refused(tmp_path / "node.toml")
 
 
 @pytest.mark.parametrize("value", ["{", "n1", "[1]"])
