@@ -120,8 +120,10 @@ class StatusLine(NamedTuple):
     """One line in the Status section of the dashboard's overview page."""
 
     label: str
+    """The subject of the line. Lines with the same label are shown together."""
     value: str
     is_alarming: bool = False
+    """True if the line is also shown as an alarm."""
     path: str = ""
     """The path of a page on this node that has more details."""
 

@@ -143,7 +143,7 @@ class GroupCommit:
             pass
 
     def step(self, *, block: bool) -> bool:
-        """Writes the queued records as one batch. Returns False if it was told to stop, or if `block` is false and the queue was empty."""
+        """Writes the queued records as one batch. Returns False after a stop request, or if `block` is false and the queue was empty."""
         writes, stop = self._take(block)
         if writes:
             try:

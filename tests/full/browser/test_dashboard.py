@@ -108,7 +108,7 @@ async def test_the_page_of_a_real_node_changes_by_itself_and_says_when_that_node
         cluster.kill("n2")
         await shows("0 more can fail", answers=True)
         cluster.kill("n1")
-        await shows("No answer from n1", answers=False)
+        await shows("No response from n1", answers=False)
 
     assert "no response - quorate" == tab.evaluate("document.title")
 
