@@ -192,7 +192,7 @@ def test_failures_are_told_with_their_replay_and_their_number(quorate: Command) 
 
     assert 1 == ran.code
     assert seed_summary.FAILURES_SHOWN == len(re.findall(r"^seed \d+ failed after [\d,]+ events: ", ran.out, re.MULTILINE))
-    assert re.search(r"^\.\.\. and \d+ seeds? more; --json lists all$", ran.out, re.MULTILINE)
+    assert re.search(r"^\.\.\. and \d+ more seeds?; --json lists all of them$", ran.out, re.MULTILINE)
     assert re.search(r"^raft without AcksBeforeSync: 60 seeds from 0: \d+ failed; ", ran.out, re.MULTILINE)
 
 
