@@ -225,7 +225,7 @@ async def test_mistakes_at_the_start_are_explained() -> None:
             pass
     async with Gossip("one", listen="0.0.0.0:0", advertise="127.0.0.1:7946", rng=Random(1)) as one:
         assert "127.0.0.1:7946" == one.address
-        with pytest.raises(BadRequest, match="once"):
+        with pytest.raises(BadRequest, match="already running"):
             await one.__aenter__()
     async with gossip("one") as one:
         with pytest.raises(OSError, match="in use"):
