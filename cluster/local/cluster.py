@@ -630,7 +630,7 @@ class LocalCluster(RenamedMembers):
             for name in names:
                 code = self.exit_code(name)
                 if code is not None and len(names) == 1:
-                    raise NotReady(f"{name} exited with {_exit_reason(code)}; {self._log_tail(name)}")
+                    raise NotReady(f"{name} terminated with {_exit_reason(code)}; {self._log_tail(name)}")
             if monotonic() >= deadline:
                 if len(names) == 1:
                     raise NotReady(f"{names[0]} {what} after {timeout_s:g} s: {self._unready_reason(names[0])}")

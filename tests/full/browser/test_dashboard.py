@@ -235,7 +235,7 @@ async def test_a_user_logs_in_and_stops_seeing_its_keys_when_it_loses_the_right(
         await n1.admin.put("app/x", "a new value")
         await shows("a new value")
         await n1.change(Change.REVOKE, "shop", may("read", "app/"))
-        await shows("User shop may not read")
+        await shows("User shop is not allowed to read")
 
         assert "a new value" not in tab.text()
         assert [] == tab.problems()

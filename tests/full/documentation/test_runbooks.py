@@ -84,13 +84,13 @@ async def certificates_and_secrets(operator: Operator) -> None:
 
     operator.run("quorate user add shop", codes=[0])
     operator.follow("A secret is lost")
-    assert "may not read" in operator.run("env -u QUORATE_CERTIFICATE quorate --token-file shop.token get payroll", codes=[5])
+    assert "is not allowed to read" in operator.run("env -u QUORATE_CERTIFICATE quorate --token-file shop.token get payroll", codes=[5])
     assert "payroll" in operator.follow("Requests are refused")
     operator.run("echo the-leaked-password | tee leaked.password | quorate user password shop", codes=[0])
     operator.follow("A secret is lost", 1)
     as_shop = "env -u QUORATE_CERTIFICATE quorate --user shop --password-file {}.password get payroll"
     assert "invalid token" in operator.run(as_shop.format("leaked"), codes=[5])
-    assert "may not read" in operator.run(as_shop.format("shop"), codes=[5])
+    assert "is not allowed to read" in operator.run(as_shop.format("shop"), codes=[5])
     operator.follow("A secret is lost", 2, again=2)
 
 

@@ -201,4 +201,4 @@ def test_a_local_read_asks_the_named_node_and_no_other(served: Served, quorate: 
 
     served.do(n2.crash)
 
-    assert "no node can be reached: 0 of 1 nodes answer" in quorate("get", "x", "-c", "local", "-e", n2.address, "-t", "0.2").err
+    assert "no node can be reached: 0 of 1 nodes are responding" in quorate("get", "x", "-c", "local", "-e", n2.address, "-t", "0.2").err

@@ -46,9 +46,9 @@ def test_users_are_managed_by_commands_and_no_secret_is_kept_anywhere(terminal, 
 
     assert [False, True] == ["_access" in told for told in backups]
     assert [5, 5] == [terminal("--token-file", str(token), *words).code for words in (["status"], ["user", "list"])]
-    assert "user shop may not administer" in terminal("--token-file", str(token), "user", "list").err
+    assert "user shop is not allowed to administer" in terminal("--token-file", str(token), "user", "list").err
     assert [0, 1] == [terminal("access", "check", "shop", "write", key).code for key in ("app/x", "x")]
-    assert "user shop may not operate" in done(terminal, "access refused")
+    assert "user shop is not allowed to operate" in done(terminal, "access refused")
     assert "shop app yes 1 100 5000" in " ".join(done(terminal, "user list").split())
     for file in filter(Path.is_file, terminal.directory.rglob("*")):
         content = file.read_bytes()

@@ -91,7 +91,7 @@ class LimitsCampaign(UsersCampaign):
             )
         if (count := self._count_served("requests", replies)) > RATE * (1 + self.cluster.loop.time() - began_s) + 1:
             self.violations.append(f"too many requests: {count} at once at {node}")
-        if isinstance(renewal, Overloaded) and "a second" in str(renewal):
+        if isinstance(renewal, Overloaded) and "per second" in str(renewal):
             self.violations.append(f"renewal crowded out: {renewal}")
 
     def _takers(self):

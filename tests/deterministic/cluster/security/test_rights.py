@@ -86,7 +86,7 @@ def test_a_rate_lets_through_the_requests_of_a_second_at_once_and_then_evenly():
             principal.count_request(now_ms)
             passed.append(now_ms)
         except Overloaded as error:
-            assert "user shop is over its limit of 10" in error.message
+            assert "user shop has exceeded the limit of 10" in error.message
 
     assert [5_000] * 10 + [5_500] * 5 == passed
 

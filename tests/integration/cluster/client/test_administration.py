@@ -23,7 +23,7 @@ async def test_the_status_is_the_leaders_unless_a_node_is_named(cluster: FakeClu
     assert ("n1", "leader") == (status.node, status.groups["default"].role)
     assert "n3" == (await client.status("n3")).node
     assert "n2" == (await client.status(cluster["n2"].address)).node
-    with pytest.raises(BadRequest, match="no node 'n9' is known"):
+    with pytest.raises(BadRequest, match="unknown node 'n9'"):
         await client.status("n9")
 
 

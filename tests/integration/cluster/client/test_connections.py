@@ -145,7 +145,7 @@ async def test_a_client_of_only_given_nodes_learns_no_others_and_reads_where_it_
 
     assert found is not None and b"1" == found.value
     assert [] == cluster["n1"].asked("query") + cluster["n3"].asked("query")
-    with pytest.raises(Unavailable, match=r"1 of 1 nodes answers"):
+    with pytest.raises(Unavailable, match=r"1 of 1 nodes is responding"):
         await cluster.finish(client.put("x", "2", timeout=0.2))
     assert [] == cluster["n1"].asked("status")
 
@@ -172,7 +172,7 @@ async def test_a_name_that_cannot_be_looked_up_holds_up_no_other_node(cluster: F
     with pytest.raises(Unavailable) as caught:
         await cluster.finish(named.start(timeout=0.3))
 
-    assert "no node can be reached: 0 of 2 nodes answer" in caught.value.message
+    assert "no node can be reached: 0 of 2 nodes are responding" in caught.value.message
     assert "silent.test:7001: the host name has not been resolved yet; check that the DNS server is responding" in caught.value.message
     assert "unknown.test:7001: cannot resolve the host name (Name or service not known)" in caught.value.message
 
@@ -181,9 +181,9 @@ async def test_an_error_tells_a_process_that_says_nothing_from_a_cluster_without
     cluster["n1"].is_silent = True
     cluster.lead(None)
     silent = cluster.client(endpoints=cluster["n1"].address, only_given=True)
-    with pytest.raises(Unavailable, match=r"no node can be reached: .* accepts connections, but has not answered yet"):
+    with pytest.raises(Unavailable, match=r"no node can be reached: .* accepts connections but has not responded yet"):
         await cluster.finish(silent.start(timeout=0.2))
 
     both = await cluster.connected(endpoints=f"{cluster['n1'].address},{cluster['n2'].address}", only_given=True)
-    with pytest.raises(Unavailable, match=r"no leader: 1 of 2 nodes answers \(n2"):
+    with pytest.raises(Unavailable, match=r"no leader: 1 of 2 nodes is responding \(n2"):
         await cluster.finish(both.put("x", "1", timeout=0.2))

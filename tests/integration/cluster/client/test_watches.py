@@ -298,7 +298,7 @@ async def test_a_watch_that_can_not_begin_says_so_at_its_timeout(cluster: FakeCl
         node.crash()
     await until(lambda: not client._network.open_connections())
 
-    with pytest.raises(Unavailable, match="0 of 3 nodes answer"):
+    with pytest.raises(Unavailable, match="0 of 3 nodes are responding"):
         await cluster.finish(anext(client.watch("k")))
 
 

@@ -159,7 +159,7 @@ async def test_without_any_leader_a_write_is_unavailable_and_says_what_was_tried
 
     error = await failure(put)
     assert isinstance(error, Unavailable) and error.definite
-    assert "no leader: 1 of 3 nodes answers" in error.message
+    assert "no leader: 1 of 3 nodes is responding" in error.message
     assert f"n2 {cluster['n2'].address}" in error.message
     assert "connection refused" in error.message
     assert "start the others" in error.message

@@ -186,7 +186,7 @@ async def test_each_user_sees_the_keys_and_locks_that_it_may_read_and_refusals_a
         assert ["billing-1"] == names((await n1.http(users["shop"], "/dashboard/locks"))[1])
         assert 'href="/dashboard/keys?group=default&amp;prefix=app/"' in (await n1.http(users["shop"], "/dashboard/keys"))[1]
         audited = [json.loads(line) for line in capsys.readouterr().err.splitlines() if '"audit"' in line]
-        refusal = ("shop", "GET /dashboard/value", "user shop may not read 'app0' in group default")
+        refusal = ("shop", "GET /dashboard/value", "user shop is not allowed to read 'app0' in group default")
         assert refusal in [(line["user"], line["method"], line["what"]) for line in audited]
 
 

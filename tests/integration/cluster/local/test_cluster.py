@@ -138,7 +138,7 @@ def test_a_node_that_ends_at_once_is_reported_with_the_end_of_its_log(tmp_path: 
         cluster.start()
         wait_ended(cluster.record.nodes["n1"].pid)
 
-        with pytest.raises(LocalError, match=r"n1 ended with exit code 7(.|\n)*the disk is on fire"):
+        with pytest.raises(LocalError, match=r"n1 terminated with exit code 7(.|\n)*the disk is on fire"):
             cluster.wait_ready()
 
 
@@ -377,7 +377,7 @@ def test_destroy_leaves_nothing_but_what_is_not_its_own(cluster: LocalCluster) -
 
 
 def test_an_unknown_node_is_named_with_those_that_exist(cluster: LocalCluster) -> None:
-    with pytest.raises(LocalError, match=r"no node 'n9' in this cluster; it has n1, n2, n3"):
+    with pytest.raises(LocalError, match=r"unknown node 'n9'; the nodes of this cluster are n1, n2, n3"):
         cluster.kill("n9")
 
 

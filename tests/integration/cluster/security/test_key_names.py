@@ -20,11 +20,11 @@ async def test_a_refusal_about_a_lease_names_its_keys_in_the_audit_log_alone(tmp
         shop, lease = await n1.user("shop", may("read,write", "app/")), await n1.admin.lease(ttl=60)
         await n1.admin.put(SECRET, "x", lease=lease)
 
-        with pytest.raises(Forbidden, match=r"^user shop may not read the keys of this lease in group default$"):
+        with pytest.raises(Forbidden, match=r"^user shop is not allowed to read the keys of this lease in group default$"):
             await shop.lease_info(lease.id)
-        with pytest.raises(Forbidden, match=r"^user shop may not write the keys of this lease in group default$"):
+        with pytest.raises(Forbidden, match=r"^user shop is not allowed to write the keys of this lease in group default$"):
             await shop.revoke_lease(lease.id)
-    assert f"user shop may not read '{SECRET}'" in capsys.readouterr().err
+    assert f"user shop is not allowed to read '{SECRET}'" in capsys.readouterr().err
 
 
 async def test_the_owner_of_a_lease_is_told_only_of_the_keys_on_it_that_it_may_read(tmp_path):
@@ -48,7 +48,9 @@ async def test_an_operator_learns_no_key_from_refusals_or_facts(tmp_path):
         with pytest.raises(Forbidden):
             await shop.get(SECRET)
         assert SECRET in str(await n1.admin.call("access_refused"))
-        assert ["user shop may not read certain keys in group default"] == [row[3] for row in await operator.call("access_refused")]
+        assert ["user shop is not allowed to read certain keys in group default"] == [
+            row[3] for row in await operator.call("access_refused")
+        ]
 
         async with Lock("SECRET", on=n1.admin):
             [held] = (await n1.admin.range(prefix="_quorate/lock/")).items

@@ -128,7 +128,7 @@ async def is_let_in(call, request):
     try:
         await call(*request)
     except QuorateError as error:
-        assert " takes (" not in error.message and not isinstance(error, ConnectionLost | NotSent), error
+        assert " expects parameters of types (" not in error.message and not isinstance(error, ConnectionLost | NotSent), error
         return not isinstance(error, Forbidden)
     return True
 

@@ -318,7 +318,7 @@ def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_the
 async def test_nothing_is_sent_to_another_node_than_the_one_that_is_looked_for(server):
     n2 = NodeTls("n2", TlsFiles.in_directory(server.path, "n2"), is_required=False, hosts_of=lambda node: ["127.0.0.1"])
 
-    with pytest.raises(BadRequest, match="shows a certificate of node n1, not of n3"):
+    with pytest.raises(BadRequest, match="presented a certificate for node n1, but one for n3"):
         await n2.connect("n3", pytest.fail, await resolve(*server.address))
 
 
@@ -342,7 +342,11 @@ async def test_only_the_certificate_of_a_node_says_hello_as_that_node(tmp_path):
             (await say_hello(identity, "n1", n1.node.config.peer_address))[0].abort("done")
 
         await hello_as_n2("n2")
-        for name, why in (("n3", "shows a certificate of node n3"), ("ada", "shows a certificate of user ada"), (None, "requires TLS")):
+        for name, why in (
+            ("n3", "presented a certificate for node n3"),
+            ("ada", "presented a certificate for user ada"),
+            (None, "requires TLS"),
+        ):
             with pytest.raises(BadRequest, match=why):
                 await hello_as_n2(name)
 
@@ -364,7 +368,7 @@ async def test_a_client_with_tls_at_a_node_without_is_told_the_cause_and_counted
         ({"key": "absent.key"}, "No such file"),
         ({"authority": "n1.key"}, "cannot be used as authority"),
         ({"certificate": "ada.pem", "key": "ada.key"}, "would refuse .* purpose"),
-        ({"certificate": "n2.pem", "key": "n2.key"}, "is a certificate of node n2"),
+        ({"certificate": "n2.pem", "key": "n2.key"}, "is a certificate for node n2"),
         ({"certificate": "ended.pem", "key": "ended.key"}, "has expired"),
     ],
 )

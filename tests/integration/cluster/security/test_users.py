@@ -110,7 +110,7 @@ async def test_a_watch_ends_with_the_right_to_it_and_the_others_go_on_until_the_
             await n1.admin.put("prices/1", "")
             await n1.admin.put("app/1", "")
 
-            with pytest.raises(Forbidden, match="may not read the keys with prefix 'prices/'"):
+            with pytest.raises(Forbidden, match="is not allowed to read the keys with prefix 'prices/'"):
                 await anext(lost)
             assert b"app/1" == (await anext(kept)).key
             await n1.change(Change.REMOVE_USER, "shop")
@@ -231,9 +231,9 @@ async def test_a_user_at_its_limits_is_told_so_and_others_are_served(tmp_path):
         await until(lambda: 2 == next(sample.value for sample in n1.node.samples() if sample.name == "quorate_client_connections"))
         call = await n1.line(shop)
 
-        with pytest.raises(Overloaded, match="user shop is at its limit of 1 connections"):
+        with pytest.raises(Overloaded, match="user shop has reached the limit of 1 connections"):
             await n1.line(shop)
-        with pytest.raises(Overloaded, match="user shop is over its limit of 2 requests"):
+        with pytest.raises(Overloaded, match="user shop has exceeded the limit of 2 requests"):
             for _ in range(1_000):
                 await call("query", "default", 0, commands.encode(commands.get("app/x")))
         assert None is await other.get("app/x")
@@ -265,7 +265,9 @@ async def test_observing_refuses_only_changes_of_users_and_lists_the_rest(tmp_pa
                 await client.group("_access").query(b"", timeout=PATIENCE_S)
 
         listed = {(user, method, reason) for user, _, method, reason, *_ in await n1.admin.call("access_refused")}
-        assert {"user shop may not read 'secret' in group default", "user shop may not administer"} == {row[2] for row in listed if row[0]}
+        assert {"user shop is not allowed to read 'secret' in group default", "user shop is not allowed to administer"} == {
+            row[2] for row in listed if row[0]
+        }
         assert {"login", "propose", "query"} <= {method for user, method, _ in listed if not user}
 
 
@@ -283,7 +285,7 @@ async def test_the_audit_log_has_changes_and_refusals_and_no_value_or_secret(tmp
         ("ada", "allowed", "user add shop ['shop']"),
         ("ada", "allowed", "user token shop"),
         *([("shop", "allowed", "write 'app/x' in group default")] if audit == "writes" else []),
-        ("shop", "refused", "user shop may not write 'other' in group default"),
+        ("shop", "refused", "user shop is not allowed to write 'other' in group default"),
         ("ada", "allowed", "backup of group default"),
     ] == [(line["user"], line["outcome"], line["what"]) for line in audit_lines(capsys)]
 

@@ -66,12 +66,12 @@ async def test_an_error_carries_code_message_and_details(server: Server) -> None
         ((0, 1, None, []), "unknown method None"),
         ((0, 1, b"echo", [b""]), "unknown method b'echo'"),
         ((0, 1, ["echo"], [b""]), "unknown method"),
-        ((0, 1, "echo", ["text"]), "echo takes (bytes), not (str)"),
-        ((0, 1, "echo", []), "echo takes (bytes), not ()"),
-        ((0, 1, "add", [1, 2, 3]), "add takes (int, int), not (int, int, int)"),
-        ((0, 1, "add", [True, 1]), "add takes (int, int), not (bool, int)"),
-        ((0, 1, "add", [1.0, 1]), "add takes (int, int), not (float, int)"),
-        ((0, 1, "echo", [{"a": 1}]), "echo takes (bytes), not (dict)"),
+        ((0, 1, "echo", ["text"]), "echo expects parameters of types (bytes), got (str)"),
+        ((0, 1, "echo", []), "echo expects parameters of types (bytes), got ()"),
+        ((0, 1, "add", [1, 2, 3]), "add expects parameters of types (int, int), got (int, int, int)"),
+        ((0, 1, "add", [True, 1]), "add expects parameters of types (int, int), got (bool, int)"),
+        ((0, 1, "add", [1.0, 1]), "add expects parameters of types (int, int), got (float, int)"),
+        ((0, 1, "echo", [{"a": 1}]), "echo expects parameters of types (bytes), got (dict)"),
     ],
 )
 async def test_a_request_that_makes_no_sense_is_refused_and_the_connection_goes_on(
