@@ -37,9 +37,9 @@ class JoinedTransaction(TransactionContext):
         ```
     """
 
-    def __init__(self, log: CoordinatorLog, participants: Participants, header: TransactionHeader, suffix: str) -> None:
-        super().__init__(log, participants, header.gid, f".{suffix}")
-        self._left = header.left
+    def __init__(self, log: CoordinatorLog, participants: Participants, invitation: TransactionHeader, suffix: str) -> None:
+        super().__init__(log, participants, invitation.gid, f".{suffix}")
+        self._left = invitation.left
         self._outer: TransactionContext | None = None
         self._vote = ""
         self._become(Status.ACTIVE)

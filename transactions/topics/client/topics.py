@@ -71,14 +71,14 @@ class TopicMessage(RenamedMembers):
         attempt: The number of this delivery attempt, starting at 1.
     """
 
-    def __init__(self, consumer: "ConsumerLoop", row: list[Any], failure_count: int) -> None:
+    def __init__(self, consuming: "ConsumerLoop", row: list[Any], failure_count: int) -> None:
         self.sequence: int
         self.sequence, self._published_ms, self.id, self.key, body = row
         self.body: Any = decode_body(body)
         self.attempt = failure_count + 1
         self._failure_count = failure_count
-        self._consumer = consumer
-        self._generation = consumer.generation
+        self._consumer = consuming
+        self._generation = consuming.generation
 
     def __repr__(self) -> str:
         return f"<TopicMessage {self.sequence} of {self._consumer.topic} attempt={self.attempt}>"

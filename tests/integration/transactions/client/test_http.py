@@ -118,7 +118,7 @@ async def test_a_failure_that_the_service_turned_into_a_good_answer_rolls_back_t
 
 async def test_a_service_without_the_middleware_is_found_out(world: World) -> None:
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=dict(world.shop_tx.httpx)) as client:
-        with pytest.raises(NotJoined, match="http://echo answered 200, and did not take part"):
+        with pytest.raises(NotJoined, match="http://echo responded with status 200 and did not join"):
             async with world.shop_tx.begin():
                 await world.add(world.shop_tx, world.shop, 3)
                 await client.get("http://echo/")
@@ -226,7 +226,7 @@ async def test_the_connection_to_a_service_that_did_not_take_part_is_free_again(
     app.router.add_get("/", tell_much)
     session = ClientSession(connector=TCPConnector(limit=1), middlewares=(world.shop_tx.aiohttp_client,))
     async with served(app) as address, session:
-        with pytest.raises(NotJoined, match="answered 200") as refusal:
+        with pytest.raises(NotJoined, match="responded with status 200") as refusal:
             async with world.shop_tx.begin():
                 await session.get(address)
         async with asyncio.timeout(PATIENCE_S), session.get(address) as answer:

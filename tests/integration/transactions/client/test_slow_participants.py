@@ -93,7 +93,7 @@ async def test_a_database_that_hangs_does_not_delay_the_check_backs_to_another()
 
     class Topics:
         @asynccontextmanager
-        async def questions(self, databases):
+        async def status_checks(self, databases):
             offers.append(set(databases))
             yield await asyncio.Event().wait()
 

@@ -77,7 +77,7 @@ async def test_a_pending_undo_is_reported_as_rolling_back(shop: Shop, final: Out
     async with shop.tx:
         with monkeypatch.context() as patch:
             patch.setattr(shop.database._resource, "undo", unreachable)
-            with pytest.raises(RollingBack, match=r"shop\.1 is not undone yet \(database shop cannot be reached\)") as error:
+            with pytest.raises(RollingBack, match=r"shop\.1 has not been undone yet \(database shop cannot be reached\)") as error:
                 async with shop.tx.begin() as deal:
                     await write(shop)
                     deal.fail(Stop())
@@ -99,7 +99,7 @@ async def test_a_compensation_that_will_be_retried_is_listed(shop: Shop) -> None
                 await book()
                 raise Stop
 
-    assert (Outcome.ROLLED_BACK, ("book.1 is not undone yet (database shop cannot be reached)",)) == (deal.outcome, deal.differences)
+    assert (Outcome.ROLLED_BACK, ("book.1 has not been undone yet (database shop cannot be reached)",)) == (deal.outcome, deal.differences)
 
 
 async def test_a_step_without_a_compensation_is_named_in_the_error(shop: Shop) -> None:

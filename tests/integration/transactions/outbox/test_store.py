@@ -133,7 +133,7 @@ async def test_large_headers_are_stored_whole_or_refused(shop: Connections) -> N
     store = await new_store(shop)
     sent = replace(message(1), headers={"trace": "x" * 70_000})
     if shop.engine.dialect.name in ("mariadb", "mysql"):
-        with pytest.raises(BadRequest, match="headers have at most 65,535 bytes"):
+        with pytest.raises(BadRequest, match="headers must be at most 65,535 bytes"):
             await send(shop, store, sent)
     else:
         await send(shop, store, sent)
