@@ -1,6 +1,7 @@
 """`quorate user`, `quorate role` and `quorate access`: the commands for access control."""
 
 import codecs
+import re
 import sys
 from collections.abc import Awaitable, Callable
 from getpass import getpass
@@ -82,7 +83,8 @@ def _administer(invocation: Invocation, work: "Callable[[AccessAdministration], 
             access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=invocation.timeout)
         except Forbidden as refusal:
             # The first request needs only `operate`, but the later requests need `administer`, so report that permission.
-            raise Forbidden(refusal.message.replace(f"may not {Verb.OPERATE}", f"may not {Verb.ADMINISTER}")) from None
+            # Nodes of older releases word the refusal with "may not".
+            raise Forbidden(re.sub(rf"(is not allowed to|may not) {Verb.OPERATE}", rf"\1 {Verb.ADMINISTER}", refusal.message)) from None
         return await work(access)
 
     return invocation.with_client(working)
