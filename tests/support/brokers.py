@@ -17,7 +17,7 @@ __all__ = ["NatsServer", "RabbitMQServer", "nats_server", "rabbitmq_server"]
 class BrokerServer(PlainServer):
     greeting: bytes
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             with socket.create_connection(("127.0.0.1", self.port), timeout=5) as connection:
                 connection.sendall(self.question)

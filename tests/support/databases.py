@@ -47,7 +47,7 @@ class MySQL(MariaDB):
         options = [option for option in super()._command()[2:] if option not in self._folders()]
         return [*self._mysqld(), *options, "--mysqlx=OFF", f"--sync-binlog={int(self.is_synced)}"]
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             self.log_in("admin")
         except pymysql.OperationalError:

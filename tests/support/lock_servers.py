@@ -23,7 +23,7 @@ class PlainServer(Server):
     def _create(self) -> list[str]:
         return ["true"]
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             with socket.create_connection(("127.0.0.1", self.port), timeout=5) as connection:
                 connection.sendall(self.question)
