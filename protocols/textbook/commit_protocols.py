@@ -86,7 +86,7 @@ class CommitSimulation:
     def part(self, *sides: Iterable[str]) -> None:
         """Partitions the network, so that no message passes between these sides."""
         self._sides = {name: number for number, side in enumerate(sides) for name in side}
-        self.record("a network partition separates " + " from ".join("+".join(side) for side in map(sorted, sides)))
+        self.record("the network is partitioned, separating " + " from ".join("+".join(side) for side in map(sorted, sides)))
 
     # Time
 
