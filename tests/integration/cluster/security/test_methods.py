@@ -203,7 +203,7 @@ async def test_the_http_port_tells_strangers_no_more_than_probes_need_and_takes_
         ]
         for host, status in (("evil", 403), ("balancer.example", 200), ("n1.example:1", 200)):
             assert [status] * 2 == [(await n1.http(n1.nobody, path, headers=basic | {"Host": host}))[0] for path in ("/", "/metrics")]
-        assert "the certificate of n1 ends on" in (await n1.http(n1.nobody, "/", headers=basic))[1]
+        assert "the certificate of n1 expires on" in (await n1.http(n1.nobody, "/", headers=basic))[1]
         assert 403 == (await n1.http(n1.credentials("ada"), "/", headers=basic))[0]
         assert "on-call" not in (await n1.http(n1.nobody, "/metrics"))[1]
         n1.node.replica("default").fail(OSError("a name"))
