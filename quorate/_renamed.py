@@ -74,6 +74,13 @@ MEMBERS: dict[str, dict[str, str]] = {
     "Database": {"first": "is_first_delivery"},
     "Outbox": {"survey": "status"},
     "TopicMessage": {"again": "nack", "done": "ack"},
+    "TransactionContext": {
+        "at_work": "interruptible",
+        "check_together": "check_compatible",
+        "did_not_happen": "mark_no_effect",
+        "is_last": "mark_last_step",
+        "parts": "open_branches",
+    },
 }
 """For each subclass of `RenamedMembers`, the old names of its methods and attributes, with the current name of each."""
 

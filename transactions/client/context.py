@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from enum import IntEnum, auto
 
+from quorate._renamed import RenamedMembers
 from quorate.errors import BadRequest, Refused
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.responses import PendingResponse
@@ -142,7 +143,7 @@ class OpenBranch:
                 self.release()
 
 
-class TransactionContext(ABC):
+class TransactionContext(RenamedMembers, ABC):
     """The state of a global transaction in this process. `gid` is the transaction's permanent id."""
 
     phases = 2

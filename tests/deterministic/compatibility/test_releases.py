@@ -12,7 +12,7 @@ from tests.support.compatibility import Promise, breaking_changes, describe_inst
 
 RELEASES = sorted(Path(__file__).with_name("releases").glob("*.txt"))
 ACCEPTED = {
-    # These base classes were never exported. They are now called Policy and KeyBackend.
+    # These base classes were never exported. They are now called Policy, KeyBackend, TransactionContext and BackgroundService.
     "29d1e7e": [
         "quorate.Breaker: lost the base class Protection",
         "quorate.Bulkhead: lost the base class Protection",
@@ -22,6 +22,9 @@ ACCEPTED = {
         "quorate.Retry: lost the base class Protection",
         "quorate.SharedLimiter: lost the base class Protection",
         "quorate.Throttle: lost the base class Protection",
+        "quorate.transactions.Joined: lost the base class Participation",
+        "quorate.transactions.Outbox: lost the base class Service",
+        "quorate.transactions.Transaction: lost the base class Participation",
     ],
     # The manual of this release describes none of these, and 29d1e7e was released without them.
     "799a95c": [
