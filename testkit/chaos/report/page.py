@@ -203,7 +203,12 @@ def _facts(record: RunRecord) -> list[tuple[str, list[tuple[str, str]]]]:
         ("Idle proxy overhead", record.calibration),
         ("Run parameters", record.facts),
     ]
-    return [(caption, [(name.replace("_", " "), _fact(fact)) for name, fact in facts.items()]) for caption, facts in tables if facts]
+    return [(caption, [(_label(name), _fact(fact)) for name, fact in facts.items()]) for caption, facts in tables if facts]
+
+
+def _label(key: str) -> str:
+    """Converts the key of a fact, which is part of the record format, to its label on the page."""
+    return key.replace("_", " ").replace("away after", "unavailability after")
 
 
 def _fact(fact: Fact) -> str:

@@ -105,7 +105,7 @@ def test_a_damaged_file_is_65_with_its_path_and_line(quorate: Command, damaged: 
     assert ran.err.startswith(f"error: {damaged}:12: process 9 returns (ok), but has invoked nothing")
 
 
-@pytest.mark.parametrize(("content", "said"), [(b"", "the file is empty"), (b"\x7fELF\x00", "cannot tell what this is"), (b"[1, 2]", "")])
+@pytest.mark.parametrize(("content", "said"), [(b"", "the file is empty"), (b"\x7fELF\x00", "unrecognized format"), (b"[1, 2]", "")])
 def test_a_foreign_file_is_65(quorate: Command, tmp_path: Path, content: bytes, said: str) -> None:
     path = tmp_path / "foreign"
     path.write_bytes(content)
@@ -134,7 +134,7 @@ def test_an_unknown_model_is_64_and_lists_the_known_ones(quorate: Command) -> No
     ran = quorate("verify", VALID, "--model", "regster")
 
     assert (64, "") == (ran.code, ran.out)
-    assert "there is no model 'regster'" in ran.err
+    assert "unknown model 'regster'" in ran.err
     assert set(CHECKS) == {line.split()[0] for line in ran.err.splitlines()[1:]}
 
 
@@ -144,7 +144,7 @@ def test_an_unknown_model_in_a_header_is_the_file_s_fault(quorate: Command, tmp_
 
     ran = quorate("verify", str(path))
 
-    assert (65, True, True) == (ran.code, f"{path}: there is no model 'regster'" in ran.err, "register" in ran.err)
+    assert (65, True, True) == (ran.code, f"{path}: unknown model 'regster'" in ran.err, "register" in ran.err)
 
 
 def test_a_file_that_says_no_model_needs_one(quorate: Command) -> None:

@@ -92,7 +92,7 @@ class FaultyBank(BankWorkload):
 @pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql")
 @pytest.mark.parametrize(
     ("fault", "found"),
-    [("forgets", "prepared in postgresql"), ("rolls back", ", and not in postgresql")],
+    [("forgets", "prepared in postgresql"), ("rolls back", " but not in postgresql")],
 )
 async def test_a_participant_that_does_not_do_what_was_decided_is_found(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, fault: str, found: str

@@ -40,9 +40,9 @@ def test_the_help_of_chaos_lists_everything(quorate: Command) -> None:
     ("words", "complaint"),
     [
         (("melt", "n1"), "unknown fault 'melt'; the commands are run, scenarios, report, heal, status, events, partition"),
-        (("drop", "10"), "a share: 10% or 0.1"),
-        (("drop", "10%", "--for", "5 parsecs"), "--for: a duration: 250us, 50ms, 3s"),
-        (("kill", "n1", "--for", "2h"), "at most 1h"),
+        (("drop", "10"), "a fraction between 0 and 100% such as 10% or 0.1"),
+        (("drop", "10%", "--for", "5 parsecs"), "--for: expected a duration such as 250us, 50ms, 3s"),
+        (("kill", "n1", "--for", "2h"), "from 1ms to 1h"),
         (("delay", "5ms", "+", "kill", "n1"), "`kill n1` cannot be mixed"),
         (("drop", "10%", "--lnk", "n1:n2"), "no option --lnk; usage: `drop SHARE"),
     ],
@@ -78,7 +78,7 @@ def test_a_cluster_that_does_not_run_says_so(quorate: Command, tmp_path: Path) -
     unknown = quorate("chaos", "cut", "n1:n9", "--data", place)
 
     assert not any(node.running for node in LocalCluster.open(tmp_path / "proxied").record.nodes.values())
-    assert (3, True) == (silent.code, "the fault proxy does not answer" in silent.err)
+    assert (3, True) == (silent.code, "the fault proxy at " in silent.err and " is not responding" in silent.err)
     assert (2, True) == (dead.code, "n1 is not running; start it with `quorate start n1`" in dead.err)
     assert (2, True) == (unknown.code, "unknown node 'n9'; the nodes are n1, n2, n3" in unknown.err)
 
@@ -90,7 +90,7 @@ def test_the_status_tells_of_the_nodes_although_the_proxy_is_dead(quorate: Comma
 
     assert 0 == shown.code, shown
     assert ["n1    down", "n2    down", "n3    down"] == shown.out.splitlines()[1:4]
-    assert "the fault proxy does not answer" in shown.out
+    assert "the fault proxy at " in shown.out and " is not responding" in shown.out
     assert (True, False, ["n1", "n2", "n3"]) == (said["proxy"], said["proxy_answers"], [*said["nodes"]])
 
 

@@ -17,12 +17,15 @@ BAD = "name: mine\ndoc: x.\nschedule:\n  - {at: 0s, fault: kill n9}\n"
     ("words", "complaint"),
     [
         ([], "SCENARIO is required: specify a name from `quorate chaos scenarios`, or a .yaml file"),
-        (["nothing"], "no scenario 'nothing' and no such file; scenarios: all-crash-restart"),
+        (["nothing"], "unknown scenario 'nothing'; give the path of a .yaml file or one of these names: all-crash-restart"),
         (["leader-kill-loop", "--engine", "rafft"], "--engine must be one of raft, zab"),
         (["control-log-shipping", "--engine", "raft"], "control-log-shipping requires the logship engine"),
-        (["leader-kill-loop", "--duration", "long"], "--duration: a duration: 250us"),
+        (["leader-kill-loop", "--duration", "long"], "--duration: expected a duration such as 250us"),
         (["leader-kill-loop", "--duration", "25h"], "from 1s to 24h"),
-        (["full-disk", "--duration", "10s"], "--duration: full-disk takes 16s for each of its faults to have its time; 10s would leave"),
+        (
+            ["full-disk", "--duration", "10s"],
+            "--duration: the duration of full-disk must be at least 16s to run all of its faults, got 10s",
+        ),
         (["leader-kill-loop", "--sed", "3"], "No such option"),
         (["bad.yaml"], "bad.yaml:4: schedule[0].fault: kill: unknown node 'n9'; the nodes are n1, n2, n3"),
         (["leader-kill-loop", "--out", "used"], "contains the history of another run; specify a new directory with --out"),
@@ -45,8 +48,8 @@ def test_a_mistake_ends_with_64_and_nothing_is_started(
 @pytest.mark.parametrize(
     ("options", "complaint"),
     [
-        ({}, "has no fault proxy, takes no faults of disks and clocks;"),
-        ({"proxied": True}, "takes no faults of disks and clocks;"),
+        ({}, "has no fault proxy, does not allow disk and clock faults;"),
+        ({"proxied": True}, "does not allow disk and clock faults;"),
         ({"proxied": True, "nodes": 5, "settings": FAULTS_ON}, "has 5 nodes, not 3;"),
         ({"proxied": True, "engine": "zab", "settings": FAULTS_ON}, "runs zab, not raft;"),
     ],
@@ -60,7 +63,7 @@ def test_a_local_cluster_that_cannot_suffer_the_scenario_is_refused_with_the_com
 
     assert 5 == ran.code
     assert complaint in ran.err
-    assert "with `quorate up --proxy --faults --nodes 3 --engine raft --data DIR`, or leave out --data" in ran.err
+    assert "with `quorate up --proxy --faults --nodes 3 --engine raft --data DIR`, or omit --data" in ran.err
 
 
 def test_the_scenarios_are_listed_with_what_they_are_for(quorate: Command) -> None:

@@ -137,7 +137,7 @@ def test_what_repeats_a_step_is_left_out_at_the_end_of_the_plan_and_told_and_a_s
     made = in_virtual_time(slowly())
 
     assert ["begin kill n1", "end kill n1", "begin kill n2", "end kill n2"] == fakes.done
-    assert ["`kill n1` was planned for 4 s, and earlier faults took until the end."] == made.left_out
+    assert ["`kill n1` was planned for 4 s, but earlier faults used up the remaining time."] == made.left_out
     assert [] == made.troubles
 
 
@@ -218,7 +218,7 @@ def test_while_a_fault_may_have_been_done_that_could_not_begin_nobody_counts_as_
     not elect without the dead one, and the service was called too slow."""
     fakes.uncertain = {"remove n1"}
     made = carried_out(fakes, plan(("remove n1", 0, 1), drawn=True), 2)
-    text = "remove n1, which failed half-way"
+    text = "remove n1 (failed partway)"
 
     assert (FaultBand("1", "remove", text, ("n1", "n2", "n3"), (), 0.0, 1.0, {"attempts": 1}),) == made.bands
     assert {"1"} == made.drawn

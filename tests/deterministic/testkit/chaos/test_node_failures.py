@@ -50,7 +50,7 @@ def test_a_node_whose_address_another_program_took_is_no_bug() -> None:
     words = 'n1 error cannot run reason="http.listen = 127.0.0.1:26816: error while attempting to bind: address already in use; stop ..."'
     ended = UnexpectedExit("n1", 12 * S, "its process ended", ("n1 info starting", words))
 
-    assert "another program, which listens at its address now" == explain_exit(ended, [fault("kill n1")])
+    assert "another program that now listens on its address" == explain_exit(ended, [fault("kill n1")])
 
 
 def test_the_disk_of_another_node_explains_nothing() -> None:

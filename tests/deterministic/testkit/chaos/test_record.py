@@ -131,7 +131,7 @@ def test_a_file_of_another_kind_gets_one_sentence(text: str) -> None:
 
 
 def test_a_newer_version_is_named() -> None:
-    with pytest.raises(BadRecord, match=r"version 2 of the format; this quorate reads version 1"):
+    with pytest.raises(BadRecord, match=r"unsupported format version 2; this release reads version 1"):
         RunRecord.from_json(passed().to_json().replace('"version":1', '"version":2'))
 
 
@@ -139,28 +139,28 @@ def test_a_newer_version_is_named() -> None:
     ("place", "value", "said"),
     [
         (("seed",), "7", "seed: Input should be a valid integer"),
-        (("colour",), "red", "colour: no such field"),
-        (("duration_ms",), 0, "duration_ms: more than 0, not 0"),
-        (("nodes",), ["n1", "n1", "n2", "n3"], "nodes: at least one, each once"),
+        (("colour",), "red", "colour: unknown field"),
+        (("duration_ms",), 0, "duration_ms: must be greater than 0, got 0"),
+        (("nodes",), ["n1", "n1", "n2", "n3"], "nodes: must be a non-empty list of distinct names"),
         (("verdict",), "fine", "verdict: Input should be 'passed', 'violated', 'unknown' or 'inconclusive'"),
         (("roles", "n1", 0, "state"), "king", "roles.n1.0.state: Input should be 'leader'"),
         (("roles", "n1", 0, "extra"), 1, "roles.n1.0.extra: no such field"),
         (("roles", "n1", 0, "term"), 2.5, "roles.n1.0.term: Input should be a valid integer"),
-        (("roles", "n4"), [], "roles.n4: no node of this run; there are n1, n2, n3"),
+        (("roles", "n4"), [], "roles.n4: unknown node; the nodes of this run are n1, n2, n3"),
         (("roles", "n2", 0, "end_ms"), -1, "roles.n2.0: ends at -1"),
-        (("faults", 1, "id"), "f1", "faults: two have the same id"),
+        (("faults", 1, "id"), "f1", "faults: two faults have the same id"),
         (("faults", 1, "links"), ["n1>n9"], "faults.1.links: no link 'n1>n9'"),
         (("faults", 1, "end_ms"), 1, "faults.1: ends at 1"),
         (("reachability", 1, "links"), {"n1>n1": "cut"}, "reachability.1.links: no link 'n1>n1'"),
-        (("reachability", 1, "at_ms"), 9000, "reachability.2: at 4000.0 ms, before the one ahead of it at 9000"),
+        (("reachability", 1, "at_ms"), 9000, "reachability.2: its time of 4000.0 ms is earlier than the previous entry's time of 9000"),
         (("buckets", 5, "at_ms"), 0, "buckets.5: at 0"),
         (("gaps", 0, "fault"), "f9", "gaps.0.fault: no fault 'f9'"),
         (("frames", 0, "arrived_ms"), 1, "frames.0: ends at 1"),
         (("frames", 0, "link"), "n1", "frames.0.link: no link 'n1'"),
         (("checks", 0, "findings", 0, "operations", 0, "outcome"), "good", "checks.0: Operation.outcome: Input should be 'ok'"),
-        (("checks", 0, "findings", 0, "operations", 0, "result"), 1.5, "checks.0: not a value of a history: 1.5"),
+        (("checks", 0, "findings", 0, "operations", 0, "result"), 1.5, "checks.0: invalid history value: 1.5"),
         (("checks", 0, "findings", 0, "colour"), "red", "checks.0: Finding: no field colour"),
-        (("checks", 1, "findings", 0, "cycle", 0, "source"), [1], "checks.1: source: an edge of a cycle names the `called`"),
+        (("checks", 1, "findings", 0, "cycle", 0, "source"), [1], "checks.1: source of a cycle edge must be the `called`"),
         (("checks", 1, "findings"), {}, "checks.1: findings: a list"),
     ],
 )

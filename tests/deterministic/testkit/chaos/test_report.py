@@ -30,12 +30,12 @@ def test_a_violation_is_told_with_its_proof_its_seed_and_the_command_that_replay
     assert "Commit 0123abc" in text
     assert "Replay quorate chaos run isolate-leader --engine raft --seed 7" in text
     assert "Process 1 put 'b'; then process 0 read it; process 3 read 'a' again although nobody wrote it a second time." in text
-    assert "The longest order that works" in text
-    assert "120 other operations of key hot not shown: it fails without them." in text
+    assert "Longest valid order" in text
+    assert "120 other operations on key hot not shown; the violation does not depend on them." in text
     assert "T1 → T2 rw T1 read key 0 without the value that the next one appended." in text
     assert "first violation, 7.412 s" in text
-    assert "They differ." in text
-    assert "Not in this report 412 frames of links without a fault are not kept." in text
+    assert "The replicas differ." in text
+    assert "Omitted from this report 412 frames of links without a fault are not kept." in text
 
 
 def test_a_node_that_stopped_by_itself_is_shown_with_the_last_lines_of_its_log() -> None:
@@ -50,11 +50,14 @@ def test_a_node_that_stopped_by_itself_is_shown_with_the_last_lines_of_its_log()
 
 
 def test_what_was_planned_and_not_done_is_listed() -> None:
-    left_out = ("`kill leader` could not begin: nobody leads.", "`transfer` was planned for 9 s, and earlier faults took until the end.")
+    left_out = (
+        "`kill leader` could not begin: nobody leads.",
+        "`transfer` was planned for 9 s, but earlier faults used up the remaining time.",
+    )
     text = said(render(replace(passed(), left_out=left_out)))
 
-    assert f"2 faults planned and not done {' '.join(left_out)}" in text
-    assert "planned and not done" not in said(render(passed()))
+    assert f"2 faults planned but skipped {' '.join(left_out)}" in text
+    assert "planned but skipped" not in said(render(passed()))
 
 
 def test_a_pass_says_what_it_is_founded_on() -> None:
@@ -62,14 +65,14 @@ def test_a_pass_says_what_it_is_founded_on() -> None:
 
     assert "✓ PASSED Linearizable, all nodes converged, and no fault missed." in text
     assert "18,250 operations 17,900 acknowledged 120 failed 230 of unknown outcome 3 faults 12 s in all" in text
-    assert "431.5 ms longest without an answer 3 ms longest from heal to success 420 ms longest election" in text
+    assert "431.5 ms longest unavailability 3 ms longest recovery after healing 420 ms longest election" in text
     assert "isolate leader (n1) 12 ms 420 ms 3 ms 431.5 ms 1.4" in text
-    assert "All converged: the same index and the same state." in text
+    assert "All replicas converged to the same index and state." in text
     assert "n1 9,120 9f86d081884c7d65 2,240" in text
     assert "peers message clients stream" in text
     assert "added one way p50 us 61.5 added one way p99 us 3,140.2" in text
     assert "dropped 31" in text
-    assert "Not in this report" not in text
+    assert "Omitted from this report" not in text
     assert "violation" not in text
 
 
@@ -125,13 +128,13 @@ def test_a_run_of_which_nothing_is_known_has_a_page_too() -> None:
     text = said(render(bare))
 
     assert "? INCONCLUSIVE none" in text
-    assert "Nothing is known of where the replicas stood at the end." in text
+    assert "The final state of the replicas is unknown." in text
 
 
 def test_a_node_of_which_nothing_is_known_at_the_end_is_named() -> None:
     ends = {name: replica for name, replica in passed().convergence.items() if name != "n2"}
 
-    assert "Nothing is known of n2." in said(render(replace(passed(), convergence=ends)))
+    assert "No data is available for n2." in said(render(replace(passed(), convergence=ends)))
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
@@ -194,8 +197,8 @@ def test_findings_beyond_those_that_are_drawn_are_counted() -> None:
     assert page.DRAWN_MAX == text.count("Time line of key hot")
     assert page.DRAWN_MAX + page.ROWS_MAX == text.count("Process 1 put 'b'; then process 0 read it;")
     assert "500 more findings" in text
-    assert page.DRAWN_MAX + page.ROWS_MAX == text.count("120 other operations of key hot not shown: it fails without them.")
-    assert "4 more findings of this check in the record, not shown here." in text
+    assert page.DRAWN_MAX + page.ROWS_MAX == text.count("120 other operations on key hot not shown; the violation does not depend on them.")
+    assert "4 more findings of this check not shown here; see the run record." in text
 
 
 def test_the_page_says_whether_memory_and_open_files_were_steady_and_by_which_rule() -> None:
@@ -205,7 +208,7 @@ def test_the_page_says_whether_memory_and_open_files_were_steady_and_by_which_ru
     short = said(render(passed()))
 
     assert "Not steady: n1 (memory)." in page
-    assert "not judged: it keeps what this record is made from" in page
+    assert "not checked (it accumulates the run record)" in page
     assert RULE in page
-    assert "Too short to say whether memory and open files are steady" in short
+    assert "The run was too short to check memory and open files for growth" in short
     assert "Memory and open files" not in said(render(replace(passed(), held={})))

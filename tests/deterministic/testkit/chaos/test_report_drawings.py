@@ -58,7 +58,7 @@ def test_rows_beyond_the_room_are_counted() -> None:
     faults = tuple(FaultBand(name, "pause", f"pause {name}", (name,), (), 0, 10) for name in many)
     text = said(render(replace(passed(), nodes=many, faults=faults, gaps=(), reachability=(), roles={}, progress={}, convergence={})))
 
-    assert "3 rows of faults not drawn; the table of faults has all of them." in text
+    assert "3 rows of faults not drawn; the fault table lists all faults." in text
 
 
 def test_a_fault_that_lasted_to_the_end_and_one_that_took_no_time_are_seen() -> None:
@@ -68,7 +68,7 @@ def test_a_fault_that_lasted_to_the_end_and_one_that_took_no_time_are_seen() -> 
 
     assert bands.WIDTH_MIN == widths[0]
     assert (WIDTH - LEFT) / 2 == pytest.approx(widths[1], abs=1)
-    assert "to the end" in str(panel.drawn)
+    assert "until the end" in str(panel.drawn)
 
 
 def test_a_long_run_is_drawn_in_longer_stretches_which_keep_every_operation_and_the_worst_latency() -> None:
@@ -82,7 +82,7 @@ def test_a_long_run_is_drawn_in_longer_stretches_which_keep_every_operation_and_
         sum(getattr(each, name) for each in stretches.all) for name in ("acknowledged", "failed", "unknown")
     )
     assert (3.0, 4.0, None) == (stretches.all[0].p50_ms, stretches.all[0].p99_ms, stretches.all[0].max_ms)
-    assert "logarithmic, the worst of every 300 ms" in said(render(long))
+    assert "logarithmic, worst value per 300 ms" in said(render(long))
 
 
 def test_a_stretch_without_an_answer_interrupts_the_latency_and_a_lone_one_is_seen() -> None:
@@ -136,7 +136,7 @@ def test_more_changes_than_the_slider_has_places_for_are_counted() -> None:
 
     assert len(json.loads(square.moments)["times"]) <= matrix.MOMENTS_MAX
     assert square.missing == count - square.changes > 0
-    assert f"{square.missing:,} changes between those of the slider not shown." in said(render(replace(passed(), reachability=flapping)))
+    assert f"{square.missing:,} changes between the slider's positions not shown." in said(render(replace(passed(), reachability=flapping)))
 
 
 # -- the diagram of frames
@@ -189,7 +189,7 @@ def test_the_clients_that_heard_something_nearest_to_the_violation_have_a_line_a
 
     assert drawn is not None
     assert [f"process {at}" for at in range(14, 20)] == re.findall(r">(process \d+)<", str(drawn.drawing))
-    assert "14 more clients in this time not drawn." == drawn.missing
+    assert "14 more clients in this period not drawn." == drawn.missing
 
 
 def test_a_call_from_before_the_frames_that_never_returned_is_drawn_and_one_that_returned_before_them_is_not() -> None:
@@ -206,7 +206,7 @@ def test_a_call_from_before_the_frames_that_never_returned_is_drawn_and_one_that
 
 
 def test_without_frames_there_is_no_diagram() -> None:
-    assert "What the nodes said" not in said(render(passed()))
+    assert "Messages between nodes" not in said(render(passed()))
 
 
 def test_the_curve_of_a_process_that_was_down_is_interrupted() -> None:

@@ -10,8 +10,8 @@ from quorate.testkit.chaos.record import CLIENTS, PROXY, ResourceSample
 MINUTES = 10
 STEADY = "Memory and open files of n1 were steady."
 GREW = "Not steady: n1 (memory)."
-SHORT = "Of n1 no life took 3 minutes: late ones held as much as early ones of the same age."
-UNKNOWN = "Too short to say whether memory and open files are steady: that takes 3 minutes, or 6 minutes with restarts."
+SHORT = "No process of n1 ran for 3 minutes, but late processes used as much as early ones of the same age."
+UNKNOWN = "The run was too short to check memory and open files for growth. The check needs 3 minutes, or 6 minutes with restarts."
 
 
 def series(

@@ -57,18 +57,18 @@ def test_a_scenario_says_what_its_file_says() -> None:
             "fault: isolate n6",
             r"mine\.yaml:13: schedule\[1\]\.fault: isolate: unknown node 'n6'; the nodes are n1, n2",
         ),
-        ("for: 1.5s", "for: 1.5 parsecs", r"mine\.yaml:12: schedule\[0\]\.for: a duration: 250us, 50ms"),
+        ("for: 1.5s", "for: 1.5 parsecs", r"mine\.yaml:12: schedule\[0\]\.for: expected a duration such as 250us, 50ms"),
         ("for: 1.5s", "fro: 1.5s", r"mine\.yaml:12: schedule\[0\]\.fro: no such field; accepted: fault, at, after, every, for"),
-        ("at: 2s", "at: 2s, every: 3s", r"mine\.yaml:12: schedule\[0\]: one of at, after and every says when; given: at, every"),
-        ("at: 2s", "after: 2s", r"mine\.yaml:12: schedule\[0\]\.after: the first step has no step above it"),
-        ("at: 2s", "every: 1s", r"mine\.yaml:12: schedule\[0\]\.every: a new one would begin before the last has ended"),
-        ("at: 2s", "at: 1m", r"mine\.yaml:12: schedule\[0\]: ends 61\.5s after the faults began, later than duration, 60s"),
+        ("at: 2s", "at: 2s, every: 3s", r"mine\.yaml:12: schedule\[0\]: expected exactly one of at, after and every, got at, every"),
+        ("at: 2s", "after: 2s", r"mine\.yaml:12: schedule\[0\]\.after: the first step has no previous step"),
+        ("at: 2s", "every: 1s", r"mine\.yaml:12: schedule\[0\]\.every: the interval must be at least the fault's duration"),
+        ("at: 2s", "at: 1m", r"mine\.yaml:12: schedule\[0\]: this step ends 61\.5s into the fault phase, but duration is only 60s"),
         ("fault: isolate n5", "for: 1m, fault: isolate n5", r"mine\.yaml:13: schedule\[1\]: ends 64s after the faults began"),
-        ("at: 2s", "every: 2s", r"mine\.yaml:13: schedule\[1\]: never reached: the step above it, with every, goes on to the end"),
-        ("for: 1s..3s", "for: 1s..61s", r"mine\.yaml:17: random\.for: a fault of 61s has no room in duration, 60s"),
+        ("at: 2s", "every: 2s", r"mine\.yaml:13: schedule\[1\]: this step is never reached because the previous step uses `every`"),
+        ("for: 1s..3s", "for: 1s..61s", r"mine\.yaml:17: random\.for: a fault of 61s does not fit in the duration of 60s"),
         (", fault: kill leader", "", r"mine\.yaml:12: schedule\[0\]: fault is missing"),
         ("drop 10%", "drop 110%", r"mine\.yaml:15: random\.faults\[1\]: .*share: a share: 10% or 0\.1"),
-        ("for: 1s..3s", "for: 3s..1s", r"mine\.yaml:17: random\.for: from the shorter to the longer, not '3s\.\.1s'"),
+        ("for: 1s..3s", "for: 3s..1s", r"mine\.yaml:17: random\.for: a range must start with the shorter duration, got '3s\.\.1s'"),
         ("nodes: 5", "nodes: 0", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not '0'"),
         ("nodes: 5", "nodes: many", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not 'many'"),
         ("nodes: 5", "nodes: [5]", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not a list"),
@@ -88,7 +88,7 @@ def test_a_scenario_says_what_its_file_says() -> None:
         ("engine: zab", "engine: [zab", r"mine\.yaml:6: not valid YAML"),
         ("engine: zab", "engine: &a zab\nload: *a", r"mine\.yaml:6: \*a: aliases are not accepted"),
         ("schedule:", "schedule: nothing\nrest:", r"mine\.yaml:12: rest: no such field"),
-        ("faults: [pause random, drop 10%]", "faults: nothing", r"mine\.yaml:15: random\.faults: a list is needed here"),
+        ("faults: [pause random, drop 10%]", "faults: nothing", r"mine\.yaml:15: random\.faults: expected a list"),
     ],
 )
 def test_a_mistake_is_told_with_its_line_its_field_and_what_is_accepted(old: str, new: str, complaint: str) -> None:
@@ -105,7 +105,7 @@ def test_a_mistake_is_told_with_its_line_its_field_and_what_is_accepted(old: str
         ("isolate client", "isolate: unknown node 'client'"),
         ("isolate follower", "isolate: 'follower' must select exactly one node, but it selects n2, n3"),
         ("ring", "ring: this shape cuts no link in a cluster of this size; for example, a ring needs at least four nodes"),
-        ("partition n1,leader / n2,n1", "partition: n1 is in two groups"),
+        ("partition n1,leader / n2,n1", "partition: n1 appears more than once"),
         ("drop 10% --only Appendd", "drop: only: unknown message type 'Appendd'; the types are "),
         ("corrupt 1% --link client>n1", "corrupt: client>n1 is a client link and does not support corrupt"),
         ("duplicate 1% --link n1>client", "duplicate: n1>client is a stream, which cannot duplicate or reorder frames"),
@@ -125,7 +125,7 @@ def test_a_fault_that_no_such_cluster_can_have_is_refused_before_one_starts(faul
 def test_forged_frames_are_for_runs_that_must_fail(fault: str) -> None:
     head = "name: x\ndoc: y.\n"
     for text in (f"{head}schedule: [{{at: 0s, fault: '{fault}'}}]\n", f"{head}random: {{faults: ['{fault}']}}\n"):
-        with pytest.raises(BadScenario, match=r"x\.yaml:1: forged frames are those of a malicious node.*control: true"):
+        with pytest.raises(BadScenario, match=r"x\.yaml:1: forged frames require .*control: true.*malicious node"):
             scenario_files.from_text(text, "x.yaml")
         assert scenario_files.from_text(f"{text}expect: {{control: true}}\n", "x.yaml").expect.control
 

@@ -75,7 +75,7 @@ def test_a_duration_that_would_leave_out_a_step_or_cut_it_short_is_refused_with_
     with pytest.raises(Unplannable) as refused:
         schedule(made, 1, 14.9)
 
-    assert "x takes 15s for each of its faults to have its time; 14.9s would leave some out" == refused.value.message
+    assert "the duration of x must be at least 15s to run all of its faults, got 14.9s" == refused.value.message
     assert [(8, 13), (14, 15)] == times(schedule(made, 1, 15))
 
 

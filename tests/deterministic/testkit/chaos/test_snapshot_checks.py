@@ -29,7 +29,7 @@ def test_a_log_tells_when_its_node_restored_what_it_was_sent(tmp_path: Path) -> 
 
 
 def test_each_time_that_a_node_was_away_needs_a_snapshot_of_its_own() -> None:
-    late = "No snapshot reached n2 after `wipe-disk one-follower (n2)`, so the run does not show that it can catch up by one."
+    late = "No snapshot reached n2 after `wipe-disk one-follower (n2)`, so the run does not show that the node can catch up from one."
 
     assert [] == list(missing([KILLED, WIPED], {"n2": [9_900.0, 18_000.0]}))
     assert [late] == list(missing([KILLED, WIPED], {"n2": [9_800.0, 9_900.0], "n3": [18_000.0]}))
@@ -37,4 +37,4 @@ def test_each_time_that_a_node_was_away_needs_a_snapshot_of_its_own() -> None:
 
 
 def test_faults_of_links_alone_take_nobody_away() -> None:
-    assert ["No fault took a node away that a snapshot could have reached afterwards."] == list(missing([CUT], {"n3": [6_000.0]}))
+    assert ["No fault took a node down, so no node could catch up from a snapshot."] == list(missing([CUT], {"n3": [6_000.0]}))

@@ -41,7 +41,7 @@ def test_a_read_that_saw_money_leave_and_not_arrive_names_the_transfer() -> None
     assert Validity.INVALID is verdict.answer
     assert "wrong total" == finding.name
     assert (
-        "process 3 read a total of 26, but it was 30 at first: -4. "
+        "process 3 read a total of 26, but it was 30 initially (-4). "
         "As if it had seen one half only of process 1's transfer of 4 from 'a' to 'b': out of 'a', not into 'b'."
     ) == finding.why
     assert moved in finding.operations and other not in finding.operations
@@ -75,7 +75,7 @@ def test_without_opening_balances_the_first_read_gives_them() -> None:
 def test_a_total_that_no_transfer_explains_is_wrong_all_the_same() -> None:
     verdict = check(read(3, 10, 10, 11, 2, 3), transfer(1, "a", "b", 1, 0, 9))
 
-    assert "it was 30 at first: +1, the amount of a transfer at that time." in verdict.findings[0].why
+    assert "it was 30 initially (+1), and the difference equals the amount of a concurrent transfer." in verdict.findings[0].why
     assert check(read(3, 10, 10, 17, 2, 3)).findings[0].why.endswith("it was 30 at first: +7.")
 
 
@@ -96,7 +96,7 @@ def test_a_stale_read_adds_up_and_is_found_by_the_order() -> None:
     verdict = check(transfer(1, "a", "b", 4, 0, 1), read(2, 10, 10, 10, 2, 3))
 
     assert Validity.INVALID is verdict.answer
-    assert "In every read the accounts, their total and their signs are right, but no order explains" in verdict.reason
+    assert "Every read shows the correct accounts and total, with no forbidden overdraft, but no order explains" in verdict.reason
     (finding,) = verdict.findings
     assert "not linearizable" == finding.name and 2 == len(finding.operations)
     assert finding.why.endswith("it reads as the opening balances, but there were transfers in between.")
@@ -122,7 +122,7 @@ def test_out_of_budget_is_unknown_and_says_what_holds() -> None:
     verdict = check_bank(History(operations, {"initial": OPENING}), Budget(seconds=-1))
 
     assert Validity.UNKNOWN is verdict.answer
-    assert "the accounts, their total and their signs are right" in verdict.reason
+    assert "the correct accounts and total, with no forbidden overdraft" in verdict.reason
 
 
 def test_too_many_unknown_transfers_to_tell_are_unknown_and_not_invalid() -> None:
@@ -131,18 +131,18 @@ def test_too_many_unknown_transfers_to_tell_are_unknown_and_not_invalid() -> Non
     verdict = check(*unknown, read(99, 11, 9, 10, 50, 51))
 
     assert Validity.UNKNOWN is verdict.answer
-    assert "40 transfers under way at once, or unknown, leave too many choices" in verdict.reason
+    assert "40 concurrent or indeterminate transfers allow too many combinations" in verdict.reason
     assert Validity.VALID is check(*unknown, read(99, 12, 8, 10, 50, 51)).answer
 
 
 @pytest.mark.parametrize(
     ("operation", "message"),
     [
-        (Operation(0, "transfer", None, ("a", "b"), None, OK, 0, 1, line=5), "file:5: a transfer has the argument"),
-        (Operation(0, "transfer", None, ("a", "b", -1), None, OK, 0, 1, line=5), "file:5: a transfer moves 0 or more"),
-        (Operation(0, "deposit", None, ("a", 1), None, OK, 0, 1, line=5), "file:5: the model bank does not know 'deposit'"),
+        (Operation(0, "transfer", None, ("a", "b"), None, OK, 0, 1, line=5), "file:5: the argument of transfer must be"),
+        (Operation(0, "transfer", None, ("a", "b", -1), None, OK, 0, 1, line=5), "file:5: the amount of a transfer must be at least 0"),
+        (Operation(0, "deposit", None, ("a", 1), None, OK, 0, 1, line=5), "file:5: the bank model has no function 'deposit'"),
         (Operation(0, "read", None, None, (("a", "1"),), OK, 0, 1, line=5, returned_line=6), "file:6: balances are"),
-        (Operation(0, "read", None, None, (("a", 1), ("a", 2)), OK, 0, 1, line=5, returned_line=6), "file:6: an account stands twice"),
+        (Operation(0, "read", None, None, (("a", 1), ("a", 2)), OK, 0, 1, line=5, returned_line=6), "file:6: an account appears twice"),
         (Operation(0, "read", None, None, None, OK, 0, 1, line=5), "file:5: balances are"),
     ],
 )

@@ -15,7 +15,7 @@ def test_a_history_without_operations_proves_nothing(model: str, level: str | No
     verdict = check(History(()), model, level=level)
 
     assert Validity.UNKNOWN is verdict.answer
-    assert "no operations: nothing was checked." == verdict.reason
+    assert "the history has no operations, so nothing was checked." == verdict.reason
 
 
 def test_where_all_operations_failed_something_was_checked() -> None:
@@ -30,7 +30,7 @@ def test_a_flag_that_is_neither_true_nor_false_is_refused(model: str, name: str,
     operations = {"bank": did(1, "transfer", None, ("a", "b", 1)), "lock": did(1, "acquire", "x", None, True)}
     history = line(operations.get(model, did(1, "put", "x", "1", 1)), **{name: value})
 
-    with pytest.raises(BadHistory, match=f"history:1: the fact `{name}` is true or false, not"):
+    with pytest.raises(BadHistory, match=f"history:1: the fact `{name}` must be true or false, got"):
         check(history, model)
 
 

@@ -61,7 +61,7 @@ def test_bytes_that_were_written_as_bytes_are_text_if_they_can_be() -> None:
 
 
 def test_a_value_that_no_history_can_hold() -> None:
-    with pytest.raises(TypeError, match=r"a history holds .* not 1\.5"):
+    with pytest.raises(TypeError, match=r"a history value must be .* got 1\.5"):
         normalize((1, 1.5))
 
 
@@ -83,55 +83,55 @@ def test_a_last_line_without_its_end_counts_if_it_is_whole(tmp_path: Path) -> No
     [
         ("", 1, "the file is empty; expected JSON lines"),
         ("\n\n", 2, "the file is empty"),
-        ("GET / HTTP/1.1\n", 1, "cannot tell what this is: 'GET / HTTP/1.1'; expected JSON lines of `quorate`, Jepsen's EDN"),
-        (b"\x7fELF\x02\xff\xfe" * 100, 1, "cannot tell what this is: '\\x7fELF"),
+        ("GET / HTTP/1.1\n", 1, "unrecognized format: 'GET / HTTP/1.1'; expected Quorate's JSON Lines, Jepsen's EDN"),
+        (b"\x7fELF\x02\xff\xfe" * 100, 1, "unrecognized format: '\\x7fELF"),
         ('{"level": "info"}\n', 1, 'expected the header {"quorate": "history"'),
-        ('{"quorate": "history", "version": 2}\n', 1, "version 2 of the format; this quorate reads version 1"),
-        ('{"quorate": "history", "version": 1, "facts": []}\n', 1, "the facts of a header are an object"),
-        ('{"quorate": "history", "version": 1, "facts": {"a": 1.5}}\n', 1, "not a value of a history: 1.5"),
+        ('{"quorate": "history", "version": 2}\n', 1, "unsupported format version 2; this release reads version 1"),
+        ('{"quorate": "history", "version": 1, "facts": []}\n', 1, '"facts" in the header must be an object'),
+        ('{"quorate": "history", "version": 1, "facts": {"a": 1.5}}\n', 1, "invalid history value: 1.5"),
         (HEADER + '{"type": "invoke", "process"\n' + WRITE, 2, 'not \'{"type": "invoke", "process"\''),
         (HEADER + "[" * 100_000 + "\n", 2, "expected an event"),
         (HEADER + "3\n", 2, "expected an event, as a JSON object, not '3'"),
         (HEADER + WRITE.replace("invoke", "begin"), 2, '"type" is one of invoke, ok, fail, info, not \'begin\''),
-        (HEADER + WRITE.replace('"process": 0', '"process": "a"'), 2, "\"process\" is an integer, not 'a'"),
-        (HEADER + WRITE.replace('"f": "write", ', ""), 2, '"f" names the function'),
-        (HEADER + WRITE.replace('"time": 10', '"time": 1.5'), 2, '"time" is an integer of ns, not 1.5'),
-        (HEADER + WRITE.replace('"value": 1', '"value": {"a": 1}'), 2, "not a value of a history"),
+        (HEADER + WRITE.replace('"process": 0', '"process": "a"'), 2, "\"process\" must be an integer, got 'a'"),
+        (HEADER + WRITE.replace('"f": "write", ', ""), 2, '"f" must be the name of the invoked function'),
+        (HEADER + WRITE.replace('"time": 10', '"time": 1.5'), 2, '"time" must be an integer number of nanoseconds, got 1.5'),
+        (HEADER + WRITE.replace('"value": 1', '"value": {"a": 1}'), 2, "invalid history value"),
         (HEADER + WRITE.replace('"value": 1', '"value": {"hex": "0g"}'), 2, "non-hexadecimal"),
-        (HEADER + WRITE.replace('"x"', "[1]"), 2, '"key" is text, bytes or an integer'),
-        (HEADER + WRITE.replace('"value": 1', '"value": ' + "[" * 101 + "]" * 101), 2, "nested 100 deep at the most"),
-        (HEADER + WRITE.replace('"value": 1', '"value": ' + "9" * 400), 2, "a number of 1,329 bits; those of a history have 1,000"),
-        (HEADER + WRITE.replace('"process": 0', '"process": ' + "9" * 400), 2, "\"process\" is an integer, not 9999"),
-        (HEADER + WRITE.replace('"time": 10', '"time": ' + "9" * 400), 2, "\"time\" is an integer of ns, not 9999"),
+        (HEADER + WRITE.replace('"x"', "[1]"), 2, '"key" must be a string, bytes or an integer'),
+        (HEADER + WRITE.replace('"value": 1', '"value": ' + "[" * 101 + "]" * 101), 2, "nested more than 100 levels deep"),
+        (HEADER + WRITE.replace('"value": 1', '"value": ' + "9" * 400), 2, "an integer must have at most 1,000 bits, got 1,329"),
+        (HEADER + WRITE.replace('"process": 0', '"process": ' + "9" * 400), 2, "\"process\" must be an integer, got 9999"),
+        (HEADER + WRITE.replace('"time": 10', '"time": ' + "9" * 400), 2, "\"time\" must be an integer number of nanoseconds, got 9999"),
         (HEADER + WRITE + WRITE, 3, "process 0 invokes write, but its write of line 2 has not returned"),
         (HEADER + WRITTEN, 2, "process 0 returns (ok), but has invoked nothing"),
         (HEADER + WRITE + WRITTEN + WRITTEN, 4, "a second time from its write of line 2: it returned at line 3"),
         (HEADER + WRITE + WRITTEN.replace("ok", "info") + WRITE, 4, "the outcome of its write of line 2 stayed unknown (line 3)"),
-        (HEADER + WRITE + WRITTEN.replace('"process"', '"f": "read", "process"'), 3, "from read, but what it invoked (line 2) is write"),
+        (HEADER + WRITE + WRITTEN.replace('"process"', '"f": "read", "process"'), 3, "from read, but it invoked write on line 2"),
         (HEADER + WRITE + WRITTEN.replace('"process"', '"key": "y", "process"'), 3, "returns for key 'y', but invoked (line 2) for 'x'"),
-        ("{:process 0, :type :invoke, :f :read\n", 1, "the file ends within what '{' opened on line 1"),
+        ("{:process 0, :type :invoke, :f :read\n", 1, "unexpected end of file: '{' on line 1 is not closed"),
         ("{:process 0 :type :invoke :f :read}}\n", 1, "'}' closes nothing"),
-        ("[{:process 0 :type :invoke :f :read)\n", 1, "')' where '{' of line 1 has to be closed first"),
+        ("[{:process 0 :type :invoke :f :read)\n", 1, "')' does not match '{' on line 1"),
         ("{:process 0, :type}\n", 1, "a map has a key without a value"),
-        ("{{} 1}\n", 1, "a map has a map for a key"),
-        ("{:process 0\n :error \"no end}\n{:process 0\n", 2, "a string has no end: '\"no end}"),
+        ("{{} 1}\n", 1, "a map cannot be used as a map key"),
+        ("{:process 0\n :error \"no end}\n{:process 0\n", 2, "unterminated string: '\"no end}"),
         ("{:process 0, :type :invoke, :f :read, :value #<Object>}\n", 1, "cannot be read as EDN: '#<Object>}'"),
         ("{:process 0, :type :invoke}\n", 1, ":f :read, :value nil}: there is no :f"),
         ("(1 2)\n", 1, "expected an operation such as {:process 0, :type :invoke"),
         ("{:process 0, :type :begin, :f :read}\n", 1, ":type is one of :invoke, :ok, :fail, :info, not 'begin'"),
-        ("{:process 0, :type :ok, :f :read, :value 1}\n", 1, "has invoked nothing"),
-        ("{:process 0, :type :invoke, :f [1]}\n", 1, ":f is a keyword"),
-        ("{:process 0 :type :invoke :f :cas :value 3}\n", 1, "a cas has the value [old new], not 3"),
-        ("{:process 0 :type :invoke :f :write :value " + "[" * 5_000 + "]" * 5_000 + "}\n", 1, "nested 100 deep at the most"),
-        ("{:process 0 :type :invoke :f :write :value " + "9" * 5_000 + "}\n", 1, "a number of 5,000 digits; those of a history have 300"),
-        ("{:process 0.5 :type :invoke :f :write :value 1}\n", 1, ":process is a number or a name, not 0.5"),
-        ("INFO  jepsen.util - " + "4" * 5_000 + "  :invoke  :read  nil\n", 1, "444444444444444444... is no process"),
+        ("{:process 0, :type :ok, :f :read, :value 1}\n", 1, "without an invocation"),
+        ("{:process 0, :type :invoke, :f [1]}\n", 1, ":f must be a keyword"),
+        ("{:process 0 :type :invoke :f :cas :value 3}\n", 1, "the value of a cas must be [old new], got 3"),
+        ("{:process 0 :type :invoke :f :write :value " + "[" * 5_000 + "]" * 5_000 + "}\n", 1, "nested more than 100 levels deep"),
+        ("{:process 0 :type :invoke :f :write :value " + "9" * 5_000 + "}\n", 1, "an integer must have at most 300 digits, got 5,000"),
+        ("{:process 0.5 :type :invoke :f :write :value 1}\n", 1, ":process must be a number or a name, got 0.5"),
+        ("INFO  jepsen.util - " + "4" * 5_000 + "  :invoke  :read  nil\n", 1, "444444444444444444... is too large"),
         (PLAIN_EDN + KEYED_EDN, 2, "has a key, but that of line 1 has none"),
         (KEYED_EDN + PLAIN_EDN, 2, "has no key, but that of line 1 has"),
         ("INFO  jepsen.util - 4  :invoke  :read\n", 1, "expected process, type, function and value"),
-        ("INFO  jepsen.util - 4  :invoke  :read  nil\ngarbage\n", 2, "expected a line of a Jepsen log, not 'garbage'"),
-        ("INFO  jepsen.util - 4  :invoke  :read  [1\n", 1, "the file ends within what '[' opened"),
-        (b"INFO  jepsen.util - 4  :invoke  :read  nil\n\xff\xfe\n", 2, "expected text in UTF-8"),
+        ("INFO  jepsen.util - 4  :invoke  :read  nil\ngarbage\n", 2, "expected a Jepsen log line, got 'garbage'"),
+        ("INFO  jepsen.util - 4  :invoke  :read  [1\n", 1, "unexpected end of file: '[' on line"),
+        (b"INFO  jepsen.util - 4  :invoke  :read  nil\n\xff\xfe\n", 2, "expected UTF-8 text"),
     ],
 )  # fmt: skip
 def test_a_damaged_or_foreign_file_is_told_by_its_line(tmp_path: Path, text: str | bytes, line: int, problem: str) -> None:
@@ -240,7 +240,7 @@ def test_edn_of_any_depth() -> None:
 def test_a_string_that_lacks_its_end_does_not_swallow_the_file() -> None:
     lines = [(number, '{:a "unfinished' + "x" * 100 + "\n" if number == 3 else "{:a 1 }" * 100 + "\n") for number in range(1, 10_000)]
 
-    with pytest.raises(BadEdn, match="a string has no end") as caught:
+    with pytest.raises(BadEdn, match="unterminated string") as caught:
         list(forms(lines))
 
     assert 3 == caught.value.line

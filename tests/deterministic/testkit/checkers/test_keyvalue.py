@@ -226,7 +226,7 @@ def test_what_depends_on_a_revision_that_nobody_knows_is_unknown_and_never_inval
     verdict = check(history, "kv")
 
     assert Validity.UNKNOWN is verdict.answer
-    assert "key 'x'" in verdict.reason and "a revision that may or may not be the key's" in verdict.reason
+    assert "key 'x'" in verdict.reason and "a revision that may or may not match the key's" in verdict.reason
 
 
 def test_ranges_that_overlap_where_a_key_was_before_are_checked_together() -> None:
@@ -248,16 +248,16 @@ def test_keys_that_nothing_joins_are_checked_apart() -> None:
 @pytest.mark.parametrize(
     ("operation", "problem"),
     [
-        (did(1, "put", None, "1"), "put has a key of text or bytes, not None"),
+        (did(1, "put", None, "1"), "put takes a string or bytes key, got None"),
         (did(1, "range", "x", ("", "", 0), ((), None, None)), "range has no key, not 'x'"),
-        (did(1, "put", "x", 1), "put is key, value; its argument is not 1"),
+        (did(1, "put", "x", 1), "put takes key, value, got the argument 1"),
         (did(1, "put", "x", "1", "2"), "the result of put is nothing, or its revision, not '2'"),
         (did(1, "get", "x", None, ("1", 2)), r"the result of get is nothing if absent, the value, or \(value, revision, version\), not"),
         (did(1, "range", None, ("", "", -1), ((), None, None)), "range is .start, end, limit.; its argument is not"),
         (did(1, "range", None, ("", "", 0), (("x", "1"),)), "the result of range"),
         (did(1, "txn", None, ((("lease", "x", "=", 1),), (), ()), (True, (), None)), "txn is .comparisons, then, otherwise.; its argument"),
         (did(1, "txn", None, ((), (("put", "x", "1"),), ()), (True, (), None)), "the result of txn"),
-        (did(1, "txn", None, ((), (("swap", "x", "1"),), ()), (True, (None,), None)), "txn is .*; its argument is not"),
+        (did(1, "txn", None, ((), (("swap", "x", "1"),), ()), (True, (None,), None)), "txn takes .*, got the argument"),
     ],
 )
 def test_operations_that_are_none_of_the_models(operation: Operation, problem: str) -> None:
@@ -296,7 +296,10 @@ def test_a_lost_write_is_told_with_the_put() -> None:
     finding = found(PUT_1, did(2, "delete", "y", None), did(3, "get", "x", None, None))
 
     assert finding is not None
-    assert "but '1' was put and acknowledged before this read began, and never deleted (process 1, line 1)." == finding.why.splitlines()[1]
+    assert (
+        "but '1' was written and acknowledged before this read began, and was never deleted (process 1, line 1)."
+        == finding.why.splitlines()[1]
+    )
 
 
 def test_where_nothing_small_explains_it_the_end_of_the_longest_order_is_shown() -> None:

@@ -116,7 +116,10 @@ def test_an_acknowledged_append_that_no_later_read_shows_is_found_even_if_nobody
 def test_each_edge_and_the_whole_cycle_are_explained_in_words() -> None:
     (finding,) = check(history("ax1 ay1", "ax2 ay2", "rx12 ry21")).findings
 
-    assert "T1 < T2 < T1: their appends are interleaved: each wrote before the next, and the last before the first." == finding.why
+    assert (
+        "T1 < T2 < T1: their appends are interleaved: each transaction wrote before the next, and the last wrote before the first."
+        == finding.why
+    )
     assert ["ww", "ww"] == [edge.kind for edge in finding.cycle]
     assert [
         "T2 appended 2 to 'x' right after T1's 1, as T3's read [1 2] shows.",
@@ -139,7 +142,7 @@ def test_each_edge_and_the_whole_cycle_are_explained_in_words() -> None:
 
     (finding,) = check(History((txn(0, "ax1 ry1", 0, 3), txn(1, "ax2 ay1", 1, 4), txn(2, "rx1", 2, 5)))).findings
     reasons = {
-        "ww": "T2 appended 2 to 'x'; T3's read [1] ends with T1's 1 and lacks it, so it came later.",
+        "ww": "T2 appended 2 to 'x'; T3's read [1] ends with T1's 1 and lacks that value, so the append came later.",
         "wr": "T1 read 'y' as [1], which T2's append of 1 had made.",
     }
     assert reasons == {edge.kind: edge.reason for edge in finding.cycle}
@@ -211,8 +214,8 @@ def test_an_unknown_level_is_refused_with_the_known_ones() -> None:
         ((txn(0, "ax1", 0, 1, line=4), txn(1, "ax1", 2, 3, line=9)), "file:9: process 1: 1 is appended to 'x' a second time, after line 4"),
         ((txn(0, "ax1 ax1", 0, 1, line=4),), "file:4: process 0: 1 is appended to 'x' a second time"),
         ((txn(0, "ax1", 0, 1, FAILED, line=4), txn(1, "ax1", 2, 3, line=9)), "file:9: "),
-        ((txn(0, (("w", "x", 1),), 0, 1, line=4),), "file:4: process 0: a step is .append, key, value. or .r, key, list."),
-        ((txn(0, (("r", "x", 1),), 0, 1, line=4),), "file:4: process 0: a read's result is a list, not 1"),
+        ((txn(0, (("w", "x", 1),), 0, 1, line=4),), "file:4: process 0: a step must be .append, key, value. or .r, key, list."),
+        ((txn(0, (("r", "x", 1),), 0, 1, line=4),), "file:4: process 0: the result of a read must be a list, got 1"),
     ],
 )
 def test_a_history_of_another_form_is_refused_with_its_line(operations: tuple, message: str) -> None:  # type: ignore[type-arg]
@@ -223,10 +226,10 @@ def test_a_history_of_another_form_is_refused_with_its_line(operations: tuple, m
 def test_a_result_that_does_not_repeat_what_was_asked_is_refused() -> None:
     asked = txn(0, "ax1 rx1", 0, 1, line=3)
     for changes, message in (
-        ({"result": asked.result[:1]}, "2 steps were asked for, the result has 1"),  # type: ignore[index]
-        ({"result": (("append", "x", 2), ("r", "x", (2,)))}, "asked for"),
-        ({"result": None}, "a transaction's result is a list of steps, not None"),
-        ({"function": "read"}, "list-append knows no function 'read', only 'txn'"),
+        ({"result": asked.result[:1]}, "the argument has 2 steps, but the result has 1"),  # type: ignore[index]
+        ({"result": (("append", "x", 2), ("r", "x", (2,)))}, "the requested step"),
+        ({"result": None}, "a transaction's result must be a list of steps, got None"),
+        ({"function": "read"}, "the list-append model supports only the function 'txn', got 'read'"),
     ):
         with pytest.raises(BadHistory, match=message):
             check(History((replace(asked, **changes),)))  # type: ignore[arg-type]
@@ -240,10 +243,10 @@ def test_out_of_budget_is_unknown_and_what_was_found_by_then_counts() -> None:
     fine, bad = history("ax1", "rx1", "rx1"), history("ax1", "rx1", "ay1 ry")
 
     assert Validity.UNKNOWN is check_list_append(fine, Budget(states_max=3)).answer
-    assert Validity.UNKNOWN is (late := check_list_append(fine, Budget(seconds=-1))).answer and "-1 s were over" in late.reason
+    assert Validity.UNKNOWN is (late := check_list_append(fine, Budget(seconds=-1))).answer and "timed out after -1 s" in late.reason
     assert "strongest level not contradicted" not in late.facts
     verdict = check_list_append(bad, Budget(states_max=3))
-    assert Validity.INVALID is verdict.answer and "Not all was searched" in verdict.reason
+    assert Validity.INVALID is verdict.answer and "The search was incomplete" in verdict.reason
     assert {"internal"} == {finding.name for finding in verdict.findings}
 
 

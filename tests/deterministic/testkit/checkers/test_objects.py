@@ -169,9 +169,9 @@ def test_a_lock_has_the_owner_that_is_named() -> None:
 def test_a_fencing_token_that_falls() -> None:
     operations = did(1, "acquire", "l", None, 7), did(1, "release", "l", None), did(2, "acquire", "l", None, 7)
 
-    expected = "process 2 acquired with token 7 (line 3) of key 'l',\nbut token 7 had been given out before (process 1, line 1)."
+    expected = "process 2 acquired with token 7 (line 3) on key 'l',\nbut token 7 had been issued earlier (process 1, line 1)."
     assert expected == why("lock", *operations)
-    assert "token 7 had been given out" in why("lock", operations[0], did(2, "acquire", "l", None, 6), expires=True)
+    assert "token 7 had been issued" in why("lock", operations[0], did(2, "acquire", "l", None, 6), expires=True)
 
 
 def test_a_lock_that_ends_by_itself_may_go_to_another_with_a_higher_token() -> None:
@@ -186,7 +186,7 @@ def test_a_semaphore_with_one_too_many() -> None:
     released = did(1, "release", "s", None)
 
     expected = (
-        "process 3 acquired a permit (line 3) of key 's',\n"
+        "process 3 acquired a permit (line 3) on key 's',\n"
         "but all 2 permits were taken all the while (process 1, line 1) (process 2, line 2)."
     )
     assert expected == why("semaphore", first, second, third, permits=2)
@@ -211,12 +211,12 @@ def test_a_release_without_an_answer_may_have_freed_the_lock() -> None:
 def test_a_lost_increment() -> None:
     increments = [did(number, "increment", None, None) for number in range(3)]
 
-    expected = "process 9 read 2 (line 4) of the object,\nbut what was added and acknowledged before makes at least 3."
+    expected = "process 9 read 2 (line 4) on the object,\nbut the additions acknowledged before the read give a total of at least 3."
     assert expected == why("counter", *increments, did(9, "read", None, None, 2))
 
 
 def test_an_increment_counted_twice() -> None:
-    expected = "process 9 read 2 of the object,\nbut all that was added by then makes at most 1."
+    expected = "process 9 read 2 on the object,\nbut the additions invoked by then give a total of at most 1."
     history = History((at(did(1, "increment", None, None), 0, None), at(did(9, "read", None, None, 2), 1, 2)))
 
     assert expected == check(history, "counter").findings[0].why
@@ -249,7 +249,7 @@ def test_a_value_that_was_lost() -> None:
 
 
 def test_a_value_that_came_from_nowhere_or_from_a_failure() -> None:
-    assert "but nobody ever enqueued 9." in why("queue", *ENQUEUED, did(2, "dequeue", "q", None, 9))
+    assert "but 9 was never enqueued." in why("queue", *ENQUEUED, did(2, "dequeue", "q", None, 9))
     history = History((failed(at(did(1, "enqueue", "q", 9), 0, 1)), at(did(2, "dequeue", "q", None, 9), 2, 3)))
     assert "but 9 was enqueued only by an operation that failed (process 1)." in check(history, "queue").findings[0].why
 
@@ -269,16 +269,16 @@ def test_a_queue_that_was_not_empty_at_first() -> None:
 @pytest.mark.parametrize(
     ("model", "operation", "problem"),
     [
-        ("lock", did(1, "acquire", "l", (1,), True), "the owner of a lock is text or a number"),
-        ("lock", did(1, "acquire", "l", None), "the result of acquire is true, false or a fencing token, not None"),
-        ("lock", did(1, "release", "l", None, 3), "the result of release is nothing, true or false, not 3"),
-        ("semaphore", did(1, "acquire", "s", None, 7), "the result of acquire is true or false, not 7"),
-        ("counter", did(1, "add", None, "1"), "add has an integer for its argument, not '1'"),
-        ("counter", did(1, "increment", None, 1), "increment has no argument, not 1"),
+        ("lock", did(1, "acquire", "l", (1,), True), "the owner of a lock must be a string or an integer"),
+        ("lock", did(1, "acquire", "l", None), "the result of acquire must be true, false or a fencing token, got None"),
+        ("lock", did(1, "release", "l", None, 3), "the result of release must be null, true or false, got 3"),
+        ("semaphore", did(1, "acquire", "s", None, 7), "the result of acquire must be true or false, got 7"),
+        ("counter", did(1, "add", None, "1"), "the argument of add must be an integer, got '1'"),
+        ("counter", did(1, "increment", None, 1), "increment takes no argument, got 1"),
         ("counter", did(1, "read", None, None), "the result of read is an integer, not None"),
-        ("queue", did(1, "enqueue", None, None), "enqueue has a value for its argument"),
-        ("queue", did(1, "enqueue", None, 1, 2), "the result of enqueue is nothing, not 2"),
-        ("queue", did(1, "dequeue", None, 1), "dequeue has no argument, not 1"),
+        ("queue", did(1, "enqueue", None, None), "the argument of enqueue must not be null"),
+        ("queue", did(1, "enqueue", None, 1, 2), "the result of enqueue must be null, true or the enqueued value, got 2"),
+        ("queue", did(1, "dequeue", None, 1), "dequeue takes no argument, got 1"),
         ("queue", did(1, "peek", None, None), "the model queue does not know 'peek'; it knows enqueue .*; dequeue "),
     ],
 )
@@ -289,7 +289,7 @@ def test_operations_that_are_none_of_the_models(model: str, operation: Operation
 
 @pytest.mark.parametrize("permits", [None, 0, True, "2"])
 def test_a_semaphore_needs_to_know_how_many_permits_there_are(permits: object) -> None:
-    with pytest.raises(BadHistory, match="the fact `permits` says how many there are"):
+    with pytest.raises(BadHistory, match="the fact `permits` must be an integer of at least 1"):
         check(line(did(1, "acquire", "s", None, True), permits=permits), "semaphore")
 
 

@@ -126,7 +126,7 @@ def test_after_a_line_that_could_not_be_written_nothing_is_sent(tmp_path: Path) 
 
 def test_a_value_that_no_history_can_hold_is_refused_before_it_is_written(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "history", now_ns=Clock())
-    with pytest.raises(TypeError, match="a history holds"):
+    with pytest.raises(TypeError, match="a history value must be"):
         recorder.client().invoke("put", "x", {"a": 1})
 
     assert () == read(tmp_path / "history").operations
@@ -135,10 +135,10 @@ def test_a_value_that_no_history_can_hold_is_refused_before_it_is_written(tmp_pa
 def test_a_client_does_one_thing_at_a_time() -> None:
     client = Recorder(now_ns=Clock()).client()
     client.invoke("put", "x", "1")
-    with pytest.raises(AssertionError, match="still waits for the answer to put"):
+    with pytest.raises(AssertionError, match="is still waiting for the response to put"):
         client.invoke("get", "x")
     client.ok()
-    with pytest.raises(AssertionError, match="has invoked nothing"):
+    with pytest.raises(AssertionError, match="has no pending invocation"):
         client.ok()
 
 

@@ -120,7 +120,7 @@ def why(*operations: Operation) -> str:
 
 def test_a_stale_read_is_told_with_the_write_that_it_missed() -> None:
     expected = (
-        "process 4 read 2 (line 5) of key 'x',\nbut 3 was written after 2, and acknowledged before this read began (process 1, line 3)."
+        "process 4 read 2 (line 5) on key 'x',\nbut 3 was written after 2, and acknowledged before this read began (process 1, line 3)."
     )
 
     assert expected == why(one(1, "write", 2, None, 0, 1, 1), one(1, "write", 3, None, 2, 3, 3), one(4, "read", None, 2, 4, 5, 5))
@@ -142,7 +142,7 @@ def test_a_read_of_what_nobody_wrote() -> None:
 def test_a_read_of_what_only_a_failed_write_wrote() -> None:
     failed = replace(one(1, "write", 7, None, 0, 1, 1), outcome=Outcome.FAILED)
 
-    assert "process 2 read 7 (line 2) of key 'x',\nbut 7 was written only by an operation that failed (process 1, line 1)." == why(
+    assert "process 2 read 7 (line 2) on key 'x',\nbut 7 was written only by an operation that failed (process 1, line 1)." == why(
         failed, one(2, "read", None, 7, 2, 3, 2)
     )
 
@@ -199,9 +199,9 @@ def test_an_unknown_function_lists_the_known_ones() -> None:
 @pytest.mark.parametrize(
     ("operation", "problem"),
     [
-        (one(1, "cas", 1, True, 0, 1, 7), r"7: a cas has the argument \(expected, new\), not 1"),
-        (one(1, "cas", (1, 2), 1, 0, 1, 7), "7: the result of a cas is true or false, not 1"),
-        (one(1, "read", 1, 1, 0, 1, 7), "7: a read has no argument, not 1"),
+        (one(1, "cas", 1, True, 0, 1, 7), r"7: the argument of cas must be \(expected, new\), got 1"),
+        (one(1, "cas", (1, 2), 1, 0, 1, 7), "7: the result of cas must be true or false, got 1"),
+        (one(1, "read", 1, 1, 0, 1, 7), "7: read takes no argument, got 1"),
     ],
 )
 def test_arguments_and_results_that_are_none_of_the_functions(operation: Operation, problem: str) -> None:

@@ -115,7 +115,7 @@ def test_what_the_checker_left_out_is_counted() -> None:
     assert "" == formatting.left_out(Finding("G1a", "why"))
     assert "1,200 more of this kind not shown." == formatting.left_out(Finding("G1a", "why", omitted=1200))
     said = formatting.left_out(Finding("not linearizable", "why", "x", (each,), stuck=(0,), omitted=1))
-    assert "1 other operation of key x not shown: it fails without them." == said
+    assert "1 other operation on key x not shown; the violation does not depend on them." == said
 
 
 def test_a_sentence_begins_with_a_capital_letter_and_names_stay_as_they_are() -> None:

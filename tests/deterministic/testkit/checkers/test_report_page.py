@@ -139,7 +139,9 @@ def test_operations_that_have_no_room_are_counted_exactly() -> None:
     text = made(history(operations), Verdict("register", Validity.INVALID, "no", (finding,)))
     said = words(text)
     bars = text.count('class="operation ')
-    match = re.search(r"Drawn: (\d+) of 800 operations, those nearest to the failure\. Not drawn: ([\d,]+) earlier, (\d+) later\.", said)
+    match = re.search(
+        r"The timeline shows (\d+) of 800 operations, those nearest to the violation\. Not drawn: ([\d,]+) earlier, (\d+) later\.", said
+    )
     assert match
     assert (bars, 800) == (int(match[1]), sum(int(number) for number in match.groups()))
     assert f"{count - 100 - page.STEPS_MAX} earlier steps not listed." in said
@@ -147,13 +149,13 @@ def test_operations_that_have_no_room_are_counted_exactly() -> None:
     reader = read(text)
     targets = {value[1:] for tag, name, value in reader.attributes if tag == "a" and name == "href"}
     assert targets <= set(reader.ids)
-    assert "4,000 other operations of key x not shown: it fails without them." in said
+    assert "4,000 other operations on key x not shown; the violation does not depend on them." in said
 
 
 def test_a_cycle_too_long_to_be_drawn_is_listed_and_said_to_be() -> None:
     said = words(made(*write_skew(30)))
 
-    assert "A cycle of 30 steps is not drawn; all of them are listed." in said
+    assert "This cycle of 30 steps is not drawn, but all of its steps are listed." in said
     assert "T30 read key 29" in said
 
 
@@ -183,7 +185,7 @@ def test_the_command_that_makes_the_history_again_stands_at_the_top() -> None:
 def test_a_file_that_was_cut_off_says_so() -> None:
     recorded, verdict = valid()
 
-    assert "The file is cut off: line 9" in words(made(History(recorded.operations, {"cut_off": "line 9"}, "f"), verdict))
+    assert "The file is truncated: line 9" in words(made(History(recorded.operations, {"cut_off": "line 9"}, "f"), verdict))
 
 
 def test_a_value_of_any_size_leaves_a_page_that_opens() -> None:

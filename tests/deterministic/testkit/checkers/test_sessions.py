@@ -165,7 +165,7 @@ def test_a_value_that_was_there_before_is_not_counted() -> None:
 
 
 def test_one_name_for_two_commands_is_refused_with_both_lines() -> None:
-    with pytest.raises(BadHistory, match=r"file:3: .'s', 1. names another command than on line 1"):
+    with pytest.raises(BadHistory, match=r"file:3: .'s', 1. already identifies a different command on line 1"):
         checks.check(History((write(0, 1, "a", 1, 0), write(0, 1, "b", 1, 2)), source="file"), "session")
 
 

@@ -148,7 +148,7 @@ def test_bytes_that_are_no_text_are_keys_too() -> None:
 @pytest.mark.parametrize(
     ("operation", "message"),
     [
-        (Operation(0, "watch", None, ("w", ALL, 1), (1, 1, ()), OK, 0, 1, line=7), "file:7: .* cannot be read: watch is"),
+        (Operation(0, "watch", None, ("w", ALL, 1), (1, 1, ()), OK, 0, 1, line=7), "file:7: cannot parse .*: watch must have the form"),
         (Operation(0, "watch", None, ("w", ("all",), 1), (1, 1, (), None), OK, 0, 1, line=7), "file:7: "),
         (Operation(0, "watch", None, ("w", ALL, 1), (1, 1, ((1, "set", "x", "1"),), None), OK, 0, 1, line=7), "file:7: "),
         (Operation(0, "put", "x", "1", "soon", OK, 0, 1, line=7), "file:7: .* cannot be read: put is key, value -> revision"),
@@ -161,9 +161,9 @@ def test_a_history_of_another_form_is_refused_with_its_line(operation: Operation
 
 
 def test_a_watcher_cannot_go_on_with_another_range_or_twice_at_once() -> None:
-    with pytest.raises(BadHistory, match="goes on with another selector"):
+    with pytest.raises(BadHistory, match="resumes with a different selector"):
         check(watch("w", 1, 1, at=0), watch("w", 2, 2, at=2, selector=("key", "x")))
-    with pytest.raises(BadHistory, match="before its last piece has ended"):
+    with pytest.raises(BadHistory, match="before its previous subscription has ended"):
         check(watch("w", 1, 1, at=0), Operation(5, "watch", None, ("w", ALL, 2), (2, 2, (), None), OK, 0, 4))
 
 

@@ -308,7 +308,7 @@ async def test_a_node_whose_disk_was_wiped_does_not_vote_until_it_is_replaced(cl
 async def test_disks_are_not_lost_where_the_others_are_no_quorum(cluster: LocalCluster, injector: FaultInjector, text: str) -> None:
     """And refusing it costs nobody a disk or a process."""
     before = [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
-    with pytest.raises(NotAFault, match="that is no quorum"):
+    with pytest.raises(NotAFault, match="are not a quorum"):
         await injector.begin(parse(text))
 
     assert before == [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
@@ -383,7 +383,7 @@ async def test_a_cluster_without_proxy_or_switches_says_how_to_begin_with_them(t
                 await injector.begin(parse("slow-disk n1 5ms"))
             with pytest.raises(BadRequest, match="quorate up --faults"):
                 await injector.begin(parse("kill n1 --torn-tail"))
-            with pytest.raises(NotAFault, match="follower selects no node"):
+            with pytest.raises(NotAFault, match="follower matches no node"):
                 await injector.begin(parse("kill follower"))
 
             assert plain.is_running("n1")

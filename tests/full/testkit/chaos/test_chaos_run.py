@@ -98,7 +98,7 @@ async def test_a_run_that_expects_snapshots_and_sees_none_is_inconclusive(tmp_pa
     made = await run(scenario_files.find(str(scenario)), tmp_path)
 
     assert RunVerdict.INCONCLUSIVE is made.verdict, made.reasons
-    assert "No snapshot reached n2 after `kill n2`, so the run does not show that it can catch up by one." in made.reasons
+    assert "No snapshot reached n2 after `kill n2`, so the run does not show that the node can catch up from one." in made.reasons
 
 
 async def test_a_node_that_dies_by_itself_is_a_violation_although_it_was_started_again(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ async def test_a_node_that_dies_by_itself_is_a_violation_although_it_was_started
 
     assert RunVerdict.VIOLATED is made.verdict, made.reasons
     assert [("n2", "its process ended", "")] == [(ending.node, ending.what, ending.explained_by) for ending in made.endings]
-    assert made.endings[0].log and made.reasons[0].startswith("n2 stopped by itself")
+    assert made.endings[0].log and made.reasons[0].startswith("n2 stopped unexpectedly")
 
 
 @pytest.fixture

@@ -87,7 +87,7 @@ def test_a_soak_says_which_node_died_and_calls_no_history_wrong_for_it(running: 
         said = soaking.stdout.read()
 
     assert 2 == soaking.returncode, said
-    assert "\nUNKNOWN: n2 stopped by itself: its process ended. Its log ends:\n" in said
+    assert "\nUNKNOWN: n2 stopped unexpectedly: its process ended. Last log line:\n" in said
 
 
 def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_it() -> None:

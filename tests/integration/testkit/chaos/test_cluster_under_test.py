@@ -108,7 +108,7 @@ async def test_a_cluster_with_a_living_fault_is_refused_and_the_fault_lives_on(
         if complaint:
             with pytest.raises(UnsuitableCluster) as refused:
                 await stand.check_healthy()
-            assert (f"faults live already: {complaint}; `quorate chaos heal` ends them", []) == (refused.value.message, healed)
+            assert (f"faults are already active: {complaint}; run `quorate chaos heal` to end them", []) == (refused.value.message, healed)
         else:
             await stand.check_healthy()
     finally:

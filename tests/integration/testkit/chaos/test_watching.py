@@ -36,13 +36,13 @@ def test_a_whole_cluster_has_converged() -> None:
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        ({"n2": None}, "n2 did not answer"),
+        ({"n2": None}, "n2 did not respond"),
         ({"n1": group()}, "nobody led"),
         ({"n2": group("leader", leader="n2")}, "n1, n2 led"),
         ({"n3": group(leader="n2")}, "n3 did not follow n1"),
-        ({"n3": group(applied=6)}, "not all had applied everything: n1 at 7, n2 at 7, n3 at 6"),
-        ({"n3": group(applied=6, commit=6)}, "not all had applied everything: n1 at 7, n2 at 7, n3 at 6"),
-        ({"n4": group()}, "n4 had no vote"),
+        ({"n3": group(applied=6)}, "some nodes had not applied all entries: n1 at 7, n2 at 7, n3 at 6"),
+        ({"n3": group(applied=6, commit=6)}, "some nodes had not applied all entries: n1 at 7, n2 at 7, n3 at 6"),
+        ({"n4": group()}, "n4 could not vote"),
     ],
 )
 def test_what_is_missing_is_said(change: dict[str, GroupStatus | None], why: str) -> None:
@@ -121,7 +121,7 @@ def test_a_long_curve_is_thinned_and_says_so() -> None:
     curves, said = progress(Seen())  # type: ignore[arg-type]
 
     assert PROGRESS_MAX == len(curves["n1"])
-    assert ("Of each node's progress every 3th point is kept.",) == said
+    assert ("Node progress was downsampled to one point in 3.",) == said
 
 
 def operation(called_ns: int, returned_ns: int | None) -> Operation:
@@ -142,7 +142,7 @@ async def test_a_checker_without_a_verdict_is_unknown_with_the_reason(tmp_path: 
     verdicts = await run_checkers(history, KeysWorkload.models, Budget(5.0, 1_000))
 
     assert [(model, Validity.UNKNOWN) for model in KeysWorkload.models] == [(verdict.model, verdict.answer) for verdict in verdicts]
-    assert "cannot tell what this is" in verdicts[0].reason
+    assert "unrecognized format" in verdicts[0].reason
 
 
 def test_a_fault_from_which_the_healing_brought_the_service_back_tells_no_time() -> None:

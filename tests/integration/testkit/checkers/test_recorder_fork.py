@@ -30,4 +30,4 @@ def test_a_forked_child_cannot_record_under_the_parents_process_numbers(tmp_path
 def error_of(work: Callable[[], object]) -> tuple[str, bool]:
     with pytest.raises(OSError) as raised:
         work()
-    return raised.type.__name__, "make another in the child" in str(raised.value)
+    return raised.type.__name__, "create a new one in the child" in str(raised.value)
