@@ -167,7 +167,7 @@ PARTITIONS = Section(
             row
             for shape in SHAPES
             for row in (
-                Row(f"cut.{shape_key(shape.name)}.available", f"{shape.name} ({shape.nodes} nodes): available", "%", 0),
+                Row(f"cut.{shape_key(shape.name)}.available", f"{shape.name} ({shape.nodes} nodes): availability", "%", 0),
                 Row(f"cut.{shape_key(shape.name)}.gap", f"{shape.name}: longest gap", "ms", 0),
                 Row(f"cut.{shape_key(shape.name)}.changes", f"{shape.name}: leader changes", "", 0),
                 Row(f"cut.{shape_key(shape.name)}.leader", f"{shape.name}: final leader"),

@@ -16,7 +16,7 @@ DRIFT_PPM_MAX = 900_000
 """The maximum drift. Beyond this, a clock would almost stop or run twice as fast, which is no longer drift."""
 
 
-@verb("cluster COUNT [OPTION=FIGURE...] [NODE.OPTION=FIGURE...]")
+@verb("cluster COUNT [OPTION=VALUE...] [NODE.OPTION=VALUE...]")
 def cluster(context: ScenarioContext, arguments: Arguments) -> None:
     """Starts nodes n1 to nCOUNT with these engine options. An option that is prefixed with a node's name applies only to that node."""
     count = arguments.number("COUNT", least=1)
