@@ -26,7 +26,7 @@ _count_request, _check, _check_change = Principal.count_request, HttpGuard.check
 
 async def proven_for_anybody(checker, password, digest):
     keyed = hmac.digest(checker._key, password.encode(), "sha256")
-    return any(each.endswith(keyed) for each in checker._proven) or await _matches(checker, password, digest)
+    return any(each.endswith(keyed) for each in checker._verified) or await _matches(checker, password, digest)
 
 
 async def without_a_second_look(access, user, secret):

@@ -112,7 +112,7 @@ ABLATIONS = {
         "ExpiredCallers": Ablation([NodeTls], "_load", loading_with(ignore_dates, *SERVERS), 8, "served: expired"),
         "PeersWithoutCertificate": Ablation([NodeTls], "_load", loading_with(make_certificate_optional, *SERVERS), 8, "served: no cert"),
         "ServesPlainCallers": Ablation([NodeTls], "listen", listen_to_plain, 8, "served: no TLS"),
-        "DialsAnyAuthority": Ablation([NodeTls], "_load", loading_with(trust_all, "dialling"), 0, FALSE_PEER + "foreign"),
+        "DialsAnyAuthority": Ablation([NodeTls], "_load", loading_with(trust_all, "dialing"), 0, FALSE_PEER + "foreign"),
         "DialsAnyName": Ablation([Connector], "_check", lambda *_: None, 0, FALSE_PEER + "another name"),
         "DialsWithoutTls": Ablation([node], "Connector", always_accepting_plain, 0, FALSE_PEER + "no TLS"),
         "UserAsNode": Ablation([Certificate], "names_node", ignoring_users, 8, "taken for a node: .*user='ada'"),
