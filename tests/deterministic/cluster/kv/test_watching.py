@@ -244,5 +244,5 @@ async def test_what_is_no_watch_is_refused(watching: GroupWatches, request_bytes
 
 async def test_an_id_out_of_range_is_refused(watching: GroupWatches) -> None:
     for id in (-1, 1 << 63):
-        with pytest.raises(BadRequest, match="out of range"):
+        with pytest.raises(BadRequest, match="watch ID must be from 0"):
             watching.watch(Client().connection, 1, id, every())

@@ -206,7 +206,7 @@ async def test_a_node_of_another_cluster_is_not_used(cluster: FakeCluster) -> No
             await cluster.finish(client.get("x"))
 
         assert 0 == len(stray["x1"].asked("query"))
-        assert "belongs to the cluster c2, not to c1" in client._network.describe()
+        assert "belongs to cluster c2, not c1" in client._network.describe()
 
 
 async def test_an_old_leader_that_still_believes_in_itself_is_not_followed_back(cluster: FakeCluster) -> None:
@@ -317,5 +317,5 @@ def test_a_status_with_more_or_less_than_we_know_is_read() -> None:
 def test_an_https_endpoint_never_means_plain_text() -> None:
     assert [("a", 1), ("b", 2)] == parse("https://a:1/ http://b:2", Credentials(authority="authority.pem"))
     for credentials in (Credentials(), Credentials(authority="authority.pem", accepts_plain=True)):
-        with pytest.raises(BadRequest, match="https://a:1 asks for TLS"):
+        with pytest.raises(BadRequest, match="https://a:1 requires TLS"):
             parse("b:2,https://a:1", credentials)

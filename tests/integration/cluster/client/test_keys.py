@@ -126,9 +126,9 @@ async def test_a_transaction_built_step_by_step(cluster: FakeCluster) -> None:
 
 
 def test_a_condition_of_the_wrong_type_is_refused() -> None:
-    with pytest.raises(BadRequest, match="value of a key is compared with bytes or str"):
+    with pytest.raises(BadRequest, match="value of a key must be compared with bytes or str"):
         txn.value("x").equals(1)
-    with pytest.raises(BadRequest, match="version of a key is compared with an int"):
+    with pytest.raises(BadRequest, match="version of a key must be compared with an int"):
         txn.version("x").equals("1")
 
 

@@ -341,7 +341,7 @@ def test_a_wiped_node_has_lost_its_data_and_nothing_else(cluster: LocalCluster) 
     (cluster.data_path("n2") / "log").write_bytes(b"x")
     cluster.start("n2")
 
-    with pytest.raises(LocalError, match="n2 runs"):
+    with pytest.raises(LocalError, match="n2 is running"):
         cluster.wipe("n2")
     cluster.kill("n2")
     cluster.wipe("n2")

@@ -231,7 +231,7 @@ def test_files_are_read_as_tools_and_editors_save_them(tmp_path, form):
 
 
 CONVERTIBLE = {
-    "in DER": ("certificate", N1.certificate.public_bytes(Encoding.DER)),
+    "DER-encoded": ("certificate", N1.certificate.public_bytes(Encoding.DER)),
     "a DER-encoded key": ("key", N1.key_bytes(encoding=Encoding.DER)),
     "PKCS#12": ("certificate", pkcs12.serialize_key_and_certificates(None, N1.key, N1.certificate, None, NoEncryption())),
     "PKCS#7 in DER": ("authority", pkcs7.serialize_certificates([OURS.certificate], Encoding.DER)),
@@ -257,10 +257,10 @@ def test_another_format_is_refused_with_a_command_that_converts_it(tmp_path, for
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        (b"", "it is empty"),
+        (b"", "the file is empty"),
         (N1.pem + OURS.pem[:200], "a BEGIN line without a matching END line"),
         (N1.pem.replace(b"\n", rb"\n"), "as in JSON"),
-        (N1.pem.replace(b"CERTIFICATE", b"CERTIFICATE REQUEST"), "but a certificate request"),
+        (N1.pem.replace(b"CERTIFICATE", b"CERTIFICATE REQUEST"), "contains a certificate request, but no certificate"),
         (b"x" * (5 << 20), "larger than 4 MiB"),
     ],
     ids=lambda each: each if isinstance(each, str) else "",
@@ -307,7 +307,7 @@ def test_new_certificates_keep_to_the_name_constraints_of_the_whole_chain(tmp_pa
 
 def test_under_constraints_on_uris_a_node_is_known_by_its_host_and_a_user_is_refused(tmp_path):
     chain = [permitting(x509.UniformResourceIdentifier(".example"))]
-    with pytest.raises(BadRequest, match=r"restrict URIs.* a token or a password"):
+    with pytest.raises(BadRequest, match=r"name constraints on URIs.* a token or a password"):
         create_under(tmp_path, chain)
 
     assert () == create_under(tmp_path, chain, users=()).contexts().own.nodes

@@ -106,7 +106,7 @@ def test_certificates_are_added_to_a_directory_and_none_is_overwritten(tmp_path)
     assert ["ada.pem", "ada.key"] == [path.name for path in authority.create(tmp_path, nodes={}, users=["ada"])]
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
 
-    with pytest.raises(BadRequest, match=r"ada\.pem exists"):
+    with pytest.raises(BadRequest, match=r"ada\.pem already exists"):
         authority.create(tmp_path, nodes={"n2": []}, users=["ada"])
     assert before == {path: path.read_bytes() for path in tmp_path.iterdir()}
     assert {0o600} == {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.key")}
@@ -366,8 +366,8 @@ async def test_a_client_with_tls_at_a_node_without_is_told_the_cause_and_counted
         ({"key": "ada.key"}, "key values mismatch"),
         ({"key": "readable.key"}, "is world-readable"),
         ({"key": "absent.key"}, "No such file"),
-        ({"authority": "n1.key"}, "cannot be used as authority"),
-        ({"certificate": "ada.pem", "key": "ada.key"}, "would refuse .* purpose"),
+        ({"authority": "n1.key"}, "cannot be used as a CA certificate"),
+        ({"certificate": "ada.pem", "key": "ada.key"}, "would reject .* purpose"),
         ({"certificate": "n2.pem", "key": "n2.key"}, "is a certificate for node n2"),
         ({"certificate": "ended.pem", "key": "ended.key"}, "has expired"),
     ],

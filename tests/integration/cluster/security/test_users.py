@@ -249,7 +249,7 @@ async def test_a_user_at_its_rate_still_renews_its_leases_up_to_the_same_rate(tm
                 await call("query", "default", 0, commands.encode(commands.get("app/x")))
 
         assert [600_000] * 2 == [await call("keep_alive", "default", lease.id) for _ in range(2)]
-        with pytest.raises(Overloaded, match="limit of 2 renewals of leases"):
+        with pytest.raises(Overloaded, match="limit of 2 lease renewals"):
             for _ in range(1_000):
                 await call("keep_alive", "default", lease.id)
         assert None is await call("locks_announce", "default", b"app/x")
