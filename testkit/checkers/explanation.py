@@ -198,9 +198,9 @@ def _explain_conflict(model: Model, key: Key, shown: Sequence[Operation], stuck:
 
 def _first_failure(model: Model, key: Key, stuck: Sequence[Operation], state: Hashable) -> str:
     """Describes the point where the best order fails."""
-    next_ones = "] nor [".join(_describe(model, operation) for operation in stuck[:2])
-    misfit = f"neither [{next_ones}] can come next" if len(stuck) > 1 else f"[{next_ones}] cannot come next"
-    return f"after the longest valid order, {_subject(key)} {model.describe_state(state)}, and {misfit}."
+    next_ones = "; ".join(_describe(model, operation) for operation in stuck[:2])
+    noun = "operations" if len(stuck) > 1 else "operation"
+    return f"after the longest valid order, {_subject(key)} {model.describe_state(state)}, which rules out the next {noun}: {next_ones}."
 
 
 def _subject(key: Key) -> str:

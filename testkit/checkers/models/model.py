@@ -100,4 +100,4 @@ def with_outcome(operation: Operation, words: str) -> str:
         case Outcome.FAILED:
             return f"{words} (failed)"
         case _:
-            return f"{words} (no response)"
+            return f"{words} without a response"

@@ -102,7 +102,7 @@ def test_a_damaged_file_is_65_with_its_path_and_line(quorate: Command, damaged: 
     ran = quorate("verify", damaged)
 
     assert (65, "") == (ran.code, ran.out)
-    assert ran.err.startswith(f"error: {damaged}:12: process 9 returns (ok), but has invoked nothing")
+    assert ran.err.startswith(f"error: {damaged}:12: process 9 returns (ok) without an invocation")
 
 
 @pytest.mark.parametrize(("content", "said"), [(b"", "the file is empty"), (b"\x7fELF\x00", "unrecognized format"), (b"[1, 2]", "")])
@@ -192,7 +192,7 @@ def test_a_weaker_level_allows_what_a_stronger_one_forbids(quorate: Command, tmp
 def test_a_level_that_the_model_of_a_file_does_not_have_is_the_file_s_fault(quorate: Command) -> None:
     ran = quorate("verify", VALID, "--level", "serializable")
 
-    assert (65, True) == (ran.code, "the model register has no level 'serializable'; it has none" in ran.err)
+    assert (65, True) == (ran.code, "the register model has no level 'serializable'; available levels: none" in ran.err)
 
 
 def test_standard_input_is_a_file_too(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -265,7 +265,7 @@ class Write:
     def __init__(self, base: StoreState, revision: object) -> None:
         """Starts a write. `revision` is the revision in the response, or None."""
         self.store = self._base = base
-        self._returned_revisions = revision if isinstance(revision, int) else None
+        self._reported_revision = revision if isinstance(revision, int) else None
         self._has_begun = False
         self._touched: dict[bytes, bool] = {}
         """Maps each modified key to whether it existed before the write."""
@@ -302,15 +302,15 @@ class Write:
         if self._has_begun or not store.counts:
             return
         self._has_begun = True
-        if self._returned_revisions is None:
+        if self._reported_revision is None:
             self.store = StoreState(store.items, store.floor + 1, True, store.ceilings, store.start)
-        elif self._returned_revisions > store.floor:
-            self.store = store.closed(self._returned_revisions, self._returned_revisions - store.floor - 1)
+        elif self._reported_revision > store.floor:
+            self.store = store.closed(self._reported_revision, self._reported_revision - store.floor - 1)
 
     def _revision(self) -> int:
         """Returns the revision of this write. It is exact if the response or one of the write's own reads contained it."""
         floor = self.store.floor
-        is_known = self._returned_revisions is not None or any(
+        is_known = self._reported_revision is not None or any(
             (found := self.store.find(key)) is not None and found[2] == floor for key in self._touched
         )
         return floor if is_known else -floor
@@ -328,8 +328,8 @@ class Write:
         store = self.store
         if not any(was or store.find(key) is not None for key, was in self._touched.items()):
             # The write has no net effect and uses no revision, so the store's revision may be below the one that `_begin` reserved.
-            return (self._base if self._has_begun else store).at_least(self._returned_revisions)
-        if store.counts and self._returned_revisions is not None and self._returned_revisions <= self._base.floor:
+            return (self._base if self._has_begun else store).at_least(self._reported_revision)
+        if store.counts and self._reported_revision is not None and self._reported_revision <= self._base.floor:
             raise Impossible
         return store.normalized()
 

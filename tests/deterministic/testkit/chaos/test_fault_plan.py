@@ -208,8 +208,8 @@ def test_what_the_scenario_says_must_be_possible_and_what_the_seed_draws_need_no
     told = carried_out(fakes, plan(("kill n1", 0, 1)), 2)
     drawn = carried_out(fakes, plan(("kill n1", 0, 1), drawn=True), 2)
 
-    assert (["`kill n1` could not begin: nobody leads."], []) == (told.troubles, told.left_out)
-    assert ([], ["`kill n1` could not begin: nobody leads."]) == (drawn.troubles, drawn.left_out)
+    assert (["`kill n1` could not be injected: nobody leads."], []) == (told.troubles, told.left_out)
+    assert ([], ["`kill n1` could not be injected: nobody leads."]) == (drawn.troubles, drawn.left_out)
     assert () == told.bands + drawn.bands
 
 

@@ -64,7 +64,7 @@ def test_a_pass_says_what_it_is_founded_on() -> None:
     text = said(render(passed()))
 
     assert "✓ PASSED Linearizable, all nodes converged, and no fault missed." in text
-    assert "18,250 operations 17,900 acknowledged 120 failed 230 of unknown outcome 3 faults 12 s in all" in text
+    assert "18,250 operations 17,900 acknowledged 120 failed 230 with unknown outcome 3 faults 12 s total duration" in text
     assert "431.5 ms longest unavailability 3 ms longest recovery after healing 420 ms longest election" in text
     assert "isolate leader (n1) 12 ms 420 ms 3 ms 431.5 ms 1.4" in text
     assert "All replicas converged to the same index and state." in text
@@ -194,7 +194,7 @@ def test_findings_beyond_those_that_are_drawn_are_counted() -> None:
     many = Verdict("kv", CheckAnswer.INVALID, "no", check.findings * (page.DRAWN_MAX + page.ROWS_MAX + 4))
     text = said(render(replace(violated(), checks=(many,))))
 
-    assert page.DRAWN_MAX == text.count("Time line of key hot")
+    assert page.DRAWN_MAX == text.count("Timeline of key hot")
     assert page.DRAWN_MAX + page.ROWS_MAX == text.count("Process 1 put 'b'; then process 0 read it;")
     assert "500 more findings" in text
     assert page.DRAWN_MAX + page.ROWS_MAX == text.count("120 other operations on key hot not shown; the violation does not depend on them.")
@@ -207,7 +207,7 @@ def test_the_page_says_whether_memory_and_open_files_were_steady_and_by_which_ru
     page = said(render(replace(passed(), held=held, duration_ms=300_000.0)))
     short = said(render(passed()))
 
-    assert "Not steady: n1 (memory)." in page
+    assert "Resource usage grew: n1 (memory)." in page
     assert "not checked (it accumulates the run record)" in page
     assert RULE in page
     assert "The run was too short to check memory and open files for growth" in short

@@ -173,7 +173,8 @@ def test_the_frames_nearest_to_the_violation_are_drawn_and_the_others_counted() 
     assert 3_000 == drawn.drawn + drawn.earlier + drawn.later
     assert many[drawn.earlier].sent_ms < 7_412 < many[drawn.earlier + drawn.drawn].sent_ms
     assert (
-        f"Drawn: 60 of 3,000 frames, those nearest to the violation. Not drawn: {drawn.earlier:,} earlier, {drawn.later:,} later." in text
+        "The diagram shows 60 of 3,000 frames, those nearest to the violation. "
+        f"Not drawn: {drawn.earlier:,} earlier, {drawn.later:,} later." in text
     )
     assert "2,500 more frames not listed." in text
 

@@ -8,8 +8,8 @@ from quorate.testkit.chaos.checks.resource_growth import format_growth, growth_s
 from quorate.testkit.chaos.record import CLIENTS, PROXY, ResourceSample
 
 MINUTES = 10
-STEADY = "Memory and open files of n1 were steady."
-GREW = "Not steady: n1 (memory)."
+STEADY = "Memory and open files were stable on n1."
+GREW = "Resource usage grew: n1 (memory)."
 SHORT = "No process of n1 ran for 3 minutes, but late processes used as much as early ones of the same age."
 UNKNOWN = "The run was too short to check memory and open files for growth. The check needs 3 minutes, or 6 minutes with restarts."
 
@@ -58,7 +58,7 @@ def test_a_node_that_warms_up_after_each_start_is_steady_and_one_that_leaks_is_n
 def test_open_files_that_are_never_closed_are_found() -> None:
     held = {"n1": series(fresh, lambda age: 40 + age // 15, lives=(300, 300)), PROXY: series(lambda age: 90.0)}
 
-    assert "Not steady: n1 (open files)." == growth_summary(held)
+    assert "Resource usage grew: n1 (open files)." == growth_summary(held)
 
 
 @pytest.mark.parametrize("lives", [(50,) * 12, (15, 25, 33, 60, 12, 41, 20, 9, 86) * 2], ids=["alike", "as the faults have it"])
@@ -70,7 +70,7 @@ def test_a_run_in_which_nobody_lives_for_long_is_steady_if_late_lives_hold_as_mu
 
     assert f"{STEADY} {SHORT}" == growth_summary({"n1": held})
     assert GREW == growth_summary({"n1": growing})
-    assert "Not steady: n1 (open files)." == growth_summary({"n1": open_files})
+    assert "Resource usage grew: n1 (open files)." == growth_summary({"n1": open_files})
 
 
 def test_a_leak_that_ends_with_its_process_after_a_minute_is_not_seen_and_that_is_said() -> None:
@@ -83,7 +83,7 @@ def test_a_leak_that_ends_with_its_process_after_a_minute_is_not_seen_and_that_i
 def test_of_a_node_that_never_came_to_an_age_at_which_it_could_be_compared_nothing_is_said_but_that() -> None:
     held = {"n1": series(fresh), "n2": series(fresh, lives=(9,) * 66), PROXY: series(lambda age: 90.0)}
 
-    assert "Memory and open files of n1, proxy were steady. Not known of n2." == growth_summary(held)
+    assert "Memory and open files were stable on n1, proxy. There is not enough data for n2." == growth_summary(held)
 
 
 def test_the_figures_are_those_of_the_pair_that_shows_the_most_growth() -> None:

@@ -50,7 +50,7 @@ def test_a_scenario_says_what_its_file_says() -> None:
         (
             "fault: kill leader",
             "fault: murder leader",
-            r"mine\.yaml:12: schedule\[0\]\.fault: no fault 'murder'; there are partition, isolate",
+            r"mine\.yaml:12: schedule\[0\]\.fault: unknown fault 'murder'; the available faults are partition, isolate",
         ),
         (
             "fault: isolate n5",
@@ -58,36 +58,40 @@ def test_a_scenario_says_what_its_file_says() -> None:
             r"mine\.yaml:13: schedule\[1\]\.fault: isolate: unknown node 'n6'; the nodes are n1, n2",
         ),
         ("for: 1.5s", "for: 1.5 parsecs", r"mine\.yaml:12: schedule\[0\]\.for: expected a duration such as 250us, 50ms"),
-        ("for: 1.5s", "fro: 1.5s", r"mine\.yaml:12: schedule\[0\]\.fro: no such field; accepted: fault, at, after, every, for"),
+        (
+            "for: 1.5s",
+            "fro: 1.5s",
+            r"mine\.yaml:12: schedule\[0\]\.fro: unknown field; the accepted fields are fault, at, after, every, for",
+        ),
         ("at: 2s", "at: 2s, every: 3s", r"mine\.yaml:12: schedule\[0\]: expected exactly one of at, after and every, got at, every"),
         ("at: 2s", "after: 2s", r"mine\.yaml:12: schedule\[0\]\.after: the first step has no previous step"),
         ("at: 2s", "every: 1s", r"mine\.yaml:12: schedule\[0\]\.every: the interval must be at least the fault's duration"),
         ("at: 2s", "at: 1m", r"mine\.yaml:12: schedule\[0\]: this step ends 61\.5s into the fault phase, but duration is only 60s"),
-        ("fault: isolate n5", "for: 1m, fault: isolate n5", r"mine\.yaml:13: schedule\[1\]: ends 64s after the faults began"),
+        ("fault: isolate n5", "for: 1m, fault: isolate n5", r"mine\.yaml:13: schedule\[1\]: this step ends 64s into the fault phase"),
         ("at: 2s", "every: 2s", r"mine\.yaml:13: schedule\[1\]: this step is never reached because the previous step uses `every`"),
         ("for: 1s..3s", "for: 1s..61s", r"mine\.yaml:17: random\.for: a fault of 61s does not fit in the duration of 60s"),
         (", fault: kill leader", "", r"mine\.yaml:12: schedule\[0\]: fault is missing"),
-        ("drop 10%", "drop 110%", r"mine\.yaml:15: random\.faults\[1\]: .*share: a share: 10% or 0\.1"),
+        ("drop 10%", "drop 110%", r"mine\.yaml:15: random\.faults\[1\]: .*share: expected a fraction .* 10% or 0\.1"),
         ("for: 1s..3s", "for: 3s..1s", r"mine\.yaml:17: random\.for: a range must start with the shorter duration, got '3s\.\.1s'"),
-        ("nodes: 5", "nodes: 0", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not '0'"),
-        ("nodes: 5", "nodes: many", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not 'many'"),
-        ("nodes: 5", "nodes: [5]", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not a list"),
+        ("nodes: 5", "nodes: 0", r"mine\.yaml:7: cluster\.nodes: expected a number from 1 to 7, got '0'"),
+        ("nodes: 5", "nodes: many", r"mine\.yaml:7: cluster\.nodes: expected a number from 1 to 7, got 'many'"),
+        ("nodes: 5", "nodes: [5]", r"mine\.yaml:7: cluster\.nodes: expected a number from 1 to 7, got a list"),
         (
             "election_timeout_ms: 500",
             "election_ms: 500",
             r"mine\.yaml:8: cluster\.settings: .*timing\.election_ms: no such setting; accepted",
         ),
         ("election_timeout_ms: 500", "election_timeout_ms: 5", r"mine\.yaml:8: cluster\.settings: .*greater than or equal to 100"),
-        ("engine: zab", "engine: rafft", r"mine\.yaml:5: engine: one of raft, zab, .*not 'rafft'"),
-        ("hot: 50%", "hot: 0", r"mine\.yaml:10: load\.hot: a share"),
-        ("rate: 300", "rate: 0.5", r"mine\.yaml:10: load\.rate: a number from 1"),
-        ("exactly_once: false", "exactly_once: maybe", r"mine\.yaml:10: load\.exactly_once: true or false, not 'maybe'"),
-        ("snapshots: true", "snapshots: 2", r"mine\.yaml:19: expect\.snapshots: true or false, not '2'"),
-        ("duration: 1m", "duration: 1m\nduration: 2m", r"mine\.yaml:10: duration: given twice"),
-        ("name: mine\n", "", r"mine\.yaml:1: name is missing; accepted: name, doc"),
+        ("engine: zab", "engine: rafft", r"mine\.yaml:5: engine: expected one of raft, zab, .*got 'rafft'"),
+        ("hot: 50%", "hot: 0", r"mine\.yaml:10: load\.hot: expected a fraction"),
+        ("rate: 300", "rate: 0.5", r"mine\.yaml:10: load\.rate: expected a number from 1"),
+        ("exactly_once: false", "exactly_once: maybe", r"mine\.yaml:10: load\.exactly_once: expected true or false, got 'maybe'"),
+        ("snapshots: true", "snapshots: 2", r"mine\.yaml:19: expect\.snapshots: expected true or false, got '2'"),
+        ("duration: 1m", "duration: 1m\nduration: 2m", r"mine\.yaml:10: duration: this field is given more than once"),
+        ("name: mine\n", "", r"mine\.yaml:1: name is missing; the accepted fields are name, doc"),
         ("engine: zab", "engine: [zab", r"mine\.yaml:6: not valid YAML"),
-        ("engine: zab", "engine: &a zab\nload: *a", r"mine\.yaml:6: \*a: aliases are not accepted"),
-        ("schedule:", "schedule: nothing\nrest:", r"mine\.yaml:12: rest: no such field"),
+        ("engine: zab", "engine: &a zab\nload: *a", r"mine\.yaml:6: \*a: aliases are not supported"),
+        ("schedule:", "schedule: nothing\nrest:", r"mine\.yaml:12: rest: unknown field"),
         ("faults: [pause random, drop 10%]", "faults: nothing", r"mine\.yaml:15: random\.faults: expected a list"),
     ],
 )
@@ -137,7 +141,7 @@ def test_what_is_no_scenario_is_refused_with_the_file(text: str) -> None:
 
 
 def test_a_name_that_there_is_not_lists_those_that_there_are() -> None:
-    with pytest.raises(BadScenario, match=r"no scenario 'nothing'.*leader-kill-loop"):
+    with pytest.raises(BadScenario, match=r"unknown scenario 'nothing'.*leader-kill-loop"):
         scenario_files.find("nothing")
     with pytest.raises(BadScenario, match=r"cannot read .*none\.yaml"):
         scenario_files.find("./none.yaml")

@@ -34,7 +34,7 @@ def test_a_sound_run_passes() -> None:
     ("change", "said"),
     [
         ({"left_out": 2, "planned": 9}, "Skipped 2 of 9 planned faults. The run record lists them with the reasons."),
-        ({"growth": "Not steady: n1 (memory)."}, "Not steady: n1 (memory)."),
+        ({"growth": "Resource usage grew: n1 (memory)."}, "Resource usage grew: n1 (memory)."),
     ],
     ids=["planned and not done", "growth"],
 )
@@ -70,7 +70,7 @@ def test_what_changes_no_verdict_stands_beside_every_one(change: dict[str, Any],
         ({"checks": ()}, U, "No history was checked."),
         ({"converged": {}}, U, "The final states were not compared."),
         ({"troubles": ("The run was interrupted.",)}, I, "The run was interrupted."),
-        ({"unhealed": "n1 is still faulty"}, I, "Not everything healed: n1 is still faulty."),
+        ({"unhealed": "n1 is still faulty"}, I, "The cluster was not fully healed: n1 is still faulty."),
         ({"bands": ()}, I, "No fault was injected."),
         ({"bands": (replace(KILLED, touched={"processes": 0}),)}, I, "No fault affected any frame or process."),
         ({"bands": (replace(KILLED, touched={}),), "drawn": frozenset({"1"})}, I, "No fault affected any frame or process."),

@@ -42,7 +42,8 @@ def test_a_read_that_saw_money_leave_and_not_arrive_names_the_transfer() -> None
     assert "wrong total" == finding.name
     assert (
         "process 3 read a total of 26, but it was 30 initially (-4). "
-        "As if it had seen one half only of process 1's transfer of 4 from 'a' to 'b': out of 'a', not into 'b'."
+        "The read appears to have seen only half of process 1's transfer of 4 from 'a' to 'b': "
+        "the debit from 'a', but not the credit to 'b'."
     ) == finding.why
     assert moved in finding.operations and other not in finding.operations
 
@@ -52,7 +53,7 @@ def test_a_half_transfer_is_found_among_whole_ones_and_after_it_was_acknowledged
     half = transfer(4, "c", "a", 5, 3, 4)
     (finding,) = check(*whole, half, read(3, 7, 11, 7, 6, 7)).findings
 
-    assert "out of 'c', not into 'a'" in finding.why
+    assert "the debit from 'c', but not the credit to 'a'" in finding.why
     assert half in finding.operations
 
 
@@ -76,7 +77,7 @@ def test_a_total_that_no_transfer_explains_is_wrong_all_the_same() -> None:
     verdict = check(read(3, 10, 10, 11, 2, 3), transfer(1, "a", "b", 1, 0, 9))
 
     assert "it was 30 initially (+1), and the difference equals the amount of a concurrent transfer." in verdict.findings[0].why
-    assert check(read(3, 10, 10, 17, 2, 3)).findings[0].why.endswith("it was 30 at first: +7.")
+    assert check(read(3, 10, 10, 17, 2, 3)).findings[0].why.endswith("it was 30 initially (+7).")
 
 
 def test_debts_and_accounts_that_come_and_go_are_told() -> None:
@@ -87,9 +88,9 @@ def test_debts_and_accounts_that_come_and_go_are_told() -> None:
     assert ["negative balance"] == names(check(*owing))
     assert Validity.VALID is check(*owing, negative_balances=True).answer
     assert ["account disappeared"] == names(check(less))
-    assert "process 0 read no account 'c', which was there at first." == check(less).findings[0].why
+    assert "process 0 read balances without account 'c', which was present initially." == check(less).findings[0].why
     assert ["account appeared"] == names(check(more))
-    assert "process 0 read account 'd', which was not there at first." == check(more).findings[0].why
+    assert "process 0 read account 'd', which was not present initially." == check(more).findings[0].why
 
 
 def test_a_stale_read_adds_up_and_is_found_by_the_order() -> None:
@@ -99,7 +100,7 @@ def test_a_stale_read_adds_up_and_is_found_by_the_order() -> None:
     assert "Every read shows the correct accounts and total, with no forbidden overdraft, but no order explains" in verdict.reason
     (finding,) = verdict.findings
     assert "not linearizable" == finding.name and 2 == len(finding.operations)
-    assert finding.why.endswith("it reads as the opening balances, but there were transfers in between.")
+    assert finding.why.endswith("the read matches the opening balances, but there were transfers in between.")
     assert Validity.VALID is check(transfer(1, "a", "b", 4, 0, 2), read(2, 10, 10, 10, 1, 3)).answer
 
 
@@ -141,9 +142,9 @@ def test_too_many_unknown_transfers_to_tell_are_unknown_and_not_invalid() -> Non
         (Operation(0, "transfer", None, ("a", "b"), None, OK, 0, 1, line=5), "file:5: the argument of transfer must be"),
         (Operation(0, "transfer", None, ("a", "b", -1), None, OK, 0, 1, line=5), "file:5: the amount of a transfer must be at least 0"),
         (Operation(0, "deposit", None, ("a", 1), None, OK, 0, 1, line=5), "file:5: the bank model has no function 'deposit'"),
-        (Operation(0, "read", None, None, (("a", "1"),), OK, 0, 1, line=5, returned_line=6), "file:6: balances are"),
+        (Operation(0, "read", None, None, (("a", "1"),), OK, 0, 1, line=5, returned_line=6), "file:6: balances must be"),
         (Operation(0, "read", None, None, (("a", 1), ("a", 2)), OK, 0, 1, line=5, returned_line=6), "file:6: an account appears twice"),
-        (Operation(0, "read", None, None, None, OK, 0, 1, line=5), "file:5: balances are"),
+        (Operation(0, "read", None, None, None, OK, 0, 1, line=5), "file:5: balances must be"),
     ],
 )
 def test_a_history_of_another_form_is_refused_with_its_line(operation: Operation, message: str) -> None:

@@ -45,7 +45,7 @@ def test_out_of_time_is_unknown_with_the_keys_that_are_open() -> None:
     verdict = check_linearizable(History((*hard("h"), *easy("e"))), MODEL, Budget(seconds=10), now_ms=Turns())
 
     assert Validity.UNKNOWN is verdict.answer
-    assert "27 operations in 2 partitions: not decided for key 'h', because a budget ran out" in verdict.reason
+    assert "27 operations in 2 partitions: undecided for key 'h', because a budget ran out" in verdict.reason
     assert "time: 10 s" in verdict.reason
     assert (1, 1) == (verdict.facts["partitions_valid"], verdict.facts["partitions_open"])
 

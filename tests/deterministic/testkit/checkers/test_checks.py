@@ -48,12 +48,14 @@ MIXED = {
 
 @pytest.mark.parametrize("model", MIXED)
 def test_true_is_not_1_and_a_history_with_both_is_refused(model: str) -> None:
-    with pytest.raises(BadHistory, match=r"history:2: (true and 1|false and 0) are both a value .* in line 1; write one of them as text"):
+    with pytest.raises(
+        BadHistory, match=r"history:2: (true and 1|false and 0) both occur as a value .* on line 1\); write one of them as a string"
+    ):
         check(line(*MIXED[model]), model)
 
 
 def test_true_is_not_1_in_what_was_there_before_and_in_keys() -> None:
-    with pytest.raises(BadHistory, match="history:1: true and 1 are both a value"):
+    with pytest.raises(BadHistory, match="history:1: true and 1 both occur as a value"):
         check(line(did(1, "read", "x", None, True), initial=1), "register")
     first = did(1, "write", "x", "a")
     with pytest.raises(BadHistory, match="history:2: true and 1 are both a key"):

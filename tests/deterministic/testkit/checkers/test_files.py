@@ -81,7 +81,7 @@ def test_a_last_line_without_its_end_counts_if_it_is_whole(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("text", "line", "problem"),
     [
-        ("", 1, "the file is empty; expected JSON lines"),
+        ("", 1, "the file is empty; expected Quorate's JSON Lines"),
         ("\n\n", 2, "the file is empty"),
         ("GET / HTTP/1.1\n", 1, "unrecognized format: 'GET / HTTP/1.1'; expected Quorate's JSON Lines, Jepsen's EDN"),
         (b"\x7fELF\x02\xff\xfe" * 100, 1, "unrecognized format: '\\x7fELF"),
@@ -89,10 +89,10 @@ def test_a_last_line_without_its_end_counts_if_it_is_whole(tmp_path: Path) -> No
         ('{"quorate": "history", "version": 2}\n', 1, "unsupported format version 2; this release reads version 1"),
         ('{"quorate": "history", "version": 1, "facts": []}\n', 1, '"facts" in the header must be an object'),
         ('{"quorate": "history", "version": 1, "facts": {"a": 1.5}}\n', 1, "invalid history value: 1.5"),
-        (HEADER + '{"type": "invoke", "process"\n' + WRITE, 2, 'not \'{"type": "invoke", "process"\''),
+        (HEADER + '{"type": "invoke", "process"\n' + WRITE, 2, 'got \'{"type": "invoke", "process"\''),
         (HEADER + "[" * 100_000 + "\n", 2, "expected an event"),
-        (HEADER + "3\n", 2, "expected an event, as a JSON object, not '3'"),
-        (HEADER + WRITE.replace("invoke", "begin"), 2, '"type" is one of invoke, ok, fail, info, not \'begin\''),
+        (HEADER + "3\n", 2, "expected an event as a JSON object, got '3'"),
+        (HEADER + WRITE.replace("invoke", "begin"), 2, '"type" must be one of invoke, ok, fail, info, got \'begin\''),
         (HEADER + WRITE.replace('"process": 0', '"process": "a"'), 2, "\"process\" must be an integer, got 'a'"),
         (HEADER + WRITE.replace('"f": "write", ', ""), 2, '"f" must be the name of the invoked function'),
         (HEADER + WRITE.replace('"time": 10', '"time": 1.5'), 2, '"time" must be an integer number of nanoseconds, got 1.5'),
@@ -103,22 +103,23 @@ def test_a_last_line_without_its_end_counts_if_it_is_whole(tmp_path: Path) -> No
         (HEADER + WRITE.replace('"value": 1', '"value": ' + "9" * 400), 2, "an integer must have at most 1,000 bits, got 1,329"),
         (HEADER + WRITE.replace('"process": 0', '"process": ' + "9" * 400), 2, "\"process\" must be an integer, got 9999"),
         (HEADER + WRITE.replace('"time": 10', '"time": ' + "9" * 400), 2, "\"time\" must be an integer number of nanoseconds, got 9999"),
-        (HEADER + WRITE + WRITE, 3, "process 0 invokes write, but its write of line 2 has not returned"),
-        (HEADER + WRITTEN, 2, "process 0 returns (ok), but has invoked nothing"),
-        (HEADER + WRITE + WRITTEN + WRITTEN, 4, "a second time from its write of line 2: it returned at line 3"),
-        (HEADER + WRITE + WRITTEN.replace("ok", "info") + WRITE, 4, "the outcome of its write of line 2 stayed unknown (line 3)"),
+        (HEADER + WRITE + WRITE, 3, "process 0 invokes write, but its write on line 2 has not returned"),
+        (HEADER + WRITTEN, 2, "process 0 returns (ok) without an invocation"),
+        (HEADER + WRITE + WRITTEN + WRITTEN, 4, "a second time from its write on line 2; it already returned on line 3"),
+        (HEADER + WRITE + WRITTEN.replace("ok", "info") + WRITE, 4, "the outcome of its write on line 2 is unknown (line 3)"),
         (HEADER + WRITE + WRITTEN.replace('"process"', '"f": "read", "process"'), 3, "from read, but it invoked write on line 2"),
-        (HEADER + WRITE + WRITTEN.replace('"process"', '"key": "y", "process"'), 3, "returns for key 'y', but invoked (line 2) for 'x'"),
+        (HEADER + WRITE + WRITTEN.replace('"process"', '"key": "y", "process"'), 3,
+         "returns for key 'y', but its invocation on line 2 has key 'x'"),
         ("{:process 0, :type :invoke, :f :read\n", 1, "unexpected end of file: '{' on line 1 is not closed"),
-        ("{:process 0 :type :invoke :f :read}}\n", 1, "'}' closes nothing"),
+        ("{:process 0 :type :invoke :f :read}}\n", 1, "unmatched '}'"),
         ("[{:process 0 :type :invoke :f :read)\n", 1, "')' does not match '{' on line 1"),
         ("{:process 0, :type}\n", 1, "a map has a key without a value"),
         ("{{} 1}\n", 1, "a map cannot be used as a map key"),
         ("{:process 0\n :error \"no end}\n{:process 0\n", 2, "unterminated string: '\"no end}"),
-        ("{:process 0, :type :invoke, :f :read, :value #<Object>}\n", 1, "cannot be read as EDN: '#<Object>}'"),
-        ("{:process 0, :type :invoke}\n", 1, ":f :read, :value nil}: there is no :f"),
+        ("{:process 0, :type :invoke, :f :read, :value #<Object>}\n", 1, "invalid EDN: '#<Object>}'"),
+        ("{:process 0, :type :invoke}\n", 1, ":f :read, :value nil}, but :f is missing"),
         ("(1 2)\n", 1, "expected an operation such as {:process 0, :type :invoke"),
-        ("{:process 0, :type :begin, :f :read}\n", 1, ":type is one of :invoke, :ok, :fail, :info, not 'begin'"),
+        ("{:process 0, :type :begin, :f :read}\n", 1, ":type must be one of :invoke, :ok, :fail, :info, got 'begin'"),
         ("{:process 0, :type :ok, :f :read, :value 1}\n", 1, "without an invocation"),
         ("{:process 0, :type :invoke, :f [1]}\n", 1, ":f must be a keyword"),
         ("{:process 0 :type :invoke :f :cas :value 3}\n", 1, "the value of a cas must be [old new], got 3"),
@@ -126,9 +127,9 @@ def test_a_last_line_without_its_end_counts_if_it_is_whole(tmp_path: Path) -> No
         ("{:process 0 :type :invoke :f :write :value " + "9" * 5_000 + "}\n", 1, "an integer must have at most 300 digits, got 5,000"),
         ("{:process 0.5 :type :invoke :f :write :value 1}\n", 1, ":process must be a number or a name, got 0.5"),
         ("INFO  jepsen.util - " + "4" * 5_000 + "  :invoke  :read  nil\n", 1, "444444444444444444... is too large"),
-        (PLAIN_EDN + KEYED_EDN, 2, "has a key, but that of line 1 has none"),
-        (KEYED_EDN + PLAIN_EDN, 2, "has no key, but that of line 1 has"),
-        ("INFO  jepsen.util - 4  :invoke  :read\n", 1, "expected process, type, function and value"),
+        (PLAIN_EDN + KEYED_EDN, 2, "has a key, but the operation on line 1 has none"),
+        (KEYED_EDN + PLAIN_EDN, 2, "has no key, but the operation on line 1 has"),
+        ("INFO  jepsen.util - 4  :invoke  :read\n", 1, "expected a process, type, function and value"),
         ("INFO  jepsen.util - 4  :invoke  :read  nil\ngarbage\n", 2, "expected a Jepsen log line, got 'garbage'"),
         ("INFO  jepsen.util - 4  :invoke  :read  [1\n", 1, "unexpected end of file: '[' on line"),
         (b"INFO  jepsen.util - 4  :invoke  :read  nil\n\xff\xfe\n", 2, "expected UTF-8 text"),
@@ -203,7 +204,7 @@ def test_jepsens_vector_of_independent_keys() -> None:
     assert expected == [told(operation) for operation in history.operations[:3]]
     verdict = check(history, "cas")
     assert (Validity.INVALID, 7) == (verdict.answer, verdict.findings[0].key)
-    assert "process 1 read 1 (line 9) of key 7,\nbut 2 was written after 1" in verdict.findings[0].why
+    assert "process 1 read 1 (line 9) on key 7,\nbut 2 was written after 1" in verdict.findings[0].why
 
 
 def test_jepsens_list_append() -> None:
@@ -221,7 +222,7 @@ def test_jepsens_older_log() -> None:
     assert expected == [told(operation) for operation in history.operations[2:5]]
     verdict = check(history, "cas")
     assert Validity.INVALID is verdict.answer
-    assert "the object then is 3, and process 0 read 2 (line 15) does not fit." in verdict.findings[0].why
+    assert "the object is 3, which rules out the next operation: process 0 read 2 (line 15)." in verdict.findings[0].why
 
 
 def test_edn_forms() -> None:

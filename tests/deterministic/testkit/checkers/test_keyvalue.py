@@ -249,13 +249,19 @@ def test_keys_that_nothing_joins_are_checked_apart() -> None:
     ("operation", "problem"),
     [
         (did(1, "put", None, "1"), "put takes a string or bytes key, got None"),
-        (did(1, "range", "x", ("", "", 0), ((), None, None)), "range has no key, not 'x'"),
+        (did(1, "range", "x", ("", "", 0), ((), None, None)), "range takes no key, got 'x'"),
         (did(1, "put", "x", 1), "put takes key, value, got the argument 1"),
-        (did(1, "put", "x", "1", "2"), "the result of put is nothing, or its revision, not '2'"),
-        (did(1, "get", "x", None, ("1", 2)), r"the result of get is nothing if absent, the value, or \(value, revision, version\), not"),
-        (did(1, "range", None, ("", "", -1), ((), None, None)), "range is .start, end, limit.; its argument is not"),
+        (did(1, "put", "x", "1", "2"), "the result of put must be nothing, or its revision, got '2'"),
+        (
+            did(1, "get", "x", None, ("1", 2)),
+            r"the result of get must be nothing if absent, the value, or \(value, revision, version\), got",
+        ),
+        (did(1, "range", None, ("", "", -1), ((), None, None)), "range takes .start, end, limit., got the argument"),
         (did(1, "range", None, ("", "", 0), (("x", "1"),)), "the result of range"),
-        (did(1, "txn", None, ((("lease", "x", "=", 1),), (), ()), (True, (), None)), "txn is .comparisons, then, otherwise.; its argument"),
+        (
+            did(1, "txn", None, ((("lease", "x", "=", 1),), (), ()), (True, (), None)),
+            "txn takes .comparisons, then, otherwise., got the argument",
+        ),
         (did(1, "txn", None, ((), (("put", "x", "1"),), ()), (True, (), None)), "the result of txn"),
         (did(1, "txn", None, ((), (("swap", "x", "1"),), ()), (True, (None,), None)), "txn takes .*, got the argument"),
     ],
@@ -266,7 +272,7 @@ def test_operations_that_are_none_of_the_models(operation: Operation, problem: s
 
 
 def test_initial_pairs_that_are_none() -> None:
-    with pytest.raises(BadHistory, match=r"the fact `initial` of a kv history is pairs"):
+    with pytest.raises(BadHistory, match=r"the fact `initial` of a kv history must be ..key, value."):
         found(PUT_1, initial=3)
 
 
@@ -276,7 +282,7 @@ def test_the_sentence_of_a_contradiction_across_keys() -> None:
     assert finding is not None
     expected = (
         "process 2 put 'y' = '1' at revision 4 (line 2):\n"
-        "it has revision 4, though process 1 (line 1) had returned before it began, with 5."
+        "it has revision 4, although process 1 (line 1) had received revision 5 before it began."
     )
     assert expected == finding.why
     assert ["x", "y"] == [operation.key for operation in finding.operations]
@@ -288,7 +294,9 @@ def test_the_states_are_told_in_words() -> None:
     assert finding is not None
     assert ("holds 'x' = '1' at revision 5", "holds 'x' = '2' at revision 6") == finding.states
     assert Outcome.OK is finding.operations[finding.stuck[0]].outcome
-    expected = "but after '1' was written the key was put to '2', acknowledged before this read began (process 1, line 2)."
+    expected = (
+        "but the key was set to '2' after '1' was written, and that change was acknowledged before this read began (process 1, line 2)."
+    )
     assert expected == finding.why.splitlines()[1]
 
 
@@ -309,7 +317,7 @@ def test_where_nothing_small_explains_it_the_end_of_the_longest_order_is_shown()
 
     assert finding is not None
     assert "no order explains more than 20 of 21 operations:" == finding.why.splitlines()[0]
-    assert "in the best order key 'x' then holds 'x' = '20', and process 30 swapped 'x' from '15' to '22'" in finding.why
+    assert "key 'x' holds 'x' = '20', which rules out the next operation: process 30 swapped 'x' from '15' to '22'" in finding.why
     assert (5, 16, 4) == (len(finding.operations), finding.omitted, finding.stuck[0])
 
 
@@ -321,5 +329,5 @@ def test_a_spoiled_answer_among_many_is_told_in_few_operations() -> None:
     operations[gets[0]] = replace(operations[gets[0]], result="nobody wrote this")
     verdict = check(History(tuple(operations)), "kv")
 
-    assert "but nobody ever wrote 'nobody wrote this'." in verdict.findings[0].why
+    assert "but 'nobody wrote this' was never written." in verdict.findings[0].why
     assert len(verdict.findings[0].operations) < 10

@@ -129,7 +129,7 @@ def test_each_edge_and_the_whole_cycle_are_explained_in_words() -> None:
     (finding,) = check(history("ax1 ay1", "rx ry1", "rx1")).findings
     reasons = {
         "rw": "T2 read 'x' as [] and did not see 1, which T1 appended next, as T3's read [1] shows.",
-        "wr": "T2 read 'y' as [1], which T1's append of 1 had made.",
+        "wr": "T2 read 'y' as [1], the version produced by T1's append of 1.",
     }
     assert reasons == {edge.kind: edge.reason for edge in finding.cycle}
 
@@ -204,14 +204,17 @@ def test_two_incomparable_levels_may_both_be_the_strongest() -> None:
 
 
 def test_an_unknown_level_is_refused_with_the_known_ones() -> None:
-    with pytest.raises(ValueError, match="there is no level 'linear'; there are strict-serializable, "):
+    with pytest.raises(ValueError, match=r"level must be one of strict-serializable, .*got 'linear'"):
         check(History(()), "linear")
 
 
 @pytest.mark.parametrize(
     ("operations", "message"),
     [
-        ((txn(0, "ax1", 0, 1, line=4), txn(1, "ax1", 2, 3, line=9)), "file:9: process 1: 1 is appended to 'x' a second time, after line 4"),
+        (
+            (txn(0, "ax1", 0, 1, line=4), txn(1, "ax1", 2, 3, line=9)),
+            "file:9: process 1: 1 is appended to 'x' a second time .first at line 4.",
+        ),
         ((txn(0, "ax1 ax1", 0, 1, line=4),), "file:4: process 0: 1 is appended to 'x' a second time"),
         ((txn(0, "ax1", 0, 1, FAILED, line=4), txn(1, "ax1", 2, 3, line=9)), "file:9: "),
         ((txn(0, (("w", "x", 1),), 0, 1, line=4),), "file:4: process 0: a step must be .append, key, value. or .r, key, list."),
@@ -365,4 +368,4 @@ def test_a_file_of_jepsens_operations_is_judged_by_the_models_name(tmp_path: Pat
     (finding,) = checks.check(files.read(path), "list-append").findings
 
     assert "G1c" == finding.name
-    assert "T2 read 3 as [1], which T1's append of 1 had made." in [edge.reason for edge in finding.cycle]
+    assert "T2 read 3 as [1], the version produced by T1's append of 1." in [edge.reason for edge in finding.cycle]

@@ -140,7 +140,7 @@ ACQUIRED, ALSO = did(1, "acquire", "l", None, True), did(2, "acquire", "l", None
 def test_a_lock_held_by_two() -> None:
     expected = (
         "process 1 acquired (line 1); then process 2 acquired (line 2):\n"
-        "in the best order key 'l' then is held by 1, and process 2 acquired (line 2) does not fit."
+        "after the longest valid order, key 'l' is held by 1, which rules out the next operation: process 2 acquired (line 2)."
     )
 
     assert expected == why("lock", ACQUIRED, ALSO)
@@ -150,12 +150,12 @@ def test_a_lock_that_was_released_is_not_taken() -> None:
     released = did(1, "release", "l", None)
     refused = did(3, "acquire", "l", None, False)
 
-    assert "process 3 found it taken (line 3)" in why("lock", ACQUIRED, released, refused)
+    assert "process 3 failed to acquire the lock (line 3)" in why("lock", ACQUIRED, released, refused)
     assert Validity.VALID is check(line(ACQUIRED, refused, released, ALSO), "lock").answer
 
 
 def test_a_lock_released_by_another() -> None:
-    assert "process 2 released (line 2) does not fit" in why("lock", ACQUIRED, did(2, "release", "l", None, True))
+    assert "rules out the next operation: process 2 released (line 2)" in why("lock", ACQUIRED, did(2, "release", "l", None, True))
     assert Validity.VALID is check(line(ACQUIRED, did(2, "release", "l", None, False)), "lock").answer
 
 
@@ -187,7 +187,7 @@ def test_a_semaphore_with_one_too_many() -> None:
 
     expected = (
         "process 3 acquired a permit (line 3) on key 's',\n"
-        "but all 2 permits were taken all the while (process 1, line 1) (process 2, line 2)."
+        "but all 2 permits were held the whole time (process 1, line 1) (process 2, line 2)."
     )
     assert expected == why("semaphore", first, second, third, permits=2)
     assert Validity.VALID is check(line(first, second, released, third, permits=2), "semaphore").answer
@@ -225,7 +225,7 @@ def test_an_increment_counted_twice() -> None:
 def test_a_counter_that_tells_the_same_value_twice() -> None:
     adds = did(1, "add", "c", 5, 5), did(2, "add", "c", 5, 5)
 
-    assert "process 1 added 5 and heard 5 (line 1); then process 2 added 5 and heard 5 (line 2)" in why("counter", *adds)
+    assert "process 1 added 5 and received 5 (line 1); then process 2 added 5 and received 5 (line 2)" in why("counter", *adds)
     assert Validity.VALID is check(line(adds[0], did(2, "add", "d", -5, 5), initial_by_key=(("d", 10),)), "counter").answer
 
 
@@ -233,7 +233,7 @@ ENQUEUED = did(1, "enqueue", "q", 1), did(1, "enqueue", "q", 2)
 
 
 def test_a_queue_that_changes_the_order() -> None:
-    assert "in the best order key 'q' then holds 1, 2, and process 2 dequeued 2 (line 3) does not fit." in why(
+    assert "key 'q' holds 1, 2, which rules out the next operation: process 2 dequeued 2 (line 3)." in why(
         "queue", *ENQUEUED, did(2, "dequeue", "q", None, 2)
     )
 
@@ -245,7 +245,9 @@ def test_a_value_dequeued_twice() -> None:
 
 
 def test_a_value_that_was_lost() -> None:
-    assert "process 2 found it empty (line 2) does not fit" in why("queue", ENQUEUED[0], did(2, "dequeue", "q", None))
+    assert "rules out the next operation: process 2 found the queue empty (line 2)" in why(
+        "queue", ENQUEUED[0], did(2, "dequeue", "q", None)
+    )
 
 
 def test_a_value_that_came_from_nowhere_or_from_a_failure() -> None:
@@ -275,11 +277,11 @@ def test_a_queue_that_was_not_empty_at_first() -> None:
         ("semaphore", did(1, "acquire", "s", None, 7), "the result of acquire must be true or false, got 7"),
         ("counter", did(1, "add", None, "1"), "the argument of add must be an integer, got '1'"),
         ("counter", did(1, "increment", None, 1), "increment takes no argument, got 1"),
-        ("counter", did(1, "read", None, None), "the result of read is an integer, not None"),
+        ("counter", did(1, "read", None, None), "the result of read must be an integer, got None"),
         ("queue", did(1, "enqueue", None, None), "the argument of enqueue must not be null"),
         ("queue", did(1, "enqueue", None, 1, 2), "the result of enqueue must be null, true or the enqueued value, got 2"),
         ("queue", did(1, "dequeue", None, 1), "dequeue takes no argument, got 1"),
-        ("queue", did(1, "peek", None, None), "the model queue does not know 'peek'; it knows enqueue .*; dequeue "),
+        ("queue", did(1, "peek", None, None), "the queue model has no function 'peek'; its functions are enqueue .*; dequeue "),
     ],
 )
 def test_operations_that_are_none_of_the_models(model: str, operation: Operation, problem: str) -> None:
@@ -295,7 +297,7 @@ def test_a_semaphore_needs_to_know_how_many_permits_there_are(permits: object) -
 
 @pytest.mark.parametrize(("model", "operation"), [("counter", did(1, "increment", None, None)), ("queue", did(1, "enqueue", None, 1))])
 def test_a_beginning_that_is_none_of_the_models(model: str, operation: Operation) -> None:
-    with pytest.raises(BadHistory, match="begins"):
+    with pytest.raises(BadHistory, match="the initial value of"):
         check(line(operation, initial="x"), model)
 
 

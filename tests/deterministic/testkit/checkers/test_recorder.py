@@ -118,7 +118,7 @@ def test_after_a_line_that_could_not_be_written_nothing_is_sent(tmp_path: Path) 
     disk = FullDisk()
     recorder._file = disk  # type: ignore[assignment]
     for client in (recorder.client(), recorder.client()):
-        with pytest.raises(OSError, match="only a part of a line could be written"):
+        with pytest.raises(OSError, match="only part of a line could be written"):
             client.invoke("put", "x", "1")
 
     assert 1 == len(disk.taken)
@@ -221,7 +221,7 @@ async def test_an_error_leaves_open_what_it_does_not_rule_out(error: BaseExcepti
 async def test_what_a_history_cannot_tell_is_refused() -> None:
     client = RecordedClient(cast(Client, FakeClient(None)), Recorder(now_ns=Clock()))
 
-    with pytest.raises(ValueError, match="leases, past revisions and options cannot"):
+    with pytest.raises(ValueError, match="leases, past revisions and options are not supported"):
         await client.transaction([], [commands.put(b"x", b"1", lease=5)])
 
 

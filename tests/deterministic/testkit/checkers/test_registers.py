@@ -120,7 +120,7 @@ def why(*operations: Operation) -> str:
 
 def test_a_stale_read_is_told_with_the_write_that_it_missed() -> None:
     expected = (
-        "process 4 read 2 (line 5) on key 'x',\nbut 3 was written after 2, and acknowledged before this read began (process 1, line 3)."
+        "process 4 read 2 (line 5) on key 'x',\nbut 3 was written after 2 and was acknowledged before this read began (process 1, line 3)."
     )
 
     assert expected == why(one(1, "write", 2, None, 0, 1, 1), one(1, "write", 3, None, 2, 3, 3), one(4, "read", None, 2, 4, 5, 5))
@@ -129,14 +129,14 @@ def test_a_stale_read_is_told_with_the_write_that_it_missed() -> None:
 def test_a_lost_write_is_one_that_a_later_read_does_not_see() -> None:
     expected = (
         "process 1 wrote 1 (line 1); then process 2 read 0 (line 2):\n"
-        "in the best order key 'x' then is 1, and process 2 read 0 (line 2) does not fit."
+        "after the longest valid order, key 'x' is 1, which rules out the next operation: process 2 read 0 (line 2)."
     )
 
     assert expected == why(one(1, "write", 1, None, 0, 1, 1), one(2, "read", None, 0, 2, 3, 2))
 
 
 def test_a_read_of_what_nobody_wrote() -> None:
-    assert "process 2 read 9 of key 'x',\nbut nobody ever wrote 9." == why(one(1, "write", 1, None, 0, 1), one(2, "read", None, 9, 2, 3))
+    assert "process 2 read 9 on key 'x',\nbut 9 was never written." == why(one(1, "write", 1, None, 0, 1), one(2, "read", None, 9, 2, 3))
 
 
 def test_a_read_of_what_only_a_failed_write_wrote() -> None:
@@ -148,7 +148,7 @@ def test_a_read_of_what_only_a_failed_write_wrote() -> None:
 
 
 def test_a_read_of_what_is_written_only_later() -> None:
-    assert "process 2 read 7 of key 'x',\nbut 7 was not written until later (process 1)." == why(
+    assert "process 2 read 7 on key 'x',\nbut 7 was not written until later (process 1)." == why(
         one(2, "read", None, 7, 0, 1), one(1, "write", 7, None, 2, 3)
     )
 
@@ -185,14 +185,14 @@ def test_the_check_is_found_by_the_name_of_its_model() -> None:
 
 
 def test_an_unknown_model_lists_the_known_ones() -> None:
-    with pytest.raises(BadRequest, match=r"(?s)no model 'set'; the known ones are.*\n  register +lin.*\n  cas ") as caught:
+    with pytest.raises(BadRequest, match=r"(?s)unknown model 'set'; the available models are.*\n  register +lin.*\n  cas ") as caught:
         check(history(), "set")
 
     assert all(f"\n  {name} " in caught.value.message for name in CHECKS)
 
 
 def test_an_unknown_function_lists_the_known_ones() -> None:
-    with pytest.raises(BadHistory, match=r"history:7: the model register does not know 'cas'; it knows read .*; write "):
+    with pytest.raises(BadHistory, match=r"history:7: the register model has no function 'cas'; its functions are read .*; write "):
         check(history(one(1, "cas", (1, 2), True, 0, 1, 7)), "register")
 
 

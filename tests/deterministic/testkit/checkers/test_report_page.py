@@ -46,7 +46,7 @@ def test_a_failing_key_is_told_in_words_drawn_and_listed() -> None:
     assert "read → 1" in said
     assert 4 == text.count('class="point"')
     assert 3 == text.count('class="cross"') + text.count('class="operation stuck"') - 3
-    assert "x 2; nothing fits" in said
+    assert "x 2; no legal next step" in said
 
 
 def test_a_cycle_is_drawn_and_has_a_sentence_for_each_dependency() -> None:

@@ -122,7 +122,7 @@ def test_operations_of_one_session_that_overlap_have_no_order() -> None:
     assert "monotonic reads" == finding.name
     assert (
         "process 1's get of 'x' saw 'x' at revision 1, but process 0's get of 'x', "
-        "answered before that in the same session (c), was at revision 2."
+        "which returned earlier in the same session (c), had revision 2."
     ) == finding.why
 
 

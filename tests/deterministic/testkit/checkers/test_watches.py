@@ -107,7 +107,7 @@ def test_two_watchers_must_agree_on_what_nobody_acknowledged() -> None:
     assert {"disagreement"} == {finding.name for finding in check(*two, one, other).findings}
     (finding,) = check(*two, one, deaf).findings
     assert "missing event" == finding.name
-    assert "watcher 'd' had everything up to revision 4, but not revision 4 (put 'z' = '1'), which another watcher heard." == finding.why
+    assert "watcher 'd' was up to date at revision 4, but missed revision 4 (put 'z' = '1'), which another watcher received." == finding.why
 
 
 def test_the_changes_of_one_revision_come_in_one_order() -> None:
@@ -151,8 +151,8 @@ def test_bytes_that_are_no_text_are_keys_too() -> None:
         (Operation(0, "watch", None, ("w", ALL, 1), (1, 1, ()), OK, 0, 1, line=7), "file:7: cannot parse .*: watch must have the form"),
         (Operation(0, "watch", None, ("w", ("all",), 1), (1, 1, (), None), OK, 0, 1, line=7), "file:7: "),
         (Operation(0, "watch", None, ("w", ALL, 1), (1, 1, ((1, "set", "x", "1"),), None), OK, 0, 1, line=7), "file:7: "),
-        (Operation(0, "put", "x", "1", "soon", OK, 0, 1, line=7), "file:7: .* cannot be read: put is key, value -> revision"),
-        (Operation(0, "push", "x", "1", 1, OK, 0, 1, line=7), "file:7: there is no function 'push' here, only put .*watch"),
+        (Operation(0, "put", "x", "1", "soon", OK, 0, 1, line=7), "file:7: cannot parse .*: put must have the form key, value -> revision"),
+        (Operation(0, "push", "x", "1", 1, OK, 0, 1, line=7), "file:7: unknown function 'push'; the supported functions are put .*watch"),
     ],
 )
 def test_a_history_of_another_form_is_refused_with_its_line(operation: Operation, message: str) -> None:

@@ -64,9 +64,9 @@ class Busy(Service):
 
     @classmethod
     def workloads(cls):
-        from quorate.testkit.chaos.workloads.load import Workers
+        from quorate.testkit.chaos.workloads.load import KeysWorkload
 
-        class Busy(Workers):
+        class Busy(KeysWorkload):
             settings = {"groups": {"busy": {}}}
 
         return {"busy": Busy, "idle": Tally}
