@@ -146,7 +146,7 @@ async def test_keys_and_values_of_other_types_are_refused(cluster: FakeCluster, 
 async def test_a_timeout_that_makes_no_sense_is_refused(cluster: FakeCluster, timeout: float) -> None:
     client = await cluster.connected()
 
-    with pytest.raises(BadRequest, match="in seconds"):
+    with pytest.raises(BadRequest, match="a number of seconds"):
         await client.put("x", "1", timeout=timeout)
 
 

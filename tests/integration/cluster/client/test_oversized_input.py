@@ -105,7 +105,7 @@ async def test_a_wrong_count_or_timeout_is_refused_with_its_name(tmp_path: Path)
             for value in values:
                 with pytest.raises(BadRequest, match=f"{name} must be"):
                     call(value)
-        with pytest.raises(BadRequest, match=r"timeout is .* to 30 days"):
+        with pytest.raises(BadRequest, match=r"timeout must be between .* and 30 days"):
             async with coordinator, coordinator.begin(timeout=inf):
                 await book()
 
