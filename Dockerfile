@@ -1,14 +1,14 @@
-# One Quorate node. Configuration comes from the environment (QUORATE_*), data lives in /data.
+# The image of one Quorate node. It reads its settings from the environment (QUORATE_*) and stores its data in /data.
 #   docker build --network=host -t quorate .
 FROM python:3.11-slim-bookworm
 
-# The node needs no rights: an unprivileged user owns its data and nothing else. A named volume takes over this owner.
+# The node runs as an unprivileged user who owns only the data directory. A named volume inherits this owner.
 RUN useradd --system --uid 10001 --home-dir /data --shell /usr/sbin/nologin quorate \
  && mkdir /data && chown quorate:quorate /data \
  && python -m venv /opt/quorate
 ENV PATH=/opt/quorate/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 
-# What the package depends on, in a layer of its own: it stays while only the source changes.
+# The dependencies have their own layer, which stays cached when only the source changes.
 WORKDIR /build
 COPY pyproject.toml ./
 RUN python -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['dependencies'], sep='\n')" >requirements.txt \
@@ -31,6 +31,6 @@ EXPOSE 7001 7101 7201
 HEALTHCHECK --interval=2s --timeout=3s --start-period=10s --retries=3 \
   CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/7201; printf 'GET /ready HTTP/1.0\\r\\n\\r\\n' >&3; grep -q '200 OK' <&3"]
 
-# SIGTERM hands over leadership and flushes before it exits.
+# On SIGTERM the node transfers its leadership and flushes its log before it exits.
 ENTRYPOINT ["quorate"]
 CMD ["node"]

@@ -1,8 +1,8 @@
-# Three nodes behind the fault proxy. No two nodes share a network: whatever one says to another goes through the proxy, and so do clients.
+# Three nodes behind the fault proxy. No two nodes share a network, so all peer and client traffic passes through the proxy.
 #   docker-compose --file docker-compose.proxy.yml up --build --detach     (or: docker compose --file ...)
 #   export QUORATE_ENDPOINTS=127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
 #   curl -X PUT localhost:8474/faults -d '{"id": "cut", "ttl_s": 10, "faults": [{"shape": {"kind": "isolate", "node": "leader"}}]}'
-# docs/testing/fault-proxy.md has the faults. Data survives `down` and `up`; `down --volumes` throws it away.
+# docs/testing/fault-proxy.md lists the faults. The data survives `down` and `up`. `down --volumes` deletes it.
 version: "3.8"
 
 x-image: &image
@@ -16,10 +16,10 @@ x-node: &node
   <<: *image
   stop_grace_period: 20s
 
-# A node dials its peers at the proxy's ports for just that pair (routes), and is known to clients by the proxy's published ports.
+# A node connects to each peer through the proxy's port for that pair (routes). Clients use the proxy's published ports.
 x-environment: &environment
   QUORATE_CLUSTER: compose
-  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/operations/security.md.
+  # TLS and users are off, because only these containers and this machine can reach the nodes. See docs/operations/security.md.
   QUORATE_INSECURE: "true"
   QUORATE_MEMBERS: >-
     {"n1": {"number": 1, "peer": "n1:7101", "client": "127.0.0.1:${QUORATE_PORT_1:-7001}"},
@@ -77,7 +77,7 @@ services:
       - "127.0.0.1:${QUORATE_CONTROL:-8474}:8474"
     volumes: ["./docker-compose.proxy.toml:/etc/quorate/proxy.toml:ro"]
 
-# Internal: nothing outside is reached from a node's own network, so there is no way around through the host either.
+# The networks are internal, so a node cannot bypass the proxy through the host.
 networks:
   only-n1:
     internal: true

@@ -1,7 +1,7 @@
-# Three nodes, reached from this machine on 127.0.0.1:7001, :7002 and :7003.
+# A three-node cluster that this machine reaches on 127.0.0.1:7001, :7002 and :7003.
 #   docker-compose up --build --detach     (or: docker compose up ...)
 #   quorate --endpoints 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003 status
-# Data survives `down` and `up`; `down --volumes` throws it away.
+# The data survives `down` and `up`. `down --volumes` deletes it.
 version: "3.8"
 
 x-node: &node
@@ -12,10 +12,10 @@ x-node: &node
   restart: "no"
   stop_grace_period: 20s
 
-# A peer reaches a node by its service name. A client stands outside, so the client addresses are the published ones.
+# Peers reach a node by its service name. Clients run outside the containers, so they use the published addresses.
 x-environment: &environment
   QUORATE_CLUSTER: compose
-  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/operations/security.md.
+  # TLS and users are off, because only these containers and this machine can reach the nodes. See docs/operations/security.md.
   QUORATE_INSECURE: "true"
   QUORATE_MEMBERS: >-
     {"n1": {"number": 1, "peer": "n1:7101", "client": "127.0.0.1:${QUORATE_PORT_1:-7001}"},

@@ -152,3 +152,36 @@ from .protocols.gossip import (
     NameTaken as NameTaken,
     Peer as Peer,
 )
+
+# Type checkers learn the old names from these lines. They mirror quorate/_renamed.py, which defines the names at run time.
+Admission = BaseLock
+Breaker = CircuitBreaker
+BreakerChanged = CircuitBreakerStateChanged
+Call = CircuitBreakerCall
+Change = MembershipChange
+Changed = PeerChanged
+Connecting = AwaitableClient
+Decision = RateLimitDecision
+Died = PeerDied
+Here = InMemoryBackend
+Hold = LockHandle
+Joined = PeerJoined
+Left = PeerLeft
+Limiter = RateLimiter
+LimiterCutOff = LimiterDisconnected
+Move = MoveMember
+Pick = BalancerPick
+Place = Backend
+Promote = PromoteLearner
+PromoteByHand = ForcePrimary
+RateLimit = RateLimitMiddleware
+RedisPlace = RedisBackend
+Remove = RemoveMember
+Ring = HashRing
+Service = ServiceClient
+SharedLimiter = DistributedRateLimiter
+Term = LeaderTerm
+Transaction = KeyValueTransaction
+Wanted = LockRequest
+ZooKeeperPlace = ZooKeeperBackend
+jump = jump_hash

@@ -25,3 +25,8 @@ from .outbox.publisher import Publisher as Publisher
 from .outbox.rabbitmq import RabbitMQ as RabbitMQ
 from .outbox.redis_streams import RedisStreams as RedisStreams
 from .topics.client.topics import TopicMessage as TopicMessage
+
+# Type checkers learn the old names from these lines. They mirror quorate/_renamed.py, which defines the names at run time.
+Join = TransactionMiddleware
+Joined = JoinedTransaction
+Message = TopicMessage

@@ -54,7 +54,7 @@ def test_every_public_name_leads_to_what_type_checkers_see(package: str) -> None
     module = import_module(package)
     declared = {}
     for node in ast.parse(Path(module.__file__).with_suffix(".pyi").read_text()).body:
-        for alias in node.names:
+        for alias in node.names if isinstance(node, ast.ImportFrom) else ():
             assert alias.name == alias.asname, "Type checkers export only the form `name as name`."
             declared[alias.name] = getattr(import_module(f".{node.module}", package), alias.name)
 

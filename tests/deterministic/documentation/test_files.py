@@ -35,6 +35,7 @@ TESTED = {
     "yaml": ("docs/testing/chaos-runs.md",),
     "json": (HISTORIES,),
     "scenario": ("docs/testing/scenarios.md",),
+    "mermaid": tuple(f"docs/internals/{name}.md" for name in ("transactions", "locks", "zab-and-raft")),  # See test_manual.py.
 }
 """In which pages something runs the blocks of a language. Those in `sh` are parsed wherever they are, see test_commands."""
 UNTESTED = {

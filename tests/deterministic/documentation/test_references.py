@@ -54,10 +54,21 @@ def test_every_name_that_is_said_to_be_in_a_file_is_defined_there(path: Path) ->
         assert re.search(rf"^\s*((async )?def|class) {name}\b|^{name}\b.* = ", (ROOT / file).read_text("utf-8"), re.MULTILINE), (name, file)
 
 
-def test_every_page_is_in_the_table_of_the_readme() -> None:
-    linked = {target for target, _ in LINK.findall(prose(ROOT / "README.md"))}
+def linked_pages(path: Path) -> set[Path]:
+    return {(path.parent / target).resolve() for target, _ in LINK.findall(prose(path))}
 
-    assert {str(path.relative_to(ROOT)) for path in PAGES if path.name != "README.md"} <= linked
+
+def test_every_page_is_in_the_table_of_the_readme_and_in_the_index() -> None:
+    readme, index, api_index = ROOT / "README.md", ROOT / "docs/README.md", ROOT / "docs/reference/api/README.md"
+    pages = set(PAGES) - linked_pages(api_index).intersection(api_index.parent.iterdir())
+
+    assert set() == pages - linked_pages(readme) - {readme}
+    assert set() == pages - linked_pages(index) - {index}
+
+
+@pytest.mark.parametrize("term", ["circuit breaker", "rate limit", "backoff", "compensation", "fencing token", "saga", "two-phase commit"])
+def test_the_readme_and_the_index_use_the_terms_that_people_search_for(term: str) -> None:
+    assert [True, True] == [term in " ".join(prose(ROOT / name).lower().split()) for name in ("README.md", "docs/README.md")]
 
 
 @pytest.mark.parametrize("layer", LAYERS)

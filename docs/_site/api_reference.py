@@ -1,0 +1,68 @@
+"""A Sphinx extension that generates the Python API reference. It expands each name that a page in reference/api lists."""
+
+import inspect
+import re
+import sys
+import textwrap
+from pkgutil import resolve_name
+from typing import Any
+
+from sphinx.application import Sphinx
+from sphinx.pycode import ModuleAnalyzer
+from sphinx.util import logging
+
+from quorate._renamed import ARGUMENTS, MEMBERS
+
+LISTED_NAME = re.compile(r"^- `(quorate[\w.]*)\.(\w+)`$", re.MULTILINE)
+FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+
+
+def expand_names(app: Sphinx, page: str, source: list[str]) -> None:
+    if page.startswith("docs/reference/api/"):
+        source[0] = LISTED_NAME.sub(lambda name: f"\n```{{eval-rst}}\n{_directive(name[1], name[2])}\n```\n", source[0])
+
+
+def _directive(module: str, name: str) -> str:
+    value = resolve_name(f"{module}.{name}")
+    if inspect.isclass(value):
+        old_names = [old for base in value.__mro__ for old in MEMBERS.get(base.__name__, ())]
+        options = [":members:", ":undoc-members:", f":exclude-members: {', '.join(['code', *old_names])}"]
+        if any(base.__module__.startswith("quorate") and base.__name__ != "RenamedMembers" for base in value.__bases__):
+            options.append(":show-inheritance:")
+        kind = "autoexception" if issubclass(value, BaseException) else "autoclass"
+        return f".. {kind}:: {module}.{name}\n" + textwrap.indent("\n".join(options), "   ")
+    if inspect.isroutine(value):
+        return f".. autofunction:: {module}.{name}"
+    return f".. py:data:: {name}\n   :module: {module}\n\n" + textwrap.indent(_constant_docstring(module, name), "   ")
+
+
+def _constant_docstring(module: str, name: str) -> str:
+    """Returns the docstring below a constant's assignment. Autodoc does not find it if the public module only re-exports the constant."""
+    value = resolve_name(f"{module}.{name}")
+    for path, candidate in list(sys.modules.items()):
+        defines_it = path.startswith("quorate.") and name in vars(candidate) and vars(candidate)[name] is value
+        if defines_it and (lines := ModuleAnalyzer.for_module(candidate.__name__).find_attr_docs().get(("", name))):
+            return "\n".join(lines)
+    logging.getLogger(__name__).warning("%s.%s has no docstring", module, name)
+    return ""
+
+
+def convert_code_blocks(app: Sphinx, kind: str, name: str, value: Any, options: Any, lines: list[str]) -> None:
+    """Turns the Markdown code fences of a docstring into reStructuredText."""
+
+    def block(fence: re.Match[str]) -> str:
+        return f"\n{fence[1]}.. code-block:: {fence[2] or 'text'}\n\n{textwrap.indent(fence[3], '   ')}"
+
+    lines[:] = FENCE.sub(block, "\n".join(lines)).split("\n")
+
+
+def hide_old_arguments(app: Sphinx, value: Any, is_bound: bool) -> None:
+    if getattr(value, "__qualname__", "").removesuffix(".__init__") in ARGUMENTS:
+        vars(value).pop("__signature__", None)
+
+
+def setup(app: Sphinx) -> dict[str, bool]:
+    app.connect("source-read", expand_names)
+    app.connect("autodoc-before-process-signature", hide_old_arguments)
+    app.connect("autodoc-process-docstring", convert_code_blocks, priority=400)  # It must run before Napoleon.
+    return {"parallel_read_safe": True}
