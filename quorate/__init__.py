@@ -19,5 +19,4 @@ from quorate import _moved, _renamed
 
 _moved.install()
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
-__getattr__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)
-__dir__ = __all__.copy
+__getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)

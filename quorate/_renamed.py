@@ -57,9 +57,7 @@ EXPORTS = {
 """For each public module, the old names that it exported, with the current name of each."""
 
 MEMBERS: dict[str, dict[str, str]] = {
-    # cluster/
     "LocalCluster": {"bring_back": "ensure_running"},
-    # primitives/
     "Backend": {"enter": "acquire", "promise": "caveat"},
     "Barrier": {"place": "backend"},
     "DistributedRateLimiter": {"most": "max_per_period"},
@@ -67,10 +65,8 @@ MEMBERS: dict[str, dict[str, str]] = {
     "Job": {"cut_off": "on_session_lost", "give_back": "requeue"},
     "LockHandle": {"is_certain": "is_valid", "why": "loss_reason"},
     "Registration": {"cut_off": "on_session_lost"},
-    # testkit/
     "ClientTasks": {"patience_s": "stop_grace_s"},
     "Workload": {"disturb": "inject_faults"},
-    # transactions/
     "Database": {"first": "is_first_delivery"},
     "Outbox": {"survey": "status"},
     "TopicMessage": {"again": "nack", "done": "ack"},
@@ -85,18 +81,19 @@ MEMBERS: dict[str, dict[str, str]] = {
 """For each subclass of `RenamedMembers`, the old names of its methods and attributes, with the current name of each."""
 
 ARGUMENTS: dict[str, dict[str, str]] = {
-    # primitives/
     "ConcurrencyLimiter": {"least": "minimum", "most": "maximum"},
     "Retry": {"pause": "backoff", "pause_max": "backoff_max"},
     "retry": {"pause": "backoff"},
-    # transactions/
     "Database.outbox": {"pause": "backoff"},
 }
 """For each function that is decorated with `renamed_arguments`, its old keyword-only arguments, with the current name of each."""
 
 
-def with_old_exports(module: str, names: list[str], lookup: Callable[[str], Any] | None = None) -> tuple[Callable[[str], Any], list[str]]:
-    """Returns a module's `__getattr__` and `__all__`, extended by its old names. `lookup` is the `__getattr__` that it had before."""
+def with_old_exports(
+    module: str, names: list[str], lookup: Callable[[str], Any] | None = None
+) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
+    """Returns a module's `__getattr__`, `__dir__` and `__all__`, extended by its old names. `lookup` is its previous `__getattr__`."""
+    all_names = [*names, *EXPORTS[module]]
 
     def get(name: str) -> Any:
         if name in EXPORTS[module]:
@@ -105,7 +102,7 @@ def with_old_exports(module: str, names: list[str], lookup: Callable[[str], Any]
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return lookup(name)
 
-    return get, [*names, *EXPORTS[module]]
+    return get, lambda: list(all_names), all_names
 
 
 class RenamedMembers:

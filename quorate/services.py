@@ -71,4 +71,4 @@ if not TYPE_CHECKING:  # A type checker accepts any name, even a mistyped one, f
 
         return Replica
 
-    __getattr__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)
+    __getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)

@@ -20,4 +20,4 @@ import lazy_loader
 from quorate import _renamed
 
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
-__getattr__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)
+__getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)

@@ -189,4 +189,4 @@ class KeyValueTransaction:
 
 
 if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelled one, in a module with __getattr__.
-    __getattr__, __all__ = _renamed.with_old_exports(__name__, __all__)
+    __getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__)

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from quorate import _renamed
+from quorate._renamed import with_old_exports
 from quorate.protocols.core.interface import (
     Core,
     CoreFactory,
@@ -109,4 +109,4 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelled one, in a module with __getattr__.
-    __getattr__, __all__ = _renamed.with_old_exports(__name__, __all__)
+    __getattr__, __dir__, __all__ = with_old_exports(__name__, __all__)

@@ -1,4 +1,4 @@
-"""The HTML manual works in a browser without a network: its search finds the standard terms, and its diagrams and API pages are rendered."""
+"""The HTML manual works offline in a browser: its search finds the standard terms, and its diagrams and API pages are rendered."""
 
 import shutil
 import subprocess
