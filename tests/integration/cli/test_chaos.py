@@ -44,7 +44,7 @@ def test_the_help_of_chaos_lists_everything(quorate: Command) -> None:
         (("drop", "10%", "--for", "5 parsecs"), "--for: expected a duration such as 250us, 50ms, 3s"),
         (("kill", "n1", "--for", "2h"), "from 1ms to 1h"),
         (("delay", "5ms", "+", "kill", "n1"), "`kill n1` cannot be combined with +"),
-        (("drop", "10%", "--lnk", "n1:n2"), "no option --lnk; usage: `drop SHARE"),
+        (("drop", "10%", "--lnk", "n1:n2"), "unknown option --lnk; usage: `drop SHARE"),
     ],
 )
 def test_a_mistake_is_told_before_a_cluster_is_looked_for(quorate: Command, words: tuple[str, ...], complaint: str) -> None:

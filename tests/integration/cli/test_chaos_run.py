@@ -50,8 +50,8 @@ def test_a_mistake_ends_with_64_and_nothing_is_started(
     [
         ({}, "has no fault proxy, does not allow disk and clock faults;"),
         ({"proxied": True}, "does not allow disk and clock faults;"),
-        ({"proxied": True, "nodes": 5, "settings": FAULTS_ON}, "has 5 nodes, not 3;"),
-        ({"proxied": True, "engine": "zab", "settings": FAULTS_ON}, "runs zab, not raft;"),
+        ({"proxied": True, "nodes": 5, "settings": FAULTS_ON}, "has 5 nodes instead of 3;"),
+        ({"proxied": True, "engine": "zab", "settings": FAULTS_ON}, "runs zab instead of raft;"),
     ],
 )
 def test_a_local_cluster_that_cannot_suffer_the_scenario_is_refused_with_the_command_that_begins_one_that_can(

@@ -58,7 +58,7 @@ def test_true_is_not_1_in_what_was_there_before_and_in_keys() -> None:
     with pytest.raises(BadHistory, match="history:1: true and 1 both occur as a value"):
         check(line(did(1, "read", "x", None, True), initial=1), "register")
     first = did(1, "write", "x", "a")
-    with pytest.raises(BadHistory, match="history:2: true and 1 are both a key"):
+    with pytest.raises(BadHistory, match="history:2: true and 1 both occur as a key"):
         check(line(replace(first, key=1), replace(first, key=True)), "register")
 
 

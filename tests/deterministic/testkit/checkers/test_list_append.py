@@ -136,19 +136,19 @@ def test_each_edge_and_the_whole_cycle_are_explained_in_words() -> None:
     (finding,) = check(history("ax1", "rx", serial=True)).findings
     reasons = {
         "rw": "T2 read 'x' as [] and did not see 1, which T1 appended.",
-        "realtime": "T1 had returned to process 0 before process 1 called T2.",
+        "realtime": "T1 had returned to process 0 before process 1 invoked T2.",
     }
     assert reasons == {edge.kind: edge.reason for edge in finding.cycle}
 
     (finding,) = check(History((txn(0, "ax1 ry1", 0, 3), txn(1, "ax2 ay1", 1, 4), txn(2, "rx1", 2, 5)))).findings
     reasons = {
         "ww": "T2 appended 2 to 'x'; T3's read [1] ends with T1's 1 and lacks that value, so the append came later.",
-        "wr": "T1 read 'y' as [1], which T2's append of 1 had made.",
+        "wr": "T1 read 'y' as [1], the version produced by T2's append of 1.",
     }
     assert reasons == {edge.kind: edge.reason for edge in finding.cycle}
 
     (finding,) = check(one_process("ax1", "rx")).findings
-    assert "Process 0 called T2 after T1 had returned to it." in [edge.reason for edge in finding.cycle]
+    assert "Process 0 invoked T2 after T1 had returned." in [edge.reason for edge in finding.cycle]
 
 
 def test_the_cycle_shown_is_the_shortest_one() -> None:

@@ -37,8 +37,8 @@ def test_a_whole_cluster_has_converged() -> None:
     ("change", "why"),
     [
         ({"n2": None}, "n2 did not respond"),
-        ({"n1": group()}, "nobody led"),
-        ({"n2": group("leader", leader="n2")}, "n1, n2 led"),
+        ({"n1": group()}, "there was no leader"),
+        ({"n2": group("leader", leader="n2")}, "the leaders were n1, n2"),
         ({"n3": group(leader="n2")}, "n3 did not follow n1"),
         ({"n3": group(applied=6)}, "some nodes had not applied all entries: n1 at 7, n2 at 7, n3 at 6"),
         ({"n3": group(applied=6, commit=6)}, "some nodes had not applied all entries: n1 at 7, n2 at 7, n3 at 6"),
