@@ -1,1 +1,1 @@
-"""The benchmark harness behind scripts/bench: clusters, load generators, rounds, and what is printed about them."""
+"""The benchmark harness behind scripts/bench: clusters, load generators, measurement rounds and reports."""

@@ -1,10 +1,12 @@
-"""What a backup costs a cluster under full load, and how soon a restored cluster serves.
+"""Measures how much throughput a backup costs a fully loaded cluster, and how long a restore takes.
 
     python -m scripts.benchmarks.backups [--keys 1000000] [--rounds 2]
 
-Two equal clusters of three take the load in turns of a second, so that a slow minute of the machine meets both. One is backed up meanwhile,
-by the whole command `quorate backup FILE` with its verification, which is stopped during the other's turns. They change roles each round.
-A restore is `quorate restore` for all nodes at once, their start, and the first write.
+The load alternates every second between two identical three-node clusters, so that a slowdown of the machine affects both. One cluster is
+backed up with `quorate backup FILE`, including its verification. That command is suspended while the other cluster is under load. The
+clusters swap roles in each round.
+
+The restore time covers running `quorate restore` for all nodes in parallel, starting the nodes, and the first write.
 """
 
 import argparse
@@ -32,7 +34,7 @@ from scripts.benchmarks.processes import cpu_seconds
 VALUE = b"v" * 100
 IN_FLIGHT = 64
 BATCH = 500
-"""Keys that one transaction writes at the start."""
+"""The number of keys per transaction during the initial load."""
 TIMEOUT_S = 120
 TURN_S = 1.0
 
@@ -51,7 +53,7 @@ async def start(*arguments: str | Path) -> Process:
 
 async def check(command: Process) -> None:
     if await command.wait():
-        raise SystemExit(f"quorate ended with {command.returncode}")
+        raise SystemExit(f"quorate exited with code {command.returncode}")
 
 
 async def quorate(*arguments: str | Path) -> None:
@@ -65,7 +67,7 @@ async def fill(client: Client, key_count: int) -> None:
 
 
 async def turn(client: Client, key_count: int) -> float:
-    """Writes a second."""
+    """Runs the load for one turn and returns the number of writes per second."""
     puts = iter(lambda: client.put(key(randrange(key_count)), VALUE), None)
     return (await closed_loop.measure(puts, IN_FLIGHT, TURN_S, drain=True)).rate()
 
@@ -73,7 +75,7 @@ async def turn(client: Client, key_count: int) -> float:
 @contextmanager
 def stopped(command: Process) -> Iterator[None]:
     def send(number: signal.Signals) -> None:
-        with suppress(ProcessLookupError):  # it has ended
+        with suppress(ProcessLookupError):  # The process may already have exited.
             command.send_signal(number)
 
     send(signal.SIGSTOP)
@@ -100,7 +102,10 @@ async def back_up(clusters: list[LocalCluster], file: Path, options: argparse.Na
                     alone.append(await turn(clients[1 - chosen], options.keys))
             await check(command)
             costs.append(1 - mean(during) / mean(alone))
-            print(f"writes a second: {mean(alone):,.0f} alone, {mean(during):,.0f} during a backup of {len(during) * TURN_S:.0f} s")
+            print(
+                f"writes per second: {mean(alone):,.0f} without a backup, {mean(during):,.0f} during a backup of "
+                f"{len(during) * TURN_S:.0f} s"
+            )
     print(f"a backup costs {mean(costs):.1%} of the throughput")
 
 
@@ -113,25 +118,25 @@ async def restore(cluster: LocalCluster, file: Path, key_count: int) -> None:
         await client.put(key(0), VALUE)
         serving_s = time.monotonic() - began
         assert key_count == (await client.range(limit=1)).total
-    print(f"{key_count:,} keys are restored after {restored_s:.1f} s, and serve after {serving_s:.1f} s")
-    print(f"that took {cpu_s(cluster) - began_cpu_s:.1f} s of CPU")
+    print(f"restored {key_count:,} keys in {restored_s:.1f} s; the cluster served requests after {serving_s:.1f} s")
+    print(f"the restore used {cpu_s(cluster) - began_cpu_s:.1f} s of CPU time")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--rounds", type=int, default=2, help="backups under load")
+    parser.add_argument("--rounds", type=int, default=2, help="number of backups to take under load")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "backup")
         with LocalCluster.create(Path(folder, "one")) as one, LocalCluster.create(Path(folder, "two")) as two:
             for cluster in (one, two):
-                cluster.configure_all({"log": {"snapshot_mib": 4096}})  # a snapshot would go on during the turn of the other
+                cluster.configure_all({"log": {"snapshot_mib": 4096}})  # A snapshot would overlap the other cluster's turn.
                 cluster.start()
                 cluster.wait_ready()
             uvloop.run(back_up([one, two], file, options))
         with LocalCluster.create(Path(folder, "new")) as new:
-            new.start()  # which writes the settings
+            new.start()  # This writes the nodes' configuration files.
             new.kill()
             for name in new.names:
                 new.wipe(name)

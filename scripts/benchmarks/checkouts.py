@@ -1,4 +1,4 @@
-"""Runs the code of any checkout with this interpreter and its libraries, so that two checkouts differ in nothing but their code."""
+"""Runs any checkout with the current interpreter and libraries, so that two checkouts differ only in their code."""
 
 import argparse
 import os
@@ -11,10 +11,10 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class Checkout:
-    """Has the `quorate` command of a checkout, and the environment in which a process imports the checkout's code."""
+    """The `quorate` command of a checkout, and the environment in which a process imports that checkout's code."""
 
     def __init__(self, root: Path, scratch: Path) -> None:
-        """Writes the checkout's entry points below `scratch`, because the installed ones may name modules that it does not have."""
+        """Writes the checkout's entry points under `scratch`, because the installed ones may refer to modules that the checkout lacks."""
         project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["project"]
         metadata = Path(tempfile.mkdtemp(dir=scratch), "quorate.dist-info")
         metadata.mkdir()

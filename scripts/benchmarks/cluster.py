@@ -1,6 +1,7 @@
-"""A cluster under load: three members, who leads, and how one measurement of it is taken.
+"""The base class for the three-member clusters under test, and the functions that take one measurement.
 
-One cluster may serve several systems: etcd's is driven by its Go client ("etcd") and by a Python one ("etcd-python").
+One cluster may back several systems. For example, the etcd cluster is driven by its Go client ("etcd") and by a Python client
+("etcd-python").
 """
 
 import json
@@ -15,23 +16,23 @@ from pathlib import Path
 from benchmarks.processes import BenchError, Children, LoadGenerator, cpu_seconds
 from quorate.testkit import closed_loop
 
-READY_WITHIN_S = 60.0  # three JVMs on a busy machine
+READY_WITHIN_S = 60.0  # Long enough to start three JVMs on a busy machine.
 FILL_WITHIN_S = 120.0
 ANSWER_WITHIN_S = 5.0
 MEMBERS = 3
 WRITERS_IN_FAILOVER = 16
-# A closed loop stops at once; the rest is connections, sorting a million latencies, and a busy machine.
+# A closed loop stops immediately. The slack covers connection setup, sorting a million latencies, and a busy machine.
 SLACK_S = 60.0
 BEFORE_KILL_S = 0.5
-BACK_BEFORE_END_S = 1.0  # a load whose last success lies further before its end has not recovered
+BACK_BEFORE_END_S = 1.0  # The cluster counts as recovered if a write succeeded this close to the end of the load.
 
 Row = dict[str, object]
-"""One line of --json."""
+"""One line of the --json output."""
 
 
 @dataclass
 class Pace:
-    """How long the parts of a run last, in seconds."""
+    """The durations of the phases of a run, in seconds."""
 
     warm: float
     measured: float
@@ -41,7 +42,7 @@ class Pace:
 
 @dataclass
 class System:
-    """A cluster behind one client: what a column of the result is about."""
+    """A cluster together with one client. Results are reported per system."""
 
     name: str
     cluster: "Cluster"
@@ -51,7 +52,7 @@ class System:
 
 
 class Cluster(ABC):
-    """Three members on loopback. A subclass says how a member starts and who leads."""
+    """A three-member cluster on the loopback interface. Subclasses define how to start a member and how to find the leader."""
 
     name: str
 
@@ -65,21 +66,21 @@ class Cluster(ABC):
     @property
     @abstractmethod
     def endpoints(self) -> list[str]:
-        """What a client is given."""
+        """The addresses that clients connect to."""
 
     @abstractmethod
     def start_member(self, number: int, *, again: bool) -> subprocess.Popen[bytes]: ...
 
     @abstractmethod
     def leader(self) -> int | None:
-        """The number of the member that leads, None while nobody does. May raise OSError while members start."""
+        """Returns the index of the leader, or None if there is no leader. May raise OSError while members are starting."""
 
     @abstractmethod
     def all_up(self) -> bool:
-        """All members answer and agree on the leader. May raise OSError while members start."""
+        """Returns True if all members respond and agree on the leader. May raise OSError while members are starting."""
 
     def fsync_counts(self) -> list[float] | None:
-        """fdatasyncs of each member so far; None where the system does not count them."""
+        """Returns each member's cumulative number of fdatasync calls, or None if the system does not count them."""
         return None
 
     def start(self) -> None:
@@ -91,41 +92,41 @@ class Cluster(ABC):
         while time.monotonic() < deadline:
             for number, member in enumerate(self.members):
                 if member.poll() is not None:
-                    raise BenchError(f"{self.name}: member {number} ended with code {member.returncode}; {self._log_tail()}")
+                    raise BenchError(f"{self.name}: member {number} exited with code {member.returncode}; {self._log_tail()}")
             try:
                 if self.all_up() and self.leader() is not None:
                     return
             except (OSError, ValueError, subprocess.SubprocessError):
-                pass  # not listening yet, or a half answer
+                pass  # The member is not listening yet, or its response was incomplete.
             time.sleep(0.1)
-        raise BenchError(f"{self.name}: not ready in {within_s:.0f} s; {self._log_tail()}")
+        raise BenchError(f"{self.name}: not ready after {within_s:.0f} s; {self._log_tail()}")
 
     def end(self) -> None:
         self.children.end(*self.members)
 
     def _log_tail(self) -> str:
         lines = self.log.read_text(errors="replace").splitlines()[-5:] if self.log.exists() else []
-        return "its last words: " + (" | ".join(lines) if lines else "none")
+        return "last log lines: " + (" | ".join(lines) if lines else "none")
 
     def must_lead(self) -> int:
-        """The leader's number, within the time a healthy cluster needs to have one."""
+        """Waits for a leader and returns its index. Raises BenchError if none is elected in time."""
         deadline = time.monotonic() + READY_WITHIN_S
         while time.monotonic() < deadline:
             number = self.leader()
             if number is not None:
                 return number
             time.sleep(0.05)
-        raise BenchError(f"{self.name}: no leader in {READY_WITHIN_S:.0f} s; {self._log_tail()}")
+        raise BenchError(f"{self.name}: no leader after {READY_WITHIN_S:.0f} s; {self._log_tail()}")
 
     def roles(self) -> dict[str, int]:
-        """Members by role: leader, follower1, follower2."""
+        """Returns the member index for each role: leader, follower1 and follower2."""
         leader = self.must_lead()
         followers = [number for number in range(MEMBERS) if number != leader]
         return {"leader": leader, "follower1": followers[0], "follower2": followers[1]}
 
 
 def call(url: str, body: object = None) -> str:
-    """GET, or POST of a JSON body. OSError (of which URLError is one) if there is no good answer."""
+    """Sends a GET request, or a POST request if there is a JSON body. Raises OSError, such as URLError, if the request fails."""
     data = None if body is None else json.dumps(body).encode()
     with urllib.request.urlopen(urllib.request.Request(url, data), timeout=ANSWER_WITHIN_S) as answer:
         text: str = answer.read().decode()
@@ -133,7 +134,7 @@ def call(url: str, body: object = None) -> str:
 
 
 def samples(page: str, names: Iterable[str], label: str = "") -> float:
-    """The sum of all samples with one of these names; with `label`, such as `group="default"`, only those that have it."""
+    """Sums the Prometheus samples with the given names. A `label` such as `group="default"` restricts the sum to matching samples."""
     wanted = set(names)
     total = 0.0
     for line in page.splitlines():
@@ -144,13 +145,13 @@ def samples(page: str, names: Iterable[str], label: str = "") -> float:
 
 
 def fill(system: System) -> None:
-    """Write every key once, so that reads find something and the first cell is not slower than the others."""
+    """Writes every key once, so that reads find a value and the first cell is not slower than the others."""
     for _ in system.client.ask("fill", within_s=FILL_WITHIN_S):
         pass
 
 
 def cell(system: System, op: str, in_flight: int, pace: Pace) -> Row:
-    """One measurement: a closed loop of `in_flight` requests for a while, after a warm-up."""
+    """Measures one cell of the results table: a closed loop with `in_flight` concurrent requests, after a warm-up."""
     cluster = system.cluster
     roles = cluster.roles()
     pids = {role: cluster.members[number].pid for role, number in roles.items()} | {"client": system.client.pid}
@@ -163,7 +164,7 @@ def cell(system: System, op: str, in_flight: int, pace: Pace) -> Row:
     row: Row = {"system": system.name, "op": op, "in_flight": in_flight}
     for line in system.client.ask(op, in_flight, pace.warm, pace.measured, within_s=pace.warm + pace.measured + SLACK_S):
         if line == "@start":
-            # What reading the counters costs stays outside of the CPU time that is reported.
+            # The counters are read outside the measured period, so that reading them does not add to the reported CPU time.
             synced_at, syncs = time.monotonic(), cluster.fsync_counts()
             started_at, at_start = time.monotonic(), {role: cpu_seconds(pid) for role, pid in pids.items()}
         elif line == "@end":
@@ -190,7 +191,7 @@ def cell(system: System, op: str, in_flight: int, pace: Pace) -> Row:
 
 
 def failover(system: System, pace: Pace, trial: int) -> Row:
-    """kill -9 of the leader under load: the longest time around it without any successful write."""
+    """Kills the leader with SIGKILL under load, and measures the longest interval without a successful write."""
     cluster = system.cluster
     timeline = cluster.data / f"timeline-{system.name}-{trial}"
     killed_at = 0.0
@@ -217,9 +218,10 @@ def failover(system: System, pace: Pace, trial: int) -> Row:
 
 
 def longest_gap_ms(successes: list[float], killed_at: float, ended_at: float) -> float:
-    """The longest pause between two successful writes, from half a second before the kill to the end of the load.
+    """Returns the longest interval between successful writes, from half a second before the kill to the end of the load.
 
-    Writes that never come back make a gap up to the end, which is then only a lower bound. BenchError if none succeeded at all.
+    If writes never recover, the interval lasts until the end of the load and is only a lower bound. Raises BenchError if no write succeeded
+    before the kill.
     """
     if not successes or successes[0] > killed_at:
         raise BenchError("no write succeeded before the kill of the leader")

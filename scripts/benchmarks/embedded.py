@@ -1,4 +1,4 @@
-"""What a node inside a program costs: `python -m scripts.benchmarks.embedded`, on each event loop. Takes half a minute."""
+"""Measures the cost of an embedded node on each event loop. `python -m scripts.benchmarks.embedded` takes about 30 seconds."""
 
 import asyncio
 import os
@@ -15,19 +15,19 @@ from quorate.testkit import closed_loop
 
 STARTS = 20
 WRITES = {1: 3_000, 64: 60_000}
-"""By the number in flight."""
+"""The number of writes to perform, by the number of requests in flight."""
 IDLE_S = 10
 VALUE = "x" * 100
 
 
 async def write(client: Client, count: int, in_flight: int) -> float:
-    """Writes a second."""
+    """Performs `count` writes and returns the number of writes per second."""
     puts = (client.put(f"k{number % 1000}", VALUE) for number in range(count))
     return (await closed_loop.measure(puts, in_flight)).rate()
 
 
 def wake_ups() -> int:
-    """Of the event loop's thread."""
+    """Returns the number of voluntary context switches of the event loop's thread."""
     status = Path("/proc/self/status").read_text()
     return int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
 
@@ -44,10 +44,10 @@ async def measure(data: Path) -> None:
         await asyncio.sleep(1)
         cpu_s, wakes = time.process_time(), wake_ups()
         await asyncio.sleep(IDLE_S)
-        print(f"idle: {(time.process_time() - cpu_s) / IDLE_S:.1%} of a core, {(wake_ups() - wakes) / IDLE_S:.0f} wake-ups a second")
+        print(f"idle: {(time.process_time() - cpu_s) / IDLE_S:.1%} of a core, {(wake_ups() - wakes) / IDLE_S:.0f} wake-ups per second")
         for in_flight, count in WRITES.items():
             await write(client, count // 10, in_flight)
-            print(f"{in_flight} in flight: {await write(client, count, in_flight):,.0f} writes a second")
+            print(f"{in_flight} in flight: {await write(client, count, in_flight):,.0f} writes per second")
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""What shows only with much state or over a long time: memory per key, restart, snapshots under load, elections under load."""
+"""Benchmarks that need a large state or a long run: memory per key, restart time, and snapshots and elections under load."""
 
 import json
 import signal
@@ -18,13 +18,13 @@ RESTART_WITHIN_S = 300.0
 SNAPSHOT_WITHIN_S = 400.0
 IN_FLIGHT_DURING_SNAPSHOT = 16
 SOAK_IN_FLIGHT = 256
-SOAK_CELL_S = 20.0  # what a client remembers of each request fits into memory for so long
+SOAK_CELL_S = 20.0  # Short enough for the client's per-request records to fit in memory.
 
 Progress = Callable[[str], None]
 
 
 def measure_state(system: System, cluster: Quorate, keys: int, progress: Progress) -> Row:
-    """Memory of small keys, the longest request while a snapshot of them is taken, and seconds to restart a member."""
+    """Measures the memory per small key, the maximum latency during a snapshot, and the time to restart a member."""
     fill(system)
     before = [resident_bytes(member.pid) for member in cluster.members]
     progress(f"writing {keys:,} small keys")
@@ -46,25 +46,25 @@ def measure_state(system: System, cluster: Quorate, keys: int, progress: Progres
 
 
 def _restart(cluster: Quorate, number: int, end: signal.Signals) -> float:
-    """Seconds from the start of the process until it says that it is ready."""
+    """Restarts a member and returns the seconds from the start of its process until it reports that it is ready."""
     member = cluster.members[number]
     member.send_signal(end)
     try:
         member.wait(STOP_WITHIN_S)
     except subprocess.TimeoutExpired:
-        raise BenchError(f"member {number} did not end in {STOP_WITHIN_S:.0f} s after {end.name}") from None
+        raise BenchError(f"member {number} did not exit within {STOP_WITHIN_S:.0f} s of {end.name}") from None
     cluster.children.end(member)
     begun = time.monotonic()
     cluster.members[number] = cluster.start_member(number, again=True)
     while not cluster.ready(number):
         if cluster.members[number].poll() is not None or time.monotonic() - begun > RESTART_WITHIN_S:
-            raise BenchError(f"member {number} did not come back in {time.monotonic() - begun:.0f} s")
+            raise BenchError(f"member {number} was not ready {time.monotonic() - begun:.0f} s after its restart")
         time.sleep(0.02)
     return round(time.monotonic() - begun, 2)
 
 
 def soak(system: System, cluster: Quorate, seconds: float, pace: Pace, progress: Progress) -> Row:
-    """Full load for long: every new term is an election that nobody needed."""
+    """Runs at full load for `seconds`. Every new term counts as a spurious election."""
     fill(system)
     before = cluster.terms()
     deadline = time.monotonic() + seconds

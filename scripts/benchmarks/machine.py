@@ -1,4 +1,4 @@
-"""What a figure was measured on: date, processor, kernel, Python, file system, and what one fdatasync costs there."""
+"""Describes the benchmark machine: date, processor, kernel, Python version, file system and fdatasync latency."""
 
 import os
 import platform
@@ -13,7 +13,7 @@ BLOCK = b"\0" * 4096
 
 
 def file_system(path: Path) -> str:
-    """The type of the file system that holds `path`."""
+    """Returns the type of the file system that contains `path`."""
     best, found = "", "unknown"
     for line in Path("/proc/mounts").read_text().splitlines():
         _, mount, kind = line.split()[:3]
@@ -24,7 +24,7 @@ def file_system(path: Path) -> str:
 
 
 def sync_times_ms(folder: Path) -> tuple[float, float]:
-    """p50 and p99 of writing 4 KiB into a preallocated file and syncing it."""
+    """Returns the p50 and p99 latency of writing 4 KiB to a preallocated file and syncing it."""
     path = folder / "sync-test"
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
@@ -43,7 +43,7 @@ def sync_times_ms(folder: Path) -> tuple[float, float]:
 
 
 def describe(folder: Path) -> dict[str, object]:
-    """The environment of a run whose data lies in `folder`."""
+    """Describes the environment of a run that stores its data in `folder`."""
     p50, p99 = sync_times_ms(folder)
     return {
         "date": timestamp(),

@@ -16,39 +16,41 @@ QUORATE_OPS = ("held-handover", "task-handover")
 """Operations that are measured on Quorate only."""
 LOCK_OPS = ("lock", "handover", *QUORATE_OPS)
 LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
-"""Clients that have locks and are driven here."""
+"""The peer clients whose locks are measured."""
 IN_FLIGHT_MAX = 4096
 KILL_AT_S = 4.0
 FAILOVER_S = 16.0
 
 DESCRIPTION = """\
-Measure Quorate, alone or beside real etcd, ZooKeeper and Redis, on this machine.
+Benchmark Quorate on this machine, alone or against etcd, ZooKeeper and Redis.
 
-Three members each, default settings, data on one file system. Every round takes each cell on every system in turn, so that a
-busy moment meets all of them: compare ratios within one run, never figures of two runs. 10,000 random keys, 100-byte values,
-closed loops with N requests in flight. Quorate is driven by one process with ordinary `await client.put(...)` calls; peers by
-their own clients in Go and Java ("etcd", "zookeeper") and by Python clients from PyPI ("etcd-python", ...). Afterwards every
-write that Quorate acknowledged is read back. "quorate" runs Raft; --engines adds clusters of other engines beside it."""
+Each cluster has three members with default settings, and all data is on one file system. In every round, the systems take turns
+on each cell (one operation at one concurrency), so that a slowdown of the machine affects all of them. Compare ratios within one
+run, never absolute figures from different runs.
 
+The load consists of closed loops with N requests in flight, over 10,000 random keys with 100-byte values. One process drives
+Quorate with ordinary `await client.put(...)` calls. The peers are driven by their native Go and Java clients ("etcd", "zookeeper")
+and by Python clients from PyPI ("etcd-python", ...). At the end, every write that Quorate acknowledged is read back. The system
+"quorate" uses Raft, and --engines adds clusters with other engines."""
 EXAMPLES = """\
 examples:
-  scripts/bench --quick                                  Quorate alone, in two minutes
-  scripts/bench --install-peers                          Debian's etcd, ZooKeeper, Redis, Go and Java (as root)
-  scripts/bench --against etcd,zookeeper                 the whole comparison; takes an hour
+  scripts/bench --quick                                  measure only Quorate; takes two minutes
+  scripts/bench --install-peers                          install Debian's etcd, ZooKeeper, Redis, Go and Java (as root)
+  scripts/bench --against etcd,zookeeper                 run the full comparison; takes an hour
   scripts/bench --against etcd --clients native --ops write --in-flight 64,256 --rounds 3
-  scripts/bench --engines zab,kraft,multipaxos --ops write --in-flight 64,256     engines beside Raft, with their ratios to it
-  scripts/bench --quick --baseline ../baseline           this checkout beside another one, with its ratios to it
-  scripts/bench --transactions --in-flight 1,16,64       two-phase commit on PostgreSQL beside its ceiling
-  scripts/bench --locks --against etcd,zookeeper,redis --in-flight 1,16,64,128    locks, and how fast one is handed over
-  scripts/bench --local                                  what needs no cluster, beside libraries from PyPI; half a minute
-  scripts/bench --state --soak 600                       memory, restart and snapshot of a million keys; elections under load
+  scripts/bench --engines zab,kraft,multipaxos --ops write --in-flight 64,256     compare other engines with Raft
+  scripts/bench --quick --baseline ../baseline           compare this checkout with another one
+  scripts/bench --transactions --in-flight 1,16,64       compare two-phase commit on PostgreSQL with its upper bound
+  scripts/bench --locks --against etcd,zookeeper,redis --in-flight 1,16,64,128    measure lock throughput and handover latency
+  scripts/bench --local                                  compare in-process primitives with libraries from PyPI; takes 30 seconds
+  scripts/bench --state --soak 600                       measure memory, restarts and snapshots of a million keys; count elections
 
-exit codes: 0 done, 1 a measurement failed or an acknowledged write was lost, 2 wrong usage"""
+exit codes: 0 success, 1 a measurement failed or an acknowledged write was lost, 2 usage error"""
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What one run shall measure."""
+    """The settings of one run."""
 
     against: list[str]
     engines: list[str]
@@ -76,7 +78,7 @@ def _names(known: tuple[str, ...]) -> Callable[[str], list[str]]:
         names = [name for name in text.split(",") if name]
         for name in names:
             if name not in known:
-                raise argparse.ArgumentTypeError(f"unknown: {name!r}; known: {', '.join(known)}")
+                raise argparse.ArgumentTypeError(f"must be one of {', '.join(known)}, got {name!r}")
         return list(dict.fromkeys(names))
 
     return parse
@@ -85,67 +87,82 @@ def _names(known: tuple[str, ...]) -> Callable[[str], list[str]]:
 def _counts(text: str) -> list[int]:
     counts = [int(word) for word in text.split(",") if word]
     if not counts or not all(1 <= count <= IN_FLIGHT_MAX for count in counts):
-        raise argparse.ArgumentTypeError(f"numbers from 1 to {IN_FLIGHT_MAX}, separated by commas, not {text!r}")
+        raise argparse.ArgumentTypeError(f"must be comma-separated numbers from 1 to {IN_FLIGHT_MAX}, got {text!r}")
     return counts
 
 
 def _positive(text: str) -> float:
     value = float(text)
     if value <= 0:
-        raise argparse.ArgumentTypeError(f"must be above 0, not {text}")
+        raise argparse.ArgumentTypeError(f"must be positive, got {text}")
     return value
 
 
 def _count(text: str) -> int:
     value = int(text)
     if value < 1:
-        raise argparse.ArgumentTypeError(f"must be at least 1, not {text}")
+        raise argparse.ArgumentTypeError(f"must be at least 1, got {text}")
     return value
 
 
 def parse(words: list[str]) -> Options:
-    """Exits with a message and code 2 on wrong usage."""
+    """Parses the command line. On a usage error, prints a message and exits with code 2."""
     parser = argparse.ArgumentParser(
         prog="scripts/bench", description=DESCRIPTION, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
     add("--against", type=_names(PEERS), default=[], metavar="LIST", help=f"peers to compare with: {','.join(PEERS)}")
-    add("--engines", type=_names(ENGINES), default=["raft"], metavar="LIST", help=f"Quorate's engines beside raft: {','.join(ENGINES)}")
-    add("--baseline", type=checkout_path, metavar="DIR", help="another checkout, whose nodes and client take turns with this one's")
-    add("--clients", type=_names(KINDS), default=list(KINDS), metavar="LIST", help="the peers' clients: native,python (both)")
+    add(
+        "--engines",
+        type=_names(ENGINES),
+        default=["raft"],
+        metavar="LIST",
+        help=f"Quorate engines to measure in addition to raft: {','.join(ENGINES)}",
+    )
+    add("--baseline", type=checkout_path, metavar="DIR", help="another checkout to compare with; its nodes and client are measured too")
+    add("--clients", type=_names(KINDS), default=list(KINDS), metavar="LIST", help="peer clients to use: native,python (default: both)")
     add(
         "--ops",
         type=_names((*OPS, *LOCK_OPS)),
         metavar="LIST",
-        help="write,read,failover (all three; none with --state or --soak),lock,handover,held-handover,task-handover",
+        help="operations to measure: write,read,failover,lock,handover,held-handover,task-handover (default: the first three, or "
+        "none with --state or --soak)",
     )
-    add("--in-flight", type=_counts, default=[1, 16, 64, 256], metavar="LIST", help="requests in flight (1,16,64,256)")
-    add("--secs", type=_positive, metavar="N", help="measured seconds of a cell, after two of warm-up (10; --quick: 2)")
-    add("--rounds", type=_count, metavar="N", help="rounds, interleaved (5; --quick: 2)")
-    add("--trials", type=_count, metavar="N", help="failovers of each system (as many as rounds)")
-    add("--quick", action="store_true", help="short cells and few rounds: for a first look, not for publishing")
-    add("--state", action="store_true", help="memory per small key, restart and snapshot with a million keys")
-    add("--state-keys", type=_count, default=1_000_000, metavar="N", help="keys of --state (1000000)")
-    add("--soak", type=_positive, default=0.0, metavar="SECS", help="full load for so long; counts elections, which should be 0")
-    add("--transactions", action="store_true", help="distributed transactions on a private PostgreSQL, and their failover; nothing else")
-    add("--local", action="store_true", help="limiters, breakers, hashing in one process, beside libraries from PyPI; nothing else")
-    add("--locks", action="store_true", help="writes, and all --ops of locks; of the peers' clients only those that have locks")
-    add("--json", type=Path, metavar="FILE", help="write one JSON row a line")
-    add("--data", type=Path, metavar="DIR", help="an existing folder for the data of all systems (a temporary one)")
-    add("--spread-reads", action="store_true", help="Quorate's reads go to all nodes in turn (to the leader)")
-    add("--only-peers", action="store_true", help="leave Quorate out")
-    add("--install-peers", action="store_true", help="install the peers from Debian's packages, and end")
+    add("--in-flight", type=_counts, default=[1, 16, 64, 256], metavar="LIST", help="requests in flight (default: 1,16,64,256)")
+    add("--secs", type=_positive, metavar="N", help="seconds to measure each cell, after a 2 s warm-up (default: 10; with --quick: 2)")
+    add("--rounds", type=_count, metavar="N", help="number of interleaved rounds (default: 5; with --quick: 2)")
+    add("--trials", type=_count, metavar="N", help="number of failovers per system (default: the number of rounds)")
+    add("--quick", action="store_true", help="use short measurements and few rounds; not accurate enough to publish")
+    add("--state", action="store_true", help="measure memory per key, restart time and snapshots with a million small keys")
+    add("--state-keys", type=_count, default=1_000_000, metavar="N", help="number of keys for --state (default: 1000000)")
+    add("--soak", type=_positive, default=0.0, metavar="SECS", help="run at full load for this long and count elections; none should occur")
+    add(
+        "--transactions",
+        action="store_true",
+        help="measure only distributed transactions and their failover, on a temporary PostgreSQL server",
+    )
+    add(
+        "--local",
+        action="store_true",
+        help="compare only the in-process rate limiters, circuit breakers and hashing with libraries from PyPI",
+    )
+    add("--locks", action="store_true", help="measure writes and all lock operations; skips peer clients that have no locks")
+    add("--json", type=Path, metavar="FILE", help="write the results to this file, one JSON row per line")
+    add("--data", type=Path, metavar="DIR", help="an existing directory for the data of all systems (default: a temporary one)")
+    add("--spread-reads", action="store_true", help="send Quorate's reads to all nodes in turn instead of to the leader")
+    add("--only-peers", action="store_true", help="do not measure Quorate")
+    add("--install-peers", action="store_true", help="install the peers from Debian packages and exit")
     given = parser.parse_args(words)
     if given.only_peers and (not given.against or given.state or given.soak):
-        parser.error("--only-peers needs --against, and goes with neither --state nor --soak")
+        parser.error("--only-peers requires --against and cannot be combined with --state or --soak")
     if given.only_peers and given.engines != ["raft"]:
-        parser.error("--only-peers leaves all of Quorate out: give it without --engines")
+        parser.error("--only-peers cannot be combined with --engines")
     if given.baseline and (given.only_peers or given.transactions or given.local or given.state or given.soak):
         parser.error("--baseline cannot be combined with --only-peers, --transactions, --local, --state or --soak")
     if given.data is not None and not given.data.is_dir():
-        parser.error(f"--data: {given.data} is not an existing folder")
+        parser.error(f"--data must be an existing directory, got {given.data}")
     if given.locks and given.ops:
-        parser.error("--locks is --ops write,lock,handover,held-handover,task-handover: give one of the two")
+        parser.error("--locks cannot be combined with --ops; it is short for --ops write,lock,handover,held-handover,task-handover")
     if given.locks:
         ops = ["write", *LOCK_OPS]
     else:

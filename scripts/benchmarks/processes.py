@@ -1,4 +1,4 @@
-"""Child processes of a benchmark: each one is known, measured by its CPU time, and ended by its id on every way out."""
+"""Tracks the child processes of a benchmark, measures their CPU time, and terminates them on every exit path."""
 
 import ctypes
 import os
@@ -11,17 +11,17 @@ from pathlib import Path
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-GRACE_S = 3.0  # a server that does not end on SIGTERM within this is killed; its data is thrown away anyhow
+GRACE_S = 3.0  # A server is killed if it does not exit this soon after SIGTERM. Its data is discarded anyway.
 PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
 
 
 class BenchError(Exception):
-    """The benchmark cannot go on; the message says what happened and what to do."""
+    """The benchmark cannot continue. The message gives the cause and the remedy."""
 
 
 def _die_with_parent() -> None:
-    # Even a kill -9 of the harness leaves no servers behind.
+    # This stops the servers even if the harness is killed with SIGKILL.
     _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
@@ -34,7 +34,7 @@ class Children:
     def spawn(
         self, command: Sequence[str | Path], log: Path, *, piped: bool = False, env: dict[str, str] | None = None
     ) -> subprocess.Popen[bytes]:
-        """Start `command` with its output appended to `log`, or with piped standard input and output."""
+        """Starts `command` and appends its output to `log`. With `piped`, standard input and output are pipes instead."""
         with log.open("ab") as out:
             child = subprocess.Popen(
                 [str(word) for word in command],
@@ -43,14 +43,14 @@ class Children:
                 stderr=out,
                 env=env,
                 bufsize=0,
-                start_new_session=True,  # Ctrl-C goes to the harness, which ends its children in order
+                start_new_session=True,  # Ctrl-C reaches only the harness, which then stops its children in order.
                 preexec_fn=_die_with_parent,
             )
         self._running.append(child)
         return child
 
     def end(self, *children: subprocess.Popen[bytes]) -> None:
-        """SIGTERM, then SIGKILL for those that do not go."""
+        """Sends SIGTERM to the processes, and then SIGKILL to those that do not exit in time."""
         for child in children:
             if child.poll() is None:
                 child.terminate()
@@ -77,7 +77,7 @@ class Children:
 
 
 class LoadGenerator:
-    """A long-lived load generator: one request a line on its standard input, lines of answer until a JSON row."""
+    """A long-lived load generator process. It reads one request per line, and ends each response with a JSON row."""
 
     def __init__(self, child: subprocess.Popen[bytes], name: str, log: Path) -> None:
         self.child = child
@@ -87,13 +87,13 @@ class LoadGenerator:
         self._unread = b""
 
     def ask(self, *words: object, within_s: float) -> Iterator[str]:
-        """Send one request; yield each line of the answer, the last of which is the JSON row."""
+        """Sends one request and yields each line of the response. The last line is the JSON row."""
         assert self.child.stdin is not None
         deadline = time.monotonic() + within_s
         try:
             self.child.stdin.write((" ".join(str(word) for word in words) + "\n").encode())
         except BrokenPipeError:
-            raise BenchError(f"{self._name}: the load generator has ended, see {self._log}") from None
+            raise BenchError(f"{self._name}: the load generator has exited; see {self._log}") from None
         while True:
             line = self._line(deadline)
             yield line
@@ -105,17 +105,17 @@ class LoadGenerator:
         while b"\n" not in self._unread:
             left = deadline - time.monotonic()
             if left <= 0 or not select.select([self.child.stdout], [], [], left)[0]:
-                raise BenchError(f"{self._name}: no answer from the load generator in time, see {self._log}")
+                raise BenchError(f"{self._name}: timed out waiting for the load generator; see {self._log}")
             data = os.read(self.child.stdout.fileno(), 1 << 16)
             if not data:
-                raise BenchError(f"{self._name}: the load generator ended without a result, see {self._log}")
+                raise BenchError(f"{self._name}: the load generator exited without a result; see {self._log}")
             self._unread += data
         line, self._unread = self._unread.split(b"\n", 1)
         return line.decode().strip()
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of a process, all its threads included."""
+    """Returns the user plus system time of a process, including all of its threads."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
 

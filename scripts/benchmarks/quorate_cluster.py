@@ -1,4 +1,4 @@
-"""Quorate: three node processes with default settings, started as the command line starts them."""
+"""A Quorate cluster of three node processes with default settings, started through the command line."""
 
 import json
 import subprocess
@@ -20,13 +20,13 @@ SYNC_COUNTER = "quorate_log_sync_count_total"
 
 
 def system_name(engine: str) -> str:
-    """Raft's is "quorate", the others are "quorate-zab" and so on."""
+    """Returns "quorate" for Raft, and a name such as "quorate-zab" for any other engine."""
     return "quorate" if engine == REFERENCE else f"quorate-{engine}"
 
 
 class Quorate(Cluster):
     def __init__(self, children: Children, data: Path, engine: str = REFERENCE, groups: Sequence[str] = (), root: Path = ROOT) -> None:
-        """The nodes host `groups` beside the default group, and run the code of the checkout at `root`."""
+        """Configures nodes that host `groups` in addition to the default group and run the checkout at `root`."""
         super().__init__(children, data)
         self.name = data.name
         self.checkout = Checkout(root, data)
@@ -66,7 +66,7 @@ class Quorate(Cluster):
         return call(f"http://127.0.0.1:{self._http[number]}/metrics")
 
     def leader(self) -> int | None:
-        """Of the group that is measured: those of services have leaders of their own."""
+        """Returns the index of the default group's leader. The groups of services have their own leaders, which are ignored."""
         for number in range(MEMBERS):
             try:
                 if samples(self.metrics(number), ("quorate_is_leader",), f'group="{DEFAULT_GROUP}"') > 0:
@@ -79,7 +79,7 @@ class Quorate(Cluster):
         return all(self.ready(number) for number in range(MEMBERS))
 
     def terms(self) -> list[float]:
-        """Each member's term: it grows with each election."""
+        """Returns each member's term, which increases with every election."""
         return [samples(self.metrics(number), ("quorate_term",)) for number in range(MEMBERS)]
 
     def fsync_counts(self) -> list[float]:

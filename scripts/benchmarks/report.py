@@ -1,6 +1,6 @@
-"""What a person reads at the end: the machine, a table for each operation, ratios, CPU, and the targets met or missed.
+"""Prints the final report: the machine, a table for each operation, ratios, CPU usage and performance checks.
 
-Figures are medians over rounds with their least and greatest; ratios are medians of the ratios within each round.
+Each figure is the median over all rounds, with the minimum and maximum. Ratios are computed within each round, and their median is shown.
 """
 
 from collections.abc import Iterable
@@ -15,12 +15,12 @@ from benchmarks.quorate_cluster import BASELINE
 from benchmarks.results import Results
 from benchmarks.targets import judge
 
-WIDTH_MIN = 130  # tables stay whole when the output goes to a file
+WIDTH_MIN = 130  # Keeps tables from being truncated when the output goes to a file.
 NOTHING = "-"
 
 
 def spread(values: list[float], digits: int = 1) -> str:
-    """The median, and the range where there is one."""
+    """Formats the median of `values`, followed by their range if there is more than one."""
     if not values:
         return NOTHING
     text = f"{median(values):,.{digits}f}"
@@ -28,7 +28,7 @@ def spread(values: list[float], digits: int = 1) -> str:
 
 
 def of_roles(values: list[dict[str, float]], roles: Iterable[str], digits: int) -> str:
-    """Medians over rounds for each role, joined: leader / follower / follower."""
+    """Formats the median of each role over all rounds, as in "leader / follower / follower"."""
     if not values:
         return NOTHING
     return " / ".join(f"{median(value.get(role, 0.0) for value in values):,.{digits}f}" for role in roles)
@@ -38,7 +38,7 @@ MEMBERS = ("leader", "follower1", "follower2")
 
 
 class Report:
-    """Prints to standard output."""
+    """Prints the results to standard output."""
 
     def __init__(self) -> None:
         self._console = Console()
@@ -53,7 +53,7 @@ class Report:
             highlight=False,
         )
         if where["file_system"] in ("tmpfs", "ramfs"):
-            self.note("the data lies in memory, where a sync costs nothing: give a folder on a disk with --data")
+            self.note("the data is on an in-memory file system, where a sync costs nothing; use --data to choose a directory on a disk")
 
     def note(self, text: str) -> None:
         self._console.print(f"[yellow]note:[/yellow] {text}", highlight=False)
@@ -63,10 +63,10 @@ class Report:
         titles = {
             "write": "Writes",
             "read": "Linearizable reads",
-            "lock": "Locks that nobody else wants, taken and released",
-            "handover": "One lock that all want: from its release until the next one is in",
-            "held-handover": "The same with a hold of 5 ms, so that the next contender is already waiting",
-            "task-handover": "The same among the tasks of one client",
+            "lock": "Uncontended locks, acquired and released",
+            "handover": "Contended lock handover, from release to the next acquisition",
+            "held-handover": "Lock handover after a 5 ms hold, with the next contender already waiting",
+            "task-handover": "Lock handover between the tasks of one client",
         }
         for op, title in titles.items():
             if results.systems(op):
@@ -77,7 +77,7 @@ class Report:
                 self._costs(results, op, title)
         if results.systems("failover"):
             self._failovers(results)
-        for op, title in (("state", "State"), ("soak", "Soak: full load for long"), ("verify", "Read back: every acknowledged write")):
+        for op, title in (("state", "State"), ("soak", "Soak test at full load"), ("verify", "Verification of all acknowledged writes")):
             for row in results.rows(op=op):
                 self._facts(title if row["system"] == "quorate" else f"{title} ({row['system']})", row)
         self._targets(results)
@@ -89,12 +89,12 @@ class Report:
         return table
 
     def _cells(self, results: Results, op: str, title: str) -> None:
-        table = self._table(title, "system", "in flight", f"{op}s/s", "p50 ms", "p99 ms", "longest ms", "errors")
+        table = self._table(title, "system", "in flight", f"{op}s/s", "p50 ms", "p99 ms", "max ms", "errors")
         for in_flight in results.in_flight(op):
             for system in results.systems(op):
                 rows = results.rows(op=op, system=system, in_flight=in_flight)
                 if not rows:
-                    continue  # it broke before
+                    continue  # The system failed earlier in the run.
                 table.add_row(
                     system,
                     str(in_flight),
@@ -108,11 +108,11 @@ class Report:
         self._console.print(table)
 
     def _costs(self, results: Results, op: str, title: str) -> None:
-        """CPU and syncs; medians over rounds."""
+        """Prints CPU usage and sync rates as medians over all rounds."""
         columns = ["system", "in flight", "cores: L / F / F", "client", "fdatasyncs/s: L / F / F"]
         if op == "write":
-            columns.append("CPU us a write: client / L / F / F")
-        table = self._table(f"{title}: what they cost (L leader, F follower)", *columns)
+            columns.append("CPU us per write: client / L / F / F")
+        table = self._table(f"{title}: resource usage (L leader, F follower)", *columns)
         for in_flight in results.in_flight(op):
             for system in results.systems(op):
                 rows = results.rows(op=op, system=system, in_flight=in_flight)
@@ -137,7 +137,7 @@ class Report:
         self._console.print(table)
 
     def _engines(self, results: Results, op: str, title: str) -> None:
-        """The other way round than beside peers: what part of Raft's figures an engine reaches."""
+        """Prints each engine's figures as a fraction of Raft's. Unlike in the peer table, Raft is the denominator."""
         engines = [system for system in results.systems(op) if system.startswith("quorate-")]
         if not engines:
             return
@@ -166,9 +166,9 @@ class Report:
         self._console.print(table)
 
     def _facts(self, title: str, row: Row) -> None:
-        """A row whose fields explain themselves."""
+        """Prints the fields of a row as a table of names and values."""
         self._console.print(f"[bold]{title}[/bold]", highlight=False)
-        table = self._table("", "what", "measured")
+        table = self._table("", "metric", "value")
         for name, value in row.items():
             if name not in ("system", "op"):
                 shown = " / ".join(f"{role} {figure:,}" for role, figure in value.items()) if isinstance(value, dict) else value
@@ -177,7 +177,7 @@ class Report:
 
     def _targets(self, results: Results) -> None:
         targets = list(judge(results))
-        table = self._table("Targets", "target", "measured", "")
+        table = self._table("Performance checks", "expected", "measured", "")
         for target in targets:
             if target.met is not None:
                 table.add_row(target.text, target.measured, "[green]pass[/green]" if target.met else "[red]miss[/red]")
@@ -185,4 +185,4 @@ class Report:
             self._console.print(table)
         unknown = sum(target.met is None for target in targets)
         if unknown:
-            self._console.print(f"{unknown} other targets were not measured in this run.", highlight=False)
+            self._console.print(f"{unknown} other checks were skipped because this run did not measure their inputs.", highlight=False)

@@ -1,4 +1,4 @@
-"""The rows of a run, and what is asked of them."""
+"""Queries over the result rows of a run."""
 
 from statistics import median
 
@@ -10,11 +10,11 @@ class Results:
         self._rows = rows
 
     def rows(self, **fields: object) -> list[Row]:
-        """The rows with these fields."""
+        """Returns the rows that have the given field values."""
         return [row for row in self._rows if all(row.get(name) == value for name, value in fields.items())]
 
     def systems(self, op: str) -> list[str]:
-        """The systems with results, Quorate first, otherwise in the order in which they were started."""
+        """Returns the systems that have results for `op`. Quorate comes first, and the others follow in start order."""
         found = list(dict.fromkeys(str(row["system"]) for row in self._rows if row["op"] == op))
         return sorted(found, key=lambda system: system != "quorate")
 
@@ -25,7 +25,7 @@ class Results:
         return [float(str(row[field])) for row in rows if field in row]
 
     def by_role(self, field: str, rows: list[Row]) -> list[dict[str, float]]:
-        """A field that has one figure for each role."""
+        """Returns the values of a field that has one figure per role."""
         return [figures for row in rows if isinstance(figures := row.get(field), dict)]
 
     def median(self, field: str, **fields: object) -> float | None:
@@ -33,17 +33,17 @@ class Results:
         return median(values) if values else None
 
     def ratios(self, field: str, op: str, peer: str, in_flight: int) -> list[float]:
-        """quorate / peer, round by round."""
+        """Returns the ratio quorate / peer for each round."""
         return self.quotients(field, op, ("quorate", peer), in_flight)
 
     def quotients(self, field: str, op: str, systems: tuple[str, str], in_flight: int) -> list[float]:
-        """The first system's figure divided by the second's, in each round that has both."""
+        """Returns the first system's figure divided by the second's, for each round that has both."""
         above, below = (
             {row["round"]: float(str(row[field])) for row in self.rows(op=op, system=system, in_flight=in_flight)} for system in systems
         )
         return [above[round_] / below[round_] for round_ in above if below.get(round_)]
 
     def ratio(self, field: str, op: str, peer: str, in_flight: int) -> float | None:
-        """The median of the ratios within each round."""
+        """Returns the median of the per-round ratios."""
         ratios = self.ratios(field, op, peer, in_flight)
         return median(ratios) if ratios else None

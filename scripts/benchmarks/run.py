@@ -1,4 +1,4 @@
-"""One run: start what is asked for, measure it in interleaved rounds, read everything back, print, clean up."""
+"""Runs a benchmark: starts the requested systems, measures them in interleaved rounds, verifies the writes, reports and cleans up."""
 
 import atexit
 import itertools
@@ -28,12 +28,12 @@ from quorate.testkit.comparison.engines import REFERENCE, fails_over_automatical
 
 WARM_UP_IN_FLIGHT = 64
 VERIFY_WITHIN_S = 120.0
-BETWEEN_CELLS_S = 0.5  # connections, sorting, counters
-AROUND_FAILOVER_S = 4.0  # restarting the member that was killed
+BETWEEN_CELLS_S = 0.5  # The estimated time for connecting, sorting latencies and reading counters.
+AROUND_FAILOVER_S = 4.0  # The estimated time for restarting the killed member.
 
 
 class Run:
-    """The clusters, the systems on them, and the rows that they gave."""
+    """The clusters, systems and result rows of one run."""
 
     def __init__(self, options: Options, data: Path, children: Children, json_lines: TextIO | None) -> None:
         self._options = options
@@ -44,7 +44,7 @@ class Run:
         self._systems: list[System] = []
         self.rows: list[Row] = []
         self.broken: list[str] = []
-        """Peers that a measurement failed on."""
+        """The names of the systems on which a measurement failed."""
 
     def emit(self, row: Row) -> None:
         self.rows.append(row)
@@ -52,7 +52,7 @@ class Run:
             print(json.dumps(row), file=self._json_lines, flush=True)
 
     def start(self) -> list[str]:
-        """Start all clusters and clients and warm them up; notes about what is left out."""
+        """Starts and warms up all clusters and clients. Returns notes about anything that is skipped."""
         options = self._options
         there, notes = peers.prepare(options.against, options.clients)
         for engine in options.engines:
@@ -91,7 +91,7 @@ class Run:
         return system
 
     def measure(self) -> None:
-        """All rounds. Within each cell the systems take turns, and each round another one begins."""
+        """Runs all rounds. The systems take turns within each cell, and a different system goes first in each round."""
         options = self._options
         cells = [(op, n) for op in options.ops if op != "failover" for n in options.in_flight]
         trials = options.trials if "failover" in options.ops else 0
@@ -110,7 +110,7 @@ class Run:
                     self._take(system, {"round": round_}, partial(failover, system, options.pace, round_))
 
     def _take(self, system: System, facts: Row, measure: Callable[[], Row]) -> None:
-        """One measurement. A peer or an engine that breaks is left out from then on; Quorate's Raft ends the run."""
+        """Takes one measurement. A peer or engine that fails is skipped from then on, but a failure of Quorate's Raft aborts the run."""
         if system.name in self.broken:
             return
         try:
@@ -119,17 +119,19 @@ class Run:
             if system.name == "quorate":
                 raise
             self.broken.append(system.name)
-            progress(f"{system.name} is left out from now on: {error}")
+            progress(f"{system.name} failed and is skipped for the rest of the run: {error}")
             _show_logs(self._data, f"client-{system.name}.log", f"{system.cluster.data.name}/log")
 
     def _facts(self, system: System, op: str, round_: int) -> Row:
-        """What else a row must say to be compared with others."""
+        """Returns the additional fields that are needed to compare a row with others."""
         ours = isinstance(system.cluster, Quorate)
         spread: Row = {"spread_reads": self._options.spread_reads} if ours and op == "read" else {}
         return {"round": round_} | spread
 
     def verify(self) -> bool:
-        """Read back every key that Quorate acknowledged a write of, on each engine that did not break."""
+        """Reads back every key with an acknowledged write, on each Quorate engine that has not failed. Returns True if no write
+        was lost.
+        """
         intact = True
         for system in self._systems:
             if isinstance(system.cluster, Quorate) and system.name not in self.broken:
@@ -140,7 +142,7 @@ class Run:
         return intact
 
     def estimate_s(self) -> float:
-        """How long the rounds will take."""
+        """Returns the estimated duration of all rounds."""
         options, pace = self._options, self._options.pace
         cells = sum(op != "failover" for op in options.ops) * len(options.in_flight) * options.rounds
         failovers = options.trials * sum(system.fails_over for system in self._systems) * ("failover" in options.ops)
@@ -148,7 +150,7 @@ class Run:
         return cells * len(self._systems) * each + failovers * (pace.failover + AROUND_FAILOVER_S)
 
     def endure(self) -> None:
-        """--state and --soak: each on a fresh cluster of its own, with nobody else running."""
+        """Runs --state and --soak, each on a new cluster and with no other cluster running."""
         options = self._options
         for wanted, name in ((options.state, "state"), (options.soak_s > 0, "soak")):
             if not wanted:
@@ -180,14 +182,14 @@ def _stop(number: int, _frame: FrameType | None) -> None:
 
 
 def main(options: Options) -> int:
-    """The exit code of scripts/bench."""
+    """Runs the benchmark and returns the exit code of scripts/bench."""
     if options.install_peers:
         peers.install()
         return 0
     children = Children()
     folder = Path(tempfile.mkdtemp(prefix="quorate-bench.", dir=options.data))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    atexit.register(children.end_all)  # runs first
+    atexit.register(children.end_all)  # Handlers run in reverse order, so this one runs first.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, _stop)
     data = folder / "run"
@@ -201,7 +203,7 @@ def main(options: Options) -> int:
         report.header(where)
         run.emit({"system": "machine", "op": "environment", **where})
         if options.transactions:
-            from benchmarks import transactions  # SQLAlchemy is wanted here alone
+            from benchmarks import transactions  # Only this benchmark needs SQLAlchemy.
 
             intact = transactions.measure(options, data, children, run.emit, progress)
             transactions.report(run.rows)
@@ -232,7 +234,7 @@ def main(options: Options) -> int:
 
 
 def _show_logs(folder: Path, *patterns: str) -> None:
-    """The last lines of logs: the folder will be removed."""
+    """Prints the last lines of the matching logs, because their directory is about to be removed."""
     for log in sorted(itertools.chain.from_iterable(folder.glob(pattern) for pattern in patterns)):
         lines = log.read_text(errors="replace").splitlines()[-5:]
         if lines:

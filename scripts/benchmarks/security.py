@@ -1,7 +1,8 @@
-"""What TLS and roles cost: `python -P scripts/benchmarks/security.py [ROUNDS]`. Takes a minute.
+"""Measures the cost of TLS and role-based access control. `python -P scripts/benchmarks/security.py [ROUNDS]` takes about a minute.
 
-Two clusters of three run side by side, one open, one with TLS and a user whose role has 50 ranges; they are loaded in turns. Then a crowd
-connects to the secured leader at once, while another process pings it: no heartbeat is later than the slowest answer of its event loop.
+The load alternates between two three-node clusters. One is unsecured. The other uses TLS and a user whose role has 50 key ranges. Then one
+process connects many clients to the secured leader at once, while another process pings it. The slowest ping response is an upper bound on
+how long the leader's event loop can delay a heartbeat.
 """
 
 import asyncio
@@ -52,7 +53,7 @@ async def writes_per_s(client: Client, in_flight: int) -> float:
 
 
 def crowd(address: str, credentials: Credentials) -> float:
-    """Seconds until all are in."""
+    """Connects many clients at once and returns the seconds until all of them are connected."""
 
     async def come() -> float:
         began = time.perf_counter()
@@ -70,7 +71,7 @@ async def measure(plain: LocalCluster, secured: LocalCluster, rounds: int) -> No
         for in_flight in IN_FLIGHT:
             pairs = [(await writes_per_s(without, in_flight), await writes_per_s(client, in_flight)) for _ in range(1 + rounds)][1:]
             rates = [f"{median(side):,.0f}" for side in zip(*pairs)]
-            print(f"{in_flight} in flight: {rates[0]} writes a second open, {rates[1]} secured; {median(b / a for a, b in pairs):.2f}")
+            print(f"{in_flight} in flight: {rates[0]} writes/s unsecured, {rates[1]} secured; ratio {median(b / a for a, b in pairs):.2f}")
         with ProcessPoolExecutor(1, get_context("spawn")) as other:
             for _ in range(CROWD_ROUNDS):
                 coming, longest_s = other.submit(crowd, secured.client_address(secured.wait_leader()), user), 0.0
@@ -79,7 +80,10 @@ async def measure(plain: LocalCluster, secured: LocalCluster, rounds: int) -> No
                     await asyncio.sleep(PING_PAUSE_S)
                     await client.call("ping")
                     longest_s = max(longest_s, time.perf_counter() - asked)
-                print(f"{CROWD} clients in {coming.result():.1f} s; at most {longest_s * 1000:.0f} ms between two answers of the leader")
+                print(
+                    f"{CROWD} clients connected in {coming.result():.1f} s; at most {longest_s * 1000:.0f} ms between the leader's "
+                    "responses"
+                )
 
 
 def main() -> None:

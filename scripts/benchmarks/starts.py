@@ -1,4 +1,4 @@
-"""Measures the CPU time that starting `quorate get`, a node and a program with a `Coordinator` takes.
+"""Measures the CPU time needed to start `quorate get`, a node, and a program that imports `Coordinator`.
 
     python -m scripts.benchmarks.starts [--baseline CHECKOUT] [--rounds 15]
 
@@ -27,7 +27,7 @@ from scripts.benchmarks.processes import BenchError
 
 REFERENCE = 'python -c "import asyncio"'
 POLL_S = 0.05
-"""Long enough that answering the probes is a negligible part of a node's CPU time."""
+"""The polling interval. It is long enough for the probes to be a negligible part of a node's CPU time."""
 READY_TIMEOUT_S = 60.0
 
 

@@ -1,4 +1,4 @@
-"""What Quorate wants to reach beside its peers, and whether this run reached it."""
+"""Checks the results of a run against Quorate's expected performance, mostly relative to its peers."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ CPU_AIMS_US = {"client": 25.0, "leader": 30.0, "follower1": 12.0}
 FAILOVER_AIM_MS = 300.0
 STRONG_ENGINES = ("zab", "multipaxos", "kraft")
 ENGINE_RATIO_MIN = 0.8
-"""Of Raft's writes per second."""
+"""The minimum write throughput of an engine, as a fraction of Raft's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ class Target:
     text: str
     measured: str
     met: bool | None
-    """None: this run does not say."""
+    """True if the target was met, or None if this run did not measure it."""
 
 
 def judge(results: Results) -> Iterator[Target]:
@@ -51,17 +51,17 @@ def _writes(results: Results) -> Iterator[Target]:
     for peer in ("etcd-python", "zookeeper-python"):
         for in_flight in (64, 256):
             rate = results.ratio("ops_per_s", "write", peer, in_flight)
-            yield _compare(f"writes at {in_flight}: 5 x {peer}", rate, ge, 5)
+            yield _compare(f"writes at {in_flight}: at least 5 x {peer}", rate, ge, 5)
     for role, aim in CPU_AIMS_US.items():
         rows = results.rows(op="write", system="quorate", in_flight=256)
         costs = [cost[role] for cost in results.by_role("cpu_us_per_write", rows)]
         middle = median(costs) if costs else None
         name = role.rstrip("1")
-        yield _compare(f"aim: {aim:.0f} us of CPU a write at the {name}", middle, le, aim, "us at 256")
+        yield _compare(f"CPU per write on the {name}: at most {aim:.0f} us", middle, le, aim, "us at 256")
 
 
 def _engines(results: Results) -> Iterator[Target]:
-    """Only of the engines that ran: without --engines there is nothing to miss."""
+    """Yields targets only for the engines that were measured, so a run without --engines has none."""
     for engine in STRONG_ENGINES:
         for in_flight in (64, 256):
             ratios = results.quotients("ops_per_s", "write", (f"quorate-{engine}", "quorate"), in_flight)
@@ -71,7 +71,7 @@ def _engines(results: Results) -> Iterator[Target]:
 
 
 def _locks(results: Results) -> Iterator[Target]:
-    """Only where locks were measured."""
+    """Yields targets only if locks were measured."""
     for peer, least in (("etcd", 2.5), ("zookeeper-python", 5.0)):
         if ratio := results.ratio("ops_per_s", "lock", peer, 64):
             yield _compare(f"locks at 64: at least {least} x {peer}", ratio, ge, least)
@@ -80,7 +80,7 @@ def _locks(results: Results) -> Iterator[Target]:
     for in_flight in results.in_flight("held-handover"):
         handed = results.median("p50_ms", op="held-handover", system="quorate", in_flight=in_flight)
         if put and handed and in_flight > 1:
-            yield _compare(f"lock hand-over to a waiting client, {in_flight} contenders: at most 1.5 x one write", handed / put, le, 1.5)
+            yield _compare(f"lock handover to a waiting client, {in_flight} contenders: at most 1.5 x one write", handed / put, le, 1.5)
 
 
 def _reads(results: Results) -> Iterator[Target]:
@@ -88,7 +88,7 @@ def _reads(results: Results) -> Iterator[Target]:
         text = f"reads at {in_flight}: at least 2 x the better of etcd and ZooKeeper"
         ratios = [results.ratio("ops_per_s", "read", peer, in_flight) for peer in ("etcd", "zookeeper")]
         known = [ratio for ratio in ratios if ratio is not None]
-        # The better peer is the one that we are the fewest times faster than.
+        # The faster peer is the one with the smaller ratio.
         yield _compare(text, min(known) if len(known) == len(ratios) else None, ge, 2)
 
 
@@ -100,8 +100,8 @@ def _failover(results: Results) -> Iterator[Target]:
         if ours is None or theirs is None:
             yield Target(text, "", None)
         else:
-            yield Target(text, f"{ours:,.0f} ms against {theirs:,.0f} ms", ours < theirs)
-    yield _compare(f"aim: failover in {FAILOVER_AIM_MS:.0f} ms", ours, le, FAILOVER_AIM_MS, "ms")
+            yield Target(text, f"{ours:,.0f} ms vs. {theirs:,.0f} ms", ours < theirs)
+    yield _compare(f"failover: at most {FAILOVER_AIM_MS:.0f} ms", ours, le, FAILOVER_AIM_MS, "ms")
 
 
 def _endurance(results: Results) -> Iterator[Target]:

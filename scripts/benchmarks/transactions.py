@@ -1,20 +1,23 @@
-"""scripts/bench --transactions: distributed transactions on two real PostgreSQL databases, and what their coordinator costs.
+"""scripts/bench --transactions: measures distributed transactions on two PostgreSQL databases, and the overhead of their coordinator.
 
-In each round every system takes its turn with the same work, one UPDATE by key in each of two databases:
+The systems take turns in each round. The first four run one UPDATE by primary key in each of two databases:
 
-    quorate    two branches by XA, decided by a cluster of three
-    memory     the same branches, decided by a coordinator in memory: the most that the databases can do
-    one-put    the same branches plus one plain put: the least that a replicated decision can cost, and the baseline for XA
-    local      two unrelated local commits, side by side: what is paid for atomicity
-    keys       one key in each of two groups of the cluster, no database
-    decisions  the cluster alone: transactions registered and decided, no database
-    puts       plain writes to the same cluster
+    quorate    two XA branches, with the decision replicated on a three-node cluster
+    memory     the same branches with an in-memory coordinator, which shows the maximum throughput of the databases
+    one-put    the same branches plus one plain put, which is the minimum cost of a replicated decision and the baseline for XA
+    local      two independent, concurrent local commits, which show the cost of atomicity
 
-and with that UPDATE in one database:
+Three systems use only the cluster:
+
+    keys       a transaction that writes one key in each of two groups
+    decisions  transactions that are only registered and decided
+    puts       plain writes
+
+The last three run the UPDATE in one database:
 
     update     in a local transaction
-    images     with its row read before and after it, as three statements; no undo record, no global lock
-    at         in the AT mode: images, undo record, global lock and decision
+    images     with the row read before and after it, in three statements, without an undo record or a global lock
+    at         in AT mode, with row images, an undo record, a global lock and a decision
 """
 
 import asyncio
@@ -51,7 +54,7 @@ from quorate.transactions.records import GROUP, Branch, BranchState, Mode
 from quorate.transactions.sql.dialect import CONNECTIONS_MAX
 
 ACCOUNTS = 10_000
-"""So many that two transactions hardly ever want the same row."""
+"""The number of accounts. It is large enough that two transactions rarely contend for a row."""
 IMAGE = text("SELECT id, balance, held FROM account WHERE id = :account FOR UPDATE")
 SYSTEMS = "quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at"
 TARGETS = (
@@ -68,7 +71,7 @@ RESTART_WITHIN_S = 60.0
 
 
 class MemoryLog(CoordinatorLog):
-    """A coordinator whose decisions cost nothing, and do not last."""
+    """A coordinator log whose decisions cost nothing and are not durable."""
 
     async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float) -> None: ...
 
@@ -87,7 +90,7 @@ class OnePutLog(MemoryLog):
 
 
 class MemoryCoordinator(Coordinator):
-    """A coordinator that uses a log in memory instead of the replicated one."""
+    """A coordinator that uses an in-memory log instead of the replicated one."""
 
     memory: MemoryLog | None = None
 
@@ -104,7 +107,7 @@ class MemoryCoordinator(Coordinator):
 
 
 class LocalSessions(UncoordinatedTransfers):
-    """Two local transactions in ORM sessions, as the branches of XA have them, so that the two differ only in how they commit."""
+    """Runs two local transactions in ORM sessions, as XA branches do, so that the two systems differ only in how they commit."""
 
     @asynccontextmanager
     async def session(self, database: Database) -> AsyncIterator[AsyncSession]:
@@ -113,7 +116,7 @@ class LocalSessions(UncoordinatedTransfers):
 
 
 class Load:
-    """What each system does once."""
+    """Provides one unit of work for each system."""
 
     def __init__(self, client: Client, urls: Sequence[str]) -> None:
         self._client = client
@@ -123,9 +126,9 @@ class Load:
         self._xa, self._automatic = TwoPhaseTransfers(self._tx, *urls), AtTransfers(self._tx, *urls)
         engines = self._xa.bank.engine, self._xa.shop.engine
         self._plain = create_async_engine(urls[0], pool_size=CONNECTIONS_MAX, max_overflow=0)
-        """Without the listeners that a Coordinator puts on an engine."""
+        """An engine without the event listeners that a Coordinator installs."""
         self.added = 0
-        """To all balances together, by the systems that change one row."""
+        """The total amount that the single-row systems have added to the balances."""
         self._groups = [self._tx.keys(group) for group in GROUPS]
         self._rng = Random(7)
         self.works: dict[str, Callable[[], Awaitable[object]]] = {
@@ -150,12 +153,12 @@ class Load:
         return self._rng.randrange(ACCOUNTS)
 
     async def _move(self, transfers: Transfers) -> None:
-        """Makes one transfer, with both of its updates at the same time."""
+        """Makes one transfer, running its two updates concurrently."""
         async with transfers.begin():
             await asyncio.gather(transfers.debit(self._account(), 1), transfers.credit(self._account(), 1))
 
     async def _keys(self) -> None:
-        """Begun again if it meets the keys of another, as a program would do."""
+        """Writes one key in each group. Retries after a conflict with another transaction, as an application would."""
         while True:
             with suppress(RolledBack):
                 async with self._tx.begin():
@@ -202,7 +205,7 @@ async def cell(work: Callable[[], Awaitable[object]], in_flight: int, warm_s: fl
 
 
 async def failover(load: Load, cluster: Quorate, client: Client) -> Row:
-    """kill -9 of the node that leads the coordinator, under load: the longest time without a finished transaction."""
+    """Kills the coordinator's leader with SIGKILL under load, and measures the longest interval without a completed transaction."""
     driver = closed_loop.Driver(QuorateError)
     async with driver.running(driver.repeat(iter(load.works["quorate"], None)) for _ in range(FAILOVER_IN_FLIGHT)):
         await asyncio.sleep(KILL_AFTER_S)
@@ -219,7 +222,7 @@ async def failover(load: Load, cluster: Quorate, client: Client) -> Row:
 
 async def _measure(options: Options, data: Path, children: Children, emit: Callable[[Row], None], progress: Callable[[str], None]) -> bool:
     for folder in (data, data.parent):
-        folder.chmod(0o755)  # PostgreSQL does not run as root, and has to reach its own folder in there
+        folder.chmod(0o755)  # PostgreSQL does not run as root, and needs access to its data directory below these.
     cluster = Quorate(children, data / "quorate", groups=GROUPS)
     cluster.start()
     async with AsyncExitStack() as running:
@@ -247,8 +250,8 @@ async def _measure(options: Options, data: Path, children: Children, emit: Calla
 
 
 def measure(options: Options, data: Path, children: Children, emit: Callable[[Row], None], progress: Callable[[str], None]) -> bool:
-    """Whether no money was made or lost, and no branch is left prepared."""
-    assert MEMBERS == 3, "the docstring says so"
+    """Runs the benchmark. Returns True if no money was created or lost and no branch is left prepared."""
+    assert MEMBERS == 3, "the module docstring describes a three-node cluster"
     try:
         return uvloop.run(_measure(options, data, children, emit, progress))
     except QuorateError as error:
@@ -260,14 +263,16 @@ def _spread(figures: Sequence[float]) -> tuple[str, str]:
 
 
 def report(rows: Sequence[Row]) -> None:
-    """Medians over rounds, and ratios within each round."""
+    """Prints the medians over all rounds. Ratios are computed within each round."""
     console = Console()
     results = Results(list(rows))
 
     def ratio_of(system: str, other: str, in_flight: int) -> list[float]:
         return results.quotients("ops_per_s", "transactions", (system, other), in_flight)
 
-    table = Table("system", "in flight", "a second", "p50 ms", "p99 ms", "quorate / it", title="Transactions over two PostgreSQL databases")
+    table = Table(
+        "system", "in flight", "per second", "p50 ms", "p99 ms", "quorate / system", title="Transactions over two PostgreSQL databases"
+    )
     for in_flight in results.in_flight("transactions"):
         for system in SYSTEMS:
             cells = results.rows(op="transactions", system=system, in_flight=in_flight)
@@ -278,15 +283,15 @@ def report(rows: Sequence[Row]) -> None:
         table.add_section()
     console.print(table)
 
-    targets = Table("target", "median", "rounds", "", title="Targets")
+    targets = Table("expected", "median", "range", "", title="Performance checks")
     for system, baseline, in_flight, least in TARGETS:
         if figures := ratio_of(system, baseline, in_flight):
-            verdict = "met" if median(figures) >= least else "missed"
+            verdict = "pass" if median(figures) >= least else "miss"
             targets.add_row(f"{system} / {baseline} at {in_flight}: at least {least:.2f}", *_spread(figures), verdict)
     console.print(targets)
     gaps = results.values("gap_ms", results.rows(op="transactions-failover"))
     if gaps:
-        console.print(f"kill -9 of the coordinator's leader: {median(gaps):,.0f} ms without a finished transaction, median of {len(gaps)}")
+        console.print(f"kill -9 of the coordinator's leader: {median(gaps):,.0f} ms without a completed transaction, median of {len(gaps)}")
     for row in rows:
         if row["op"] == "transactions-verify":
-            console.print(f"afterwards: {row['money_made_or_lost']} made or lost, {row['still_prepared']} branches still prepared")
+            console.print(f"final check: total balance off by {row['money_made_or_lost']}, {row['still_prepared']} branches still prepared")

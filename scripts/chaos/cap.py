@@ -1,21 +1,21 @@
-"""What a consistent store and an available one answer while the network is cut: Brewer's CAP, and BASE.
+"""Shows how a consistent store and an available store respond during a network partition (Brewer's CAP theorem, and BASE).
 
-The leader is cut off from the other nodes. A client that reaches it alone, and one that reaches the others alone, ask the same things:
+The leader is isolated from the other nodes. One client on each side of the partition sends the same requests:
 
-    ASKED                 IN THE MAJORITY (n2, n3)  IN THE MINORITY (n1)
-    write                 done                      no answer: Unavailable
-    linearizable read     "new"                     no answer: NotLeader
-    local read            "new"                     "old", which is out of date
+    REQUEST               IN THE MAJORITY (n2, n3)  IN THE MINORITY (n1)
+    write                 done                      failed: Unavailable
+    linearizable read     "new"                     failed: NotLeader
+    local read            "new"                     "old" (stale)
 
-Who is cut off gives no answer rather than a wrong one, unless one asks for what it has, out of date or not: a local read.
-Beside each node runs one that gossips, cut off by the same partition (copies.py says how):
+The isolated node fails a request rather than return a wrong result. Only a local read, which accepts stale data, succeeds there. A gossip
+node runs next to each cluster node and is subject to the same partition (see copies.py):
 
-    GOSSIP                IN THE MAJORITY (n2)      IN THE MINORITY (n1)      THAT IS
+    GOSSIP                IN THE MAJORITY (n2)      IN THE MINORITY (n1)      PROPERTY
     write                 done                      done                      basically available
     read                  "majority", visits: 1     "minority", visits: 1     soft state
-    read after the cut    "minority", visits: 2     "minority", visits: 2     eventually consistent
+    read after healing    "minority", visits: 2     "minority", visits: 2     eventually consistent
 
-Exit code: 0 as above, and linearizable; 1 the minority wrote, or answered a linearizable read; 2 unknown.
+Exit code: 0 if the results are as above and linearizable, 1 if the minority served a write or a linearizable read, 2 if unknown.
 """
 
 import argparse
@@ -39,7 +39,7 @@ async def cap(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     others = [name for name in lab.cluster.names if name != old_leader]
     async with Client(lab.cluster.endpoints) as anywhere:
         await RecordedClient(anywhere, lab.recorder).put(lab.keys + KEY, "old")
-    # Reached before the cut: a client has to know its node.
+    # The clients connect before the partition, because each must already know its node.
     async with side(lab, *others) as majority, side(lab, old_leader) as minority, Copies(lab.cluster.names) as copies:
         fault = await lab.injector.begin(parse(f"isolate {old_leader}"), ttl_s=60)
         copies.cut_off(old_leader)
@@ -51,18 +51,18 @@ async def cap(lab: Laboratory, options: argparse.Namespace) -> Verdict:
         gossip.append(("read", *map(copies.read, both), "soft state"))
         await lab.injector.end(fault)
         took_s = await copies.reunite()
-        gossip.append(("read after the cut", *map(copies.read, both), "eventually consistent"))
+        gossip.append(("read after healing", *map(copies.read, both), "eventually consistent"))
         healed = await read(lab, minority, Consistency.LINEARIZABLE)
     rows = [(what, inside[what], outside[what]) for what in inside]
-    table(("ASKED", f"IN THE MAJORITY ({', '.join(others)})", f"IN THE MINORITY ({old_leader})"), *rows)
-    print(f"After the cut {old_leader} answers a linearizable read with {healed}.\n")
-    table(("GOSSIP", f"IN THE MAJORITY ({both[0]})", f"IN THE MINORITY ({both[1]})", "THAT IS"), *gossip)
-    print(f"All copies were equal {took_s:.1f} s after the cut.")
+    table(("REQUEST", f"IN THE MAJORITY ({', '.join(others)})", f"IN THE MINORITY ({old_leader})"), *rows)
+    print(f"After the partition heals, a linearizable read on {old_leader} returns {healed}.\n")
+    table(("GOSSIP", f"IN THE MAJORITY ({both[0]})", f"IN THE MINORITY ({both[1]})", "PROPERTY"), *gossip)
+    print(f"All replicas converged {took_s:.1f} s after the partition healed.")
     return judged(lab.verdict(), inside, outside)
 
 
 def side(lab: Laboratory, *names: str) -> Client:
-    """A client that reaches these nodes and no other."""
+    """Returns a client that connects only to the given nodes."""
     return Client(lab.address(*names), only_given=True, spread_reads=True, timeout=PATIENCE_S)
 
 
@@ -78,27 +78,27 @@ async def write(lab: Laboratory, client: Client) -> str:
     try:
         await RecordedClient(client, lab.recorder).put(lab.keys + KEY, "new")
     except QuorateError as error:
-        return f"no answer: {error.code}"
+        return f"failed: {error.code}"
     return "done"
 
 
 async def read(lab: Laboratory, client: Client, consistency: Consistency) -> str:
-    """Only linearizable reads are written down: no other promises what the checker looks for."""
+    """Reads the key. Only linearizable reads are recorded, because other reads lack the guarantee that the checker verifies."""
     asking = RecordedClient(client, lab.recorder) if consistency is Consistency.LINEARIZABLE else client
     try:
         found = await asking.get(lab.keys + KEY, consistency=consistency)
     except QuorateError as error:
-        return f"no answer: {error.code}"
+        return f"failed: {error.code}"
     value = "nothing" if found is None else f'"{found.value.decode()}"'
-    return f"{value}, which is out of date" if value == '"old"' else value
+    return f"{value} (stale)" if value == '"old"' else value
 
 
 def judged(verdict: Verdict, inside: dict[str, str], outside: dict[str, str]) -> Verdict:
-    wrong = [what for what in ("write", "linearizable read") if not outside[what].startswith("no answer")]
+    wrong = [what for what in ("write", "linearizable read") if not outside[what].startswith("failed")]
     if wrong:
-        return replace(verdict, answer=Validity.INVALID, reason=f"The minority answered: {', '.join(wrong)}.")
+        return replace(verdict, answer=Validity.INVALID, reason=f"The minority served these requests: {', '.join(wrong)}.")
     if verdict.answer is Validity.VALID and (inside["write"], inside["linearizable read"]) != ("done", '"new"'):
-        return replace(verdict, answer=Validity.UNKNOWN, reason="The majority did not answer, so this shows nothing.")
+        return replace(verdict, answer=Validity.UNKNOWN, reason="The majority did not serve its requests, so the run is inconclusive.")
     return verdict
 
 

@@ -1,7 +1,7 @@
-"""For cap.py: a gossip node beside each node of the cluster, and the same partition between them.
+"""Runs a gossip node next to each cluster node for cap.py, and applies the same partition to the gossip nodes.
 
-The nodes are real, on UDP and TCP, in this process. The fault proxy passes TCP alone, so the partition is made where a node gives packets
-to its sockets: what is for the other side is dropped.
+The gossip nodes run in this process and use real UDP and TCP sockets. The fault proxy forwards only TCP, so the partition is implemented in
+each node's socket layer, which drops packets addressed to the other side.
 """
 
 import asyncio
@@ -14,14 +14,14 @@ from quorate.primitives.gossip.sockets import Sockets
 from quorate.testkit.engine_simulator.faults.shapes import isolate
 
 CONVERGED_S = 60.0
-"""Far more than it takes."""
+"""The timeout for convergence, which normally takes far less time."""
 
 
 class CutSockets(Sockets):
     def __init__(self) -> None:
         super().__init__()
         self.beyond: set[str] = set()
-        """Addresses on the other side."""
+        """The addresses on the other side of the partition."""
 
     def send(self, to: str, data: bytes, *, is_stream: bool) -> None:
         if to not in self.beyond:
@@ -29,7 +29,7 @@ class CutSockets(Sockets):
 
 
 class Copies:
-    """Of one key and one counter, at each of these nodes."""
+    """Gossip replicas of one key and one counter, with one replica for each named node."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
@@ -53,7 +53,7 @@ class Copies:
             self._sockets[source].beyond.add(self._nodes[destination].address)
 
     def write(self, name: str, value: str) -> str:
-        """At this node; what it answers."""
+        """Writes the key and increments the counter on the named node. Returns the result to display."""
         self._nodes[name].map("notes")["who-was-here"] = value
         self._nodes[name].counter("visits").add(1)
         return "done"
@@ -63,7 +63,7 @@ class Copies:
         return f'"{node.map("notes").get("who-was-here")}", visits: {node.counter("visits").value}'
 
     async def reunite(self) -> float:
-        """End the cut. Seconds until all copies are equal."""
+        """Heals the partition and returns the seconds until all replicas have converged."""
         began_s = time.monotonic()
         for sockets in self._sockets.values():
             sockets.beyond.clear()

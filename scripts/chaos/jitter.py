@@ -1,13 +1,13 @@
-"""Jitter makes a cluster slow, and not wrong.
+"""Shows that network jitter slows a cluster down but does not affect its correctness.
 
-Clients read and write while the links between the nodes are calm, then delay each frame differently, so that frames overtake one
-another, then more so, then are calm again. What it looks like:
+Clients read and write in four phases: without faults, with jitter, with heavier jitter, and without faults again. Jitter delays each frame
+between the nodes by a different amount, so frames are also reordered. Example output:
 
-    PHASE                         CALLS/S  MEDIAN   99 %      UNANSWERED  FRAMES DELAYED
-    calm                          4,812    1.5 ms   4.1 ms    0           -
-    jitter 20ms±15ms              201      38.1 ms  71.3 ms   0           5,310
+    PHASE                         CALLS/S  MEDIAN   P99       ERRORS  FRAMES DELAYED
+    no fault                      4,812    1.5 ms   4.1 ms    0       -
+    jitter 20ms±15ms              201      38.1 ms  71.3 ms   0       5,310
 
-Exit code: the checker's verdict about all that the clients were told. 0 linearizable, 1 not, 2 unknown.
+Exit code: 0 if the recorded history is linearizable, 1 if it is not, 2 if the checker could not decide.
 """
 
 import argparse

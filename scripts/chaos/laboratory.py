@@ -1,9 +1,9 @@
-"""What the programs of this folder share: a cluster behind a fault proxy, clients whose every call is written down, and the verdict.
+"""Shared code of the chaos scripts: a cluster behind a fault proxy, clients that record every call, and the history check.
 
-A program is a coroutine that is given a Laboratory, breaks things, prints a table and returns what the checker says of all that its
-clients were told; `run` does the rest. It takes a cluster that runs (`quorate up --proxy --data DIR`, then `--data DIR`), or starts one.
+Each script is a coroutine that receives a Laboratory, injects faults, prints a table and returns the checker's verdict on the recorded
+history. `run` does the rest. It attaches to a running cluster (`quorate up --proxy --data DIR`, then `--data DIR`) or starts a new one.
 
-The rules: a call's outcome that was not learnt stays unknown; whatever happens, the cluster is healed before it is left.
+A call whose outcome was not observed is recorded as unknown. The cluster is always healed before the script exits.
 """
 
 import argparse
@@ -36,43 +36,45 @@ from quorate.testkit.checkers.verdict import Budget, Verdict
 from quorate.testkit.closed_loop import Driver, Requests, longest_gap_ms
 
 KEYS = 8
-"""Half of the calls meet at the first of them; the others spread over all."""
+"""The number of keys. Half of the calls go to the first key, and the rest are spread over all keys."""
 TIMEOUT_S = 2.0
-"""Longer than an election takes, so that a client that waits for one is answered."""
+"""The client timeout. It is longer than an election, so that a call that waits for a new leader still succeeds."""
 CHECK_S = 60.0
-PHASE_HEADING = "PHASE", "CALLS/S", "MEDIAN", "99 %", "UNANSWERED"
+PHASE_HEADING = "PHASE", "CALLS/S", "MEDIAN", "P99", "ERRORS"
 
 
 @dataclass(slots=True)
 class Laboratory:
-    """`injector` breaks and mends, `recorder` writes down."""
+    """A cluster under test, with a fault injector and a recorder for the client history."""
 
     cluster: LocalCluster
     injector: FaultInjector
     seed: int
     recorder: Recorder = field(init=False)
     keys: str = field(init=False)
-    """How all keys of the recording begin: nobody else's, so that nothing is read that nobody wrote."""
+    """The prefix of all keys in the recording. It is unique, so that no read returns a value that was written outside the recording."""
     driver: Driver = field(init=False)
-    """Has the times of the calls."""
+    """The load driver, which records the start and end time of each call."""
 
     def __post_init__(self) -> None:
         self.record_anew()
 
     def record_anew(self) -> None:
-        """Forget what was written down so far."""
+        """Discards the recorded history and starts a new recording."""
         self.recorder = Recorder(now_ns=BootClock().now_ns, model="kv", seed=self.seed)
         self.keys, self.driver = f"chaos/{secrets.token_hex(4)}/", Driver(QuorateError, error_pause_s=0)
 
     def address(self, *names: str) -> str:
-        """For a client that is to reach these nodes alone."""
+        """Returns the endpoints for a client that should connect only to the given nodes."""
         return ",".join(self.cluster.client_address(name) for name in names)
 
     async def leader(self, other_than: str = "") -> str:
         return await asyncio.to_thread(self.cluster.wait_leader, other_than=other_than)
 
     async def reunite(self) -> None:
-        """Until all nodes name one leader: one that was cut off may believe in itself for a moment after the cut ends, and answer so."""
+        """Waits until all nodes report the same leader. After a partition heals, an isolated leader may briefly keep acting as
+        the leader.
+        """
         deadline_s = time.monotonic() + READY_S
         while True:
             said = await asyncio.to_thread(self.cluster.statuses)
@@ -80,12 +82,12 @@ class Laboratory:
             if len(set(leaders.values())) == 1 and all(leaders.values()):
                 return
             if time.monotonic() > deadline_s:
-                raise NotReady(f"no common leader after {READY_S:g} s: {leaders}")
+                raise NotReady(f"the nodes did not agree on a leader within {READY_S:g} s: {leaders}")
             await asyncio.sleep(0.05)
 
     @asynccontextmanager
     async def load(self, clients: int = 8) -> AsyncIterator[None]:
-        """Lets that many clients read and write during the block, one call each at a time."""
+        """Runs `clients` clients that read and write during the block, each with one call in flight."""
         async with Client(self.cluster.endpoints, timeout=TIMEOUT_S) as client:
             loops = [self.driver.repeat(self._calls(RecordedClient(client, self.recorder), number)) for number in range(clients)]
             async with self.driver.running(loops):
@@ -101,13 +103,13 @@ class Laboratory:
         return sum(1 for _ in self.driver.spans()) + self.driver.errors.total()
 
     def gap_ms(self, since_s: float) -> float:
-        """Returns the longest time without any answer, from the last answer before `since_s` (of time.perf_counter) on."""
+        """Returns the longest interval without a response, starting at the last response before `since_s` (a `time.perf_counter` value)."""
         answers = [ended for _, ended in self.driver.spans()]
         before = max((at for at in answers if at <= since_s), default=since_s)
         return longest_gap_ms([before, *answers], since_s, max([since_s, *answers]))
 
     async def phase(self, fault: str, seconds: float) -> tuple[tuple[str, ...], Mapping[str, int]]:
-        """Measures the load under a fault, or under none if it is empty. Returns a row for PHASE_HEADING and what the fault touched."""
+        """Measures the load under `fault`, or without a fault if it is empty. Returns a row for PHASE_HEADING and the fault's counters."""
         errors_before = self.driver.errors.total()
         self.driver.begin_measuring()
         active = await self.injector.begin(parse(fault), seed=self.seed) if fault else None
@@ -117,10 +119,10 @@ class Laboratory:
         if active:
             await self.injector.end(active)
         latencies = (f"{quantile(took, fraction):,.1f} ms" if took else "-" for fraction in (0.5, 0.99))
-        return (fault or "calm", f"{self.driver.rate():,.0f}", *latencies, f"{unanswered:,}"), active.touched if active else {}
+        return (fault or "no fault", f"{self.driver.rate():,.0f}", *latencies, f"{unanswered:,}"), active.touched if active else {}
 
     def verdict(self) -> Verdict:
-        """Of everything that clients were told; to be asked when they are gone."""
+        """Checks the recorded history for linearizability. Call this only after the clients have stopped."""
         return check(self.recorder.history(), "kv", Budget(CHECK_S))
 
 
@@ -131,7 +133,7 @@ async def laboratory(options: argparse.Namespace) -> AsyncIterator[Laboratory]:
             cluster = LocalCluster.open(options.data, attached=False)
         else:
             cluster = leaving.enter_context(demo.temporary_cluster(engine=options.engine, proxied=True))
-        control_address(cluster.record)  # it must have one, or nothing can be broken
+        control_address(cluster.record)  # This raises if the cluster has no fault proxy, which fault injection requires.
         await asyncio.to_thread(cluster.wait_ready)
         injector = await leaving.enter_async_context(FaultInjector(cluster))
         try:
@@ -144,11 +146,16 @@ async def laboratory(options: argparse.Namespace) -> AsyncIterator[Laboratory]:
 def run(
     about: str, program: Callable[[Laboratory, argparse.Namespace], Awaitable[Verdict]], *, engine: str = "raft", **more: float
 ) -> None:
-    """Parse, run, tell the verdict, and end with its exit code: 0 valid, 1 invalid, 2 unknown. `more`: options with their defaults."""
+    """Parses the arguments, runs `program`, prints the verdict and exits with its code: 0 valid, 1 invalid, 2 unknown.
+
+    `more` declares additional options with their defaults.
+    """
     parser = demo.argument_parser(about, **more)
-    parser.add_argument("--data", type=Path, metavar="DIR", help="a cluster that runs: quorate up --proxy --data DIR; default: start one")
-    parser.add_argument("--engine", default=engine, choices=ENGINES, help="of the cluster that is started")
-    parser.add_argument("--seed", type=int, default=1, help="of faults and clients")
+    parser.add_argument(
+        "--data", type=Path, metavar="DIR", help="directory of a cluster started with quorate up --proxy; default: start a new cluster"
+    )
+    parser.add_argument("--engine", default=engine, choices=ENGINES, help="engine of the new cluster")
+    parser.add_argument("--seed", type=int, default=1, help="random seed for the faults and the clients")
     options = parser.parse_args()
 
     async def all_of_it() -> Verdict:

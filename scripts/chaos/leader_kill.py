@@ -1,11 +1,11 @@
-"""Kill the leader again and again while clients write: how long nobody is answered, and whether anything is lost.
+"""Kills the leader repeatedly while clients write, to show how long the cluster is unavailable and whether any write is lost.
 
-The gap is the longest time without any answer around a kill; each killed node starts again before the next round. What it looks like:
+The gap is the longest interval without a response around a kill. The killed node is restarted before the next round. Example output:
 
-    ROUND  KILLED  LEADS NOW  GAP
-    1      n2      n1         712 ms
+    ROUND  KILLED  NEW LEADER  GAP
+    1      n2      n1          712 ms
 
-Exit code: the checker's verdict about all that the clients were told. 0 linearizable, 1 not, 2 unknown.
+Exit code: 0 if the recorded history is linearizable, 1 if it is not, 2 if the checker could not decide.
 """
 
 import argparse
@@ -19,7 +19,7 @@ from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.demo import table
 
 CALM_S = 1.0
-"""Before and after, so that the gap has two ends."""
+"""The duration of the load before and after each kill, so that there are responses on both sides of the gap."""
 
 
 async def leader_kill(lab: Laboratory, options: argparse.Namespace) -> Verdict:
@@ -35,7 +35,7 @@ async def leader_kill(lab: Laboratory, options: argparse.Namespace) -> Verdict:
             rows.append((str(number), killed, successor, f"{lab.gap_ms(since_s):,.0f} ms"))
             await lab.injector.end(fault)
             await asyncio.to_thread(lab.cluster.wait_ready)
-    table(("ROUND", "KILLED", "LEADS NOW", "GAP"), *rows)
+    table(("ROUND", "KILLED", "NEW LEADER", "GAP"), *rows)
     return lab.verdict()
 
 

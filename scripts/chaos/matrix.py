@@ -1,15 +1,18 @@
-"""Every scenario on every engine: chaos runs with new seeds, one after the other, and one table of all of them.
+"""Runs every chaos scenario on every engine, one run at a time and with new seeds, and summarizes the runs in one table.
 
-Controls, which must fail, are left out. What it looks like:
+Control scenarios, which are expected to fail, are skipped. Example output:
 
-    ENGINE  SCENARIO          VERDICT   OPERATIONS  FAULTS  UNKNOWN  AWAY
+    ENGINE  SCENARIO          VERDICT   OPERATIONS  FAULTS  UNKNOWN  UNAVAILABLE
     raft    leader-kill-loop  passed    21,940      3       19       0.3
     raft    one-way           2 passed  46,203      6       4        1.2
 
-AWAY is the longest time without an answer after a fault that stood alone and left a majority, in election timeouts. Runs that did not
-pass are listed below the table, with the command that repeats them and the directory that holds everything about them; of the others the
-record and the page are kept. `--engines fastpaxos --scenarios one-way bridge --seeds 3 --duration 60s` is a part of it.
-Exit code: 1 if a run was violated, else 2 if one was unknown or inconclusive or Ctrl-C ended it all, else 0.
+UNAVAILABLE is the longest unavailability, in election timeouts, after a fault that overlapped no other fault and left a majority intact.
+Runs that did not pass are listed below the table, each with the command that reproduces it and the directory that contains all of its
+files. For runs that passed, only the record and the report are kept.
+
+To run a subset, use options such as `--engines fastpaxos --scenarios one-way bridge --seeds 3 --duration 60s`.
+
+Exit code: 1 if any run found a violation; otherwise 2 if any run was unknown or inconclusive, or after Ctrl-C; otherwise 0.
 """
 
 import asyncio
@@ -40,7 +43,7 @@ SCENARIOS = [name for name in scenario_files.names() if not scenario_files.named
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One run. `away`: in election timeouts; None if no fault stood alone."""
+    """The result of one run. `away` is the longest unavailability in election timeouts, or None if the run had no isolated fault."""
 
     engine: str
     scenario: str
@@ -56,7 +59,7 @@ class Row:
 
 
 def play(engine: str, name: str, seed: int, duration_s: float, place: Path) -> Row:
-    """One run. A cluster that could not be had shows nothing either."""
+    """Performs one run. The run is inconclusive if its cluster could not be started."""
     scenario = scenario_files.named(name)
     directory = place / f"{engine}-{name}-{seed}"
     directory.mkdir(parents=True)
@@ -66,7 +69,7 @@ def play(engine: str, name: str, seed: int, duration_s: float, place: Path) -> R
     except QuorateError as error:
         return Row(engine, name, seed, str(directory), "inconclusive", (error.message,))
     if record.verdict.exit_code == 0:
-        shutil.rmtree(directory / "cluster")  # some hundred megabytes of log
+        shutil.rmtree(directory / "cluster")  # The logs take up several hundred megabytes.
         (directory / HISTORY).unlink()
     counts = record.counts
     told = record.verdict.value, record.reasons, counts.operations, len(record.faults), counts.unknown, longest_away(record), record.command
@@ -89,7 +92,7 @@ def show(rows: list[Row]) -> None:
         sums = (f"{sum(counts):,}" for counts in zip(*((each.operations, each.faults, each.unknown) for each in runs)))
         longest = max((each.away for each in runs if each.away is not None), default=None)
         lines.append((*pair, said, *sums, "-" if longest is None else f"{longest:.1f}"))
-    table(("ENGINE", "SCENARIO", "VERDICT", "OPERATIONS", "FAULTS", "UNKNOWN", "AWAY"), *lines)
+    table(("ENGINE", "SCENARIO", "VERDICT", "OPERATIONS", "FAULTS", "UNKNOWN", "UNAVAILABLE"), *lines)
     for each in rows:
         if each.verdict != "passed":
             print("", f"{each.verdict.upper()}: {' '.join(each.reasons)}", each.again, each.directory, sep="\n")
@@ -99,11 +102,13 @@ def main() -> int:
     parser = argument_parser(__doc__)
     parser.add_argument("--engines", nargs="+", choices=ENGINES, default=[name for name in ENGINES if name != "logship"], metavar="NAME")
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SCENARIOS, metavar="NAME")
-    parser.add_argument("--seeds", type=int, default=1, metavar="N", help="runs for each engine and scenario; default: 1")
+    parser.add_argument("--seeds", type=int, default=1, metavar="N", help="number of runs for each engine and scenario; default: 1")
     parser.add_argument("--first-seed", type=int, metavar="SEED", help="use this seed and the following ones; default: new seeds")
-    parser.add_argument("--duration", default="", metavar="TIME", help="of the faults, as 60s; default: the scenario's own")
-    parser.add_argument("--out", type=Path, metavar="DIR", help="default: a new one")
-    parser.add_argument("--json", action="store_true", help="every run, in place of the table")
+    parser.add_argument(
+        "--duration", default="", metavar="TIME", help="duration of the fault phase, such as 60s; default: the scenario's duration"
+    )
+    parser.add_argument("--out", type=Path, metavar="DIR", help="output directory; default: a new temporary directory")
+    parser.add_argument("--json", action="store_true", help="print every run as JSON instead of the table")
     options = parser.parse_args()
     try:
         duration_s = long_duration_ms("--duration", options.duration) / 1_000 if options.duration else 0.0

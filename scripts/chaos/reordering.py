@@ -1,12 +1,12 @@
-"""Frames between the nodes overtake one another, arrive twice, or never: the clients notice the time it takes, and nothing else.
+"""Shows that reordered, duplicated and dropped frames between the nodes affect only the latency that clients see.
 
-A link behind the fault proxy carries messages, not a stream, so a frame that is held back is overtaken by later ones. What it looks like:
+The fault proxy forwards individual messages rather than a byte stream, so later frames can overtake a delayed one. Example output:
 
-    PHASE                          CALLS/S  MEDIAN  99 %     UNANSWERED  WHAT BECAME OF FRAMES
-    reorder 20% 30ms               1,102    3.2 ms  36.0 ms  0           1,911 overtaken
-    reorder 20% 30ms + drop 5% ... 309      9.9 ms  110 ms   0           1,204 overtaken, 310 dropped, 602 duplicated
+    PHASE                          CALLS/S  MEDIAN  P99      ERRORS  AFFECTED FRAMES
+    reorder 20% 30ms               1,102    3.2 ms  36.0 ms  0       1,911 overtaken
+    reorder 20% 30ms + drop 5% ... 309      9.9 ms  110 ms   0       1,204 overtaken, 310 dropped, 602 duplicated
 
-Exit code: the checker's verdict about all that the clients were told. 0 linearizable, 1 not, 2 unknown.
+Exit code: 0 if the recorded history is linearizable, 1 if it is not, 2 if the checker could not decide.
 """
 
 import argparse
@@ -25,8 +25,8 @@ async def reordering(lab: Laboratory, options: argparse.Namespace) -> Verdict:
         for fault in PHASES:
             row, touched = await lab.phase(fault, options.seconds)
             became = ", ".join(f"{count:,} {name.removeprefix('frames ')}" for name, count in touched.items() if count)
-            rows.append((*row, became or "nothing"))
-    table((*PHASE_HEADING, "WHAT BECAME OF FRAMES"), *rows)
+            rows.append((*row, became or "none"))
+    table((*PHASE_HEADING, "AFFECTED FRAMES"), *rows)
     return lab.verdict()
 
 

@@ -1,13 +1,14 @@
-"""Hours of faults: one after the other, chosen by the seed, each under load, healed, and judged before the next begins.
+"""Injects random faults under load for hours. Each fault is healed, and the history is checked, before the next round begins.
 
-It ends when the time is over, or with the first round that is not right. What it looks like:
+The seed selects the faults. The script stops when the time is up or after the first round that does not pass. Example output:
 
-    ROUND  FAULT              CALLS  LONGEST GAP  LARGEST NODE  VERDICT  SO FAR
+    ROUND  FAULT              CALLS  LONGEST GAP  LARGEST NODE  VERDICT  TOTAL
     1      isolate leader     7,500     1,367 ms        72 MiB  valid    7,500 calls, 0 h 00 min
     2      pause leader (n1)  6,731     1,625 ms        76 MiB  valid    14,231 calls, 0 h 00 min
 
-A cluster that grows larger and larger shows in the fifth column. `--minutes 600` is a night.
-Exit code: 0 every round was linearizable; 1 one was not; 2 one could not be decided or healed, or a node stopped by itself.
+A memory leak shows up in the LARGEST NODE column. Use `--minutes 600` for an overnight run.
+
+Exit code: 0 if every round was linearizable, 1 if one was not, 2 if one could not be checked or healed, or a node stopped unexpectedly.
 """
 
 import argparse
@@ -44,7 +45,7 @@ LINE = "{:<6} {:<44} {:>8} {:>12} {:>13}  {:<8} {}"
 async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     began_s, calls, dice = time.monotonic(), 0, Random(options.seed)
     lab.cluster.endings.check_all(lab.cluster.record.nodes)
-    print(LINE.format("ROUND", "FAULT", "CALLS", "LONGEST GAP", "LARGEST NODE", "VERDICT", "SO FAR"), flush=True)
+    print(LINE.format("ROUND", "FAULT", "CALLS", "LONGEST GAP", "LARGEST NODE", "VERDICT", "TOTAL"), flush=True)
     number = 0
     while not number or time.monotonic() - began_s < 60 * options.minutes:
         number += 1
@@ -56,7 +57,7 @@ async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
             if not stopped(lab):
                 raise
             said = "-"
-        # Not in this loop's thread: a hard history takes its time, and connections want to be kept alive.
+        # The check runs in another thread, because it can be slow and the event loop must keep the connections alive.
         verdict = await asyncio.to_thread(lab.verdict)
         calls += lab.call_count()
         minutes = int((time.monotonic() - began_s) / 60)
@@ -69,13 +70,13 @@ async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
             return replace(verdict, answer=Validity.UNKNOWN, reason=why)
         healed = await lab.injector.heal()
         if not healed.healed:
-            return replace(verdict, answer=Validity.UNKNOWN, reason=f"It could not be healed: {'; '.join(healed.problems)}.")
+            return replace(verdict, answer=Validity.UNKNOWN, reason=f"The cluster could not be healed: {'; '.join(healed.problems)}.")
         await forget(lab)
-    return replace(verdict, reason=f"{number} rounds with {calls:,} calls, each of them linearizable.")
+    return replace(verdict, reason=f"All {number} rounds were linearizable ({calls:,} calls).")
 
 
 async def broken_for_a_while(lab: Laboratory, dice: Random) -> str:
-    """One round under load; what the fault was."""
+    """Runs one round under load and returns a description of its fault."""
     async with lab.load():
         await asyncio.sleep(CALM_S)
         fault = await lab.injector.begin(parse(dice.choice(FAULTS)), seed=dice.getrandbits(32))
@@ -88,23 +89,23 @@ async def broken_for_a_while(lab: Laboratory, dice: Random) -> str:
 
 
 def stopped(lab: Laboratory) -> str:
-    """Which node stopped although nobody had told it to, and its last words. None of these faults breaks a disk, which would explain it."""
+    """Describes each node that stopped unexpectedly, with the end of its log. No fault here damages a disk, so no exit is expected."""
     lab.cluster.endings.check_all(lab.cluster.record.nodes)
     return "\n".join(
-        "\n".join((f"{ending.node} stopped by itself: {ending.what}. Its log ends:", *ending.log))
+        "\n".join((f"{ending.node} stopped unexpectedly: {ending.what}. Last log lines:", *ending.log))
         for ending in lab.cluster.endings.unexpected
     )
 
 
 async def forget(lab: Laboratory) -> None:
-    """Old versions take memory until somebody compacts them: without them, what grows is a leak."""
+    """Deletes the round's keys and compacts their old versions, so that any remaining memory growth indicates a leak."""
     async with connect(lab.cluster.endpoints) as client:
         await client.delete_prefix(lab.keys)
         await client.compact((await client.stats()).revision)
 
 
 def largest_mib(lab: Laboratory) -> int:
-    """Resident memory of the largest node that runs."""
+    """Returns the resident memory of the largest running node."""
     return round(max((each.memory_mib for name, each in sample_resources(lab.cluster).items() if name in lab.cluster.names), default=0))
 
 

@@ -1,14 +1,16 @@
-"""Two primaries: log shipping without consensus loses writes that it had acknowledged, and the checker sees it.
+"""Shows a split brain: log shipping without consensus loses acknowledged writes, and the checker detects the loss.
 
-The primary is cut off from its replicas and does not know it. Somebody believes that it is dead and promotes a replica by hand. Until the
-cut ends both acknowledge writes; then the former primary gives up what the new one has not. What it looks like:
+The primary is isolated from its replicas without noticing it. An operator assumes that it is dead and promotes a replica manually. Both
+primaries acknowledge writes until the partition heals. The former primary then discards the writes that the new one lacks. Example output:
 
-    PRIMARY               WRITES ACKNOWLEDGED  GONE AFTERWARDS
-    n1, cut off           1,727                1,727
-    n2, promoted by hand  1,521                0
+    PRIMARY                WRITES ACKNOWLEDGED  WRITES LOST
+    n1, isolated           1,727                1,727
+    n2, promoted manually  1,521                0
 
-A control: it must fail. Exit code: the checker's verdict, so 1 where writes were lost; 0 would mean that none was; 2 unknown. An engine of
-consensus cannot be led into this: with `--engine raft` a promotion by hand is refused.
+This script is a control and is expected to fail. A consensus engine prevents the split brain: with `--engine raft`, the manual promotion is
+rejected.
+
+Exit code: 1 if the checker found lost writes, 0 if it found none, 2 if it could not decide.
 """
 
 import argparse
@@ -45,17 +47,17 @@ async def split_brain(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     rows = []
     async with connect(lab.cluster.endpoints) as client:
         reader = RecordedClient(client, lab.recorder)
-        for name, how in ((former, "cut off"), (promoted, "promoted by hand")):
+        for name, how in ((former, "isolated"), (promoted, "promoted manually")):
             gone = [
                 key for key, value in written[name].items() if (found := await reader.get(key)) is None or found.value.decode() != value
             ]
             rows.append((f"{name}, {how}", f"{len(written[name]):,}", f"{len(gone):,}"))
-    table(("PRIMARY", "WRITES ACKNOWLEDGED", "GONE AFTERWARDS"), *rows)
+    table(("PRIMARY", "WRITES ACKNOWLEDGED", "WRITES LOST"), *rows)
     return lab.verdict()
 
 
 async def write_on(lab: Laboratory, client: Client, side: str, written: dict[str, str], seconds: float) -> None:
-    """One write after the other, each to a key of its own; those that are acknowledged are noted."""
+    """Writes to one new key after another, and records the acknowledged writes in `written`."""
     recorded, driver = RecordedClient(client, lab.recorder), Driver(QuorateError, error_pause_s=0)
 
     async def write(number: int) -> None:

@@ -1,7 +1,8 @@
-"""How long a dead instance still gets calls: from callers that ask DNS and remember the answer, and from those with a Service. A minute.
+"""Measures how long a dead instance keeps receiving calls, from callers that cache DNS responses and from a ServiceClient.
 
-Services of two instances each are asked for all the time. The process of the second instances is killed with kill -9; its lease ends up to
-ten seconds later. What remembers the answers is the resolver of dnspython, with a cache, begun at another moment for each service.
+Several services with two instances each are resolved continuously. The process that hosts the second instance of each service is killed
+with SIGKILL, and its lease expires up to ten seconds later. The DNS callers use dnspython's caching resolver, which starts at a different
+time for each service. The script takes about a minute.
 
     python scripts/primitives/dead_instances.py [TRIALS]
 """
@@ -40,7 +41,7 @@ asyncio.run(main())
 
 
 class Measured:
-    """The last moment at which somebody was sent to the dying instance."""
+    """The statistics of one caller, including the last time that it was directed to the killed instance."""
 
     def __init__(self) -> None:
         self.last = 0.0
@@ -110,14 +111,15 @@ async def measure(endpoints: str, trials: int) -> None:
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
-    print(f"{'answers remembered for':<24}{'median':>9}{'longest':>9}  until nobody is sent to the dead instance")
+    print(f"{'DNS cache TTL':<24}{'median':>9}{'longest':>9}  time until no caller is sent to the dead instance")
     for ttl in TTLS_S:
         found = [measured.last - killed for name, measured in by_dns.items() if names[name] == ttl]
         print(f"{f'{ttl} s':<24}{median(found):>7.1f} s{max(found):>7.1f} s")
     tried = len(by_service.refused)
     last = max(0.0, by_service.last - killed)
     print(
-        f"Service: {by_service.call_count} calls, {by_service.failed_count} failed; {tried} attempts met the dead one, until {last:.1f} s"
+        f"ServiceClient: {by_service.call_count} calls, {by_service.failed_count} failed; {tried} attempts went to the dead "
+        f"instance, the last after {last:.1f} s"
     )
 
 

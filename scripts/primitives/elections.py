@@ -1,8 +1,10 @@
-"""Two leaders at once: what an election is worth without a log. In virtual time: no servers are needed.
+"""Shows that an election without a replicated log can produce two leaders. The script runs in virtual time and needs no servers.
 
-Five nodes have a leader when it is cut off from most of them. Bully and the two ring algorithms then have a leader on either side, and
-nothing tells the two apart: a resource takes the writes of both. A leader elected by a replicated log has an epoch that no other leader
-ever gets. The one that is cut off gives up; should it still write, the resource has seen a higher epoch and refuses.
+The leader of five nodes is partitioned from the majority. The bully algorithm and the two ring algorithms then have a leader on each side.
+A resource cannot distinguish the two leaders, so it accepts writes from both.
+
+A leader that is elected through a replicated log has a unique epoch, and steps down when it loses the majority. If it still writes, the
+resource rejects the write because it has seen a higher epoch.
 
     python scripts/primitives/elections.py
 """
@@ -20,19 +22,19 @@ SEED = 1
 
 @dataclass
 class Resource:
-    """Takes a write unless it has seen one of a higher epoch."""
+    """A resource that accepts a write unless it has seen a higher epoch."""
 
     epoch: int = 0
 
     def write(self, epoch: int) -> str:
         if epoch < self.epoch:
-            return f"refused: epoch {self.epoch} has begun"
+            return f"rejected: epoch {self.epoch} is newer"
         self.epoch = epoch
-        return "taken"
+        return "accepted"
 
 
 def show(name: str) -> None:
-    """One algorithm: who leads before the cut and three seconds into it, and what becomes of the old leader's write after the new one's."""
+    """Prints one algorithm's leaders before the partition and three seconds into it, and the result of the old leader's late write."""
     nodes = election_cluster(name, SEED, nodes=NODES)
     old = settled_leader(nodes, SEED)
     [(_, old_epoch)] = nodes.leading()
@@ -55,6 +57,6 @@ def row(*cells: str) -> None:
 
 
 if __name__ == "__main__":
-    row("ELECTED BY", "BEFORE THE CUT", "DURING IT", "A LATE WRITE OF THE FIRST LEADER")
+    row("ALGORITHM", "LEADER BEFORE", "IN PARTITION", "LATE WRITE BY THE OLD LEADER")
     for algorithm in ("bully", "chang-roberts", "hirschberg-sinclair", "raft", "zab"):
         show(algorithm)

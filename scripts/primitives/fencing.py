@@ -1,8 +1,8 @@
-"""Why a lock alone protects nothing: a holder stands still, loses its lock, and writes all the same. About ten seconds.
+"""Shows why a lock needs fencing tokens: a holder is paused, loses its lock, and still writes. The script takes about ten seconds.
 
-Two processes write to two cells under one lock. The first is stopped (SIGSTOP) between its last look at the lock and its write, as garbage
-collection, a full disk or a sleeping laptop would do it. One cell takes every write. The other refuses tokens below the highest that it has
-seen.
+Two processes write to two cells under one lock. The first process is paused with SIGSTOP between its last check of the lock and its write.
+Garbage collection, a full disk or a suspended laptop can cause the same pause. One cell accepts every write. The other rejects any token
+that is lower than the highest token it has seen.
 
     python scripts/primitives/fencing.py
 """
@@ -18,7 +18,7 @@ from quorate.testkit.demo import temporary_cluster
 
 TTL_S = 2.0
 LONG_TTL_S = 60.0
-"""The second process must keep its lock on a busy machine too."""
+"""The TTL of the second process, which must keep its lock even on a busy machine."""
 
 
 class Cell:
@@ -27,7 +27,7 @@ class Cell:
 
     def write(self, token: int, value: str) -> str:
         self.value = value
-        return "taken"
+        return "accepted"
 
 
 class FencedCell(Cell):
@@ -37,13 +37,13 @@ class FencedCell(Cell):
 
     def write(self, token: int, value: str) -> str:
         if token < self.highest:
-            return f"refused: {self.highest} was here"
+            return f"rejected: saw token {self.highest}"
         self.highest = token
         return super().write(token, value)
 
 
 async def work(endpoints: str, stops: bool) -> None:
-    """One of the two processes. A line that it prints is its write."""
+    """Runs one of the two worker processes. The token that it prints represents its write."""
     async with connect(endpoints) as client:
         try:
             async with Lock("cells", on=client, ttl=TTL_S if stops else LONG_TTL_S) as grant:
@@ -52,7 +52,7 @@ async def work(endpoints: str, stops: bool) -> None:
                     os.kill(os.getpid(), signal.SIGSTOP)
                 print(token, flush=True)
                 if stops:
-                    await asyncio.Event().wait()  # the first await: here a block that has lost its lock is cancelled
+                    await asyncio.Event().wait()  # A block that has lost its lock is cancelled at its first await.
                 print("finished", flush=True)
         except LockLost as lost:
             print(f"LockLost: {lost}", flush=True)
@@ -77,7 +77,7 @@ def show(endpoints: str) -> None:
     write("second", second)
     first.send_signal(signal.SIGCONT)
     write("first", first)
-    row("in the end", f"the {fenced.value}'s", f"the {unfenced.value}'s")
+    row("final value", f"the {fenced.value}'s", f"the {unfenced.value}'s")
     for name, worker in (("second", second), ("first", first)):
         said, _ = worker.communicate()
         print(f"\nThe {name} process: {said.strip()}", end="")

@@ -1,8 +1,8 @@
-"""Thirty real processes gossip on one machine for ten minutes: does any of them take another for dead? Then one is killed with kill -9.
+"""Runs 30 gossip processes on one machine for ten minutes to check for false failure detections, and then kills one with SIGKILL.
 
     python scripts/primitives/gossip_endurance.py [--processes 30] [--minutes 10]
 
-Exit code: 0 if nobody was taken for dead but the one that was killed, and all others learned of that one; else 1.
+Exit code: 0 if only the killed process was declared dead and all other processes detected its failure, otherwise 1.
 """
 
 import argparse
@@ -15,9 +15,9 @@ from asyncio.subprocess import PIPE, Process
 from contextlib import suppress
 
 START_S = 60.0
-"""Until all see all: thirty interpreters start at once."""
+"""The timeout for all members to discover each other. It allows for 30 interpreters starting at once."""
 DEATH_S = 60.0
-"""Until all know of the one that was killed."""
+"""The timeout for all members to detect the killed process."""
 
 MEMBER = """
 import asyncio, json, sys, time
@@ -39,14 +39,14 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 class Member:
-    """One process, and what it says."""
+    """One gossip process and the events that it has reported."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.address = ""
         self.sees_all = asyncio.Event()
         self.deaths: dict[str, float] = {}
-        """By whom it took for dead: when."""
+        """The time at which this member declared each peer dead, by peer name."""
         self.has_seen_a_death = asyncio.Event()
         self.suspicions = 0
         self.process: Process | None = None
@@ -78,10 +78,10 @@ async def endure(count: int, minutes: float) -> bool:
         listening = [asyncio.create_task(member.listen()) for member in members]
         async with asyncio.timeout(START_S):
             await asyncio.gather(*(member.sees_all.wait() for member in members))
-        print(f"{count} processes see each other; {minutes:g} minutes begin", flush=True)
+        print(f"all {count} processes have joined; running for {minutes:g} minutes", flush=True)
         await asyncio.sleep(minutes * 60)
         wrong = sorted({name for member in members for name in member.deaths})
-        print(f"taken for dead: {', '.join(wrong) or 'nobody'}", flush=True)
+        print(f"wrongly declared dead: {', '.join(wrong) or 'none'}", flush=True)
         victim, others = members[-1], members[:-1]
         killed_s = time.monotonic()
         assert victim.process is not None
@@ -91,8 +91,8 @@ async def endure(count: int, minutes: float) -> bool:
                 await asyncio.gather(*(member.has_seen_a_death.wait() for member in others))
         took_s = sorted(member.deaths[victim.name] - killed_s for member in others if victim.name in member.deaths)
         when = f", after {took_s[0]:.1f} to {took_s[-1]:.1f} s" if took_s else ""
-        print(f"{victim.name} was killed: {len(took_s)} of {len(others)} others know{when}")
-        print(f"suspicions at one process, that one's too: {max(member.suspicions for member in others)} at most")
+        print(f"{victim.name} was killed: {len(took_s)} of {len(others)} other processes detected it{when}")
+        print(f"most suspicions in one process, including those of the killed process: {max(member.suspicions for member in others)}")
         return not wrong and len(took_s) == len(others)
     finally:
         for member in members:
@@ -111,7 +111,7 @@ def main() -> None:
     is_stable = asyncio.run(endure(options.processes, options.minutes))
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     busy = (used.ru_utime + used.ru_stime) / (time.monotonic() - began_s) / options.processes
-    print(f"each process used {busy:.1%} of one core, its start included")
+    print(f"each process used {busy:.1%} of one core, including startup")
     sys.exit(0 if is_stable else 1)
 
 

@@ -1,4 +1,4 @@
-"""How a death spreads through 100 gossiping nodes, in virtual time, as the picture of docs/guides/gossip.md.
+"""Draws the picture in docs/guides/gossip.md, which shows how news of a failure spreads among 100 gossip nodes in virtual time.
 
 python scripts/primitives/gossip_spread.py > docs/images/gossip.svg
 """
@@ -21,7 +21,7 @@ END_MS = 8_000
 
 WIDTH, LEFT, RIGHT = 920.0, 40.0, 900.0
 TOP, BOTTOM = 215.0, 345.0
-"""Of the curves."""
+"""The vertical bounds of the curves."""
 DOT_STEP = 12.0
 GRID = 10
 STYLE = """
@@ -35,7 +35,7 @@ STYLE = """
 
 
 class Moment(NamedTuple):
-    """What each of the others thinks of the victim, so long after its death."""
+    """The status that each surviving node has for the killed node, `ms` milliseconds after the kill."""
 
     ms: int
     statuses: Sequence[Status]
@@ -56,12 +56,12 @@ def moments() -> list[Moment]:
 
 
 def first(seen: Sequence[Moment], count: int, *statuses: Status) -> Moment:
-    """The first at which so many think so."""
+    """Returns the first moment at which at least `count` nodes report one of `statuses`."""
     return next(moment for moment in seen if moment.count(*statuses) >= count)
 
 
 def snapshot(left: float, moment: Moment, words: str) -> Markup:
-    """One dot for each node."""
+    """Draws a grid with one dot for each node."""
     dots = []
     thoughts = iter(moment.statuses)
     for number, name in enumerate(NODES):
@@ -72,7 +72,7 @@ def snapshot(left: float, moment: Moment, words: str) -> Markup:
 
 
 def curve(seen: Sequence[Moment], name: str, *statuses: Status) -> Markup:
-    """The area below the number of nodes that think so."""
+    """Draws the number of nodes that report one of `statuses` as a filled area."""
     points = "".join(f"L{along(moment.ms):.1f},{height(moment.count(*statuses)):.1f}" for moment in seen)
     return element("path", d=f"M{LEFT},{BOTTOM}{points}L{RIGHT},{BOTTOM}z", class_=f"area {name}")
 
@@ -92,16 +92,17 @@ def picture(seen: Sequence[Moment]) -> Markup:
         (seen[0], "kill -9"),
         (first(seen, 1, *suspected), "first suspicions"),
         (first(seen, others // 2, *suspected), "half suspect it"),
-        (first(seen, others, *suspected), "all do, and wait"),
-        (first(seen, others // 2, *known), "half call it dead"),
-        (first(seen, others, *known), "all do"),
+        (first(seen, others, *suspected), "all suspect it"),
+        (first(seen, others // 2, *known), "half declare it dead"),
+        (first(seen, others, *known), "all declare it dead"),
     )
     step = (RIGHT - LEFT + 30) / len(shown)
     marks = [(along(ms), f"{ms // 1000} s") for ms in range(0, END_MS + 1, 1_000)]
     return figure(
         WIDTH,
         375,
-        f"After {shown[3][0].ms / 1000:.1f} s all of {others} nodes suspect the dead one, after {shown[5][0].ms / 1000:.1f} s all know",
+        f"All {others} nodes suspect the killed node after {shown[3][0].ms / 1000:.1f} s and declare it dead after "
+        f"{shown[5][0].ms / 1000:.1f} s",
         element("style", Markup(STYLE)),
         element("rect", width=WIDTH, height=375, class_="page"),
         *(snapshot(LEFT + place * step, moment, words) for place, (moment, words) in enumerate(shown)),
@@ -110,8 +111,8 @@ def picture(seen: Sequence[Moment]) -> Markup:
         curve(seen, "dead", *known),
         *(line(LEFT - 4, height(count), LEFT, height(count), "axis") for count in (0, others)),
         *(text(LEFT - 8, height(count) + 4, str(count), "tick", "end") for count in (0, others)),
-        text(along(3_600), height(others // 2), "suspect it"),
-        text(along(7_320), height(others // 2), "call it dead", "know"),
+        text(along(3_600), height(others // 2), "suspected"),
+        text(along(7_200), height(others // 2), "declared dead", "know"),
     )
 
 

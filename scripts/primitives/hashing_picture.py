@@ -1,4 +1,4 @@
-"""Draws docs/images/hashing.svg: a ring of three nodes, and what is left of it without one of them.
+"""Draws docs/images/hashing.svg, which shows a hash ring of three nodes before and after one node is removed.
 
 python scripts/primitives/hashing_picture.py
 """
@@ -14,15 +14,15 @@ from quorate.testkit.reports.svg import element, text
 PAGE = Path(__file__).parents[2] / "docs/images/hashing.svg"
 NODES = ("a", "b", "c")
 WEIGHT = 0.1
-"""16 points a node can be told apart; a node of weight 1 has 160."""
+"""This weight gives each node 16 points, which are few enough to distinguish. A node of weight 1 has 160."""
 KEYS = [f"user/{number}" for number in range(60)]
 OUTER, INNER, KEY = 130, 112, 95
-"""Distances from the centre."""
+"""The distances of the ring's edges and of the keys from the centre."""
 WIDTH, HEIGHT = 820, 330
 
 
 def spot(centre: tuple[float, float], distance: float, position: float) -> tuple[float, float]:
-    """Clockwise from the top."""
+    """Returns the coordinates of a ring position, which is measured clockwise from the top."""
     return centre[0] + distance * sin(2 * pi * position), centre[1] - distance * cos(2 * pi * position)
 
 
@@ -58,8 +58,8 @@ def draw() -> str:
     after.remove("b")
     moved = sum(before.node(key) != after.node(key) for key in KEYS)
     drawn = ring((210, 150), before, before, "a key belongs to the next point clockwise")
-    drawn += ring((610, 150), after, before, f"without b: its {moved} keys moved, and no others")
-    return picture(WIDTH, HEIGHT, "A hash ring of three nodes, and the same without one of them", *drawn)
+    drawn += ring((610, 150), after, before, f"without b: only its {moved} keys have moved")
+    return picture(WIDTH, HEIGHT, "A hash ring of three nodes, before and after one node is removed", *drawn)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""What the modes of SharedLimiter let through, and what they promise: quietly, and while leaders die. Half a minute, in virtual time.
+"""Compares the rate that each mode of DistributedRateLimiter allows with the rate that it guarantees, with and without leader failures.
 
-Five processes share a limit of 100 a second and ask as often as they can, but for a pause near the end, after which there may be a burst.
-The nodes are real ones in the simulator, on one clock, so that the most in any second can be counted exactly; every two seconds the leader
-loses power.
+Five processes share a limit of 100 per second and send requests as fast as they can. They pause once near the end, which may allow a burst.
+The nodes run the production code in the simulator and share one clock, so the peak in any second can be counted exactly. In the runs with
+failures, the leader loses power every two seconds. The script uses virtual time and takes about 30 seconds.
 
     python scripts/primitives/limits.py [SEED]
 """
@@ -26,13 +26,13 @@ BETWEEN_KILLS_NS = 2 * SECOND
 
 class Measured(NamedTuple):
     promised: int
-    """At most so many in any second, while the cluster answers."""
+    """The guaranteed maximum number of allowed requests in any second, as long as the cluster is reachable."""
     most: int
     per_s: float
-    """Until the pause."""
+    """The average rate before the pause."""
     entries_per_use: float
     cut_off_count: int
-    """How often a process had to do without the cluster."""
+    """The number of times that a process was disconnected from the cluster."""
 
 
 def applied(cluster: SimulatedCluster) -> int:
@@ -59,7 +59,8 @@ def measure(mode: str, *, kills: bool, kill_count: int = LEADERS_KILLED, seed: i
         limiters = []
         for number in range(PROCESSES):
             client, process = cluster.client(f"p{number}")
-            limiters.append(DistributedRateLimiter("their-api", rate=f"{RATE}/s", on=client, mode=mode))  # type: ignore[arg-type]  # one of MODES
+            # The value is one of MODES.
+            limiters.append(DistributedRateLimiter("their-api", rate=f"{RATE}/s", on=client, mode=mode))  # type: ignore[arg-type]
             process.spawn(listen(limiters[-1]))
             process.spawn(use(limiters[-1]))
         cluster.run_for(2 * SECOND)
@@ -81,12 +82,12 @@ def measure(mode: str, *, kills: bool, kill_count: int = LEADERS_KILLED, seed: i
 
 def main() -> None:
     seed = int(sys.argv[1]) if len(sys.argv) > 1 else 1
-    print(f"{'mode':8} {'leaders':8} {'promised':>8} {'most in a second':>16} {'a second':>9} {'log entries a use':>17} {'cut off':>7}")
+    print(f"{'mode':8} {'leaders':8} {'bound':>8} {'peak per second':>16} {'average':>9} {'entries per use':>17} {'disconnects':>11}")
     for mode in ("local", "owner", "quota", "strict"):
         for kills in (False, True):
             found = measure(mode, kills=kills, seed=seed)
-            row = f"{mode:8} {'die' if kills else 'stay':8} {found.promised:8} {found.most:16} {found.per_s:9.1f}"
-            print(f"{row} {found.entries_per_use:17.2f} {found.cut_off_count:7}")
+            row = f"{mode:8} {'killed' if kills else 'stable':8} {found.promised:8} {found.most:16} {found.per_s:9.1f}"
+            print(f"{row} {found.entries_per_use:17.2f} {found.cut_off_count:11}")
 
 
 if __name__ == "__main__":

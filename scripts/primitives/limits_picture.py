@@ -1,4 +1,4 @@
-"""Draws docs/images/limits.svg: the same requests before each algorithm, and what it lets through. From a run of the limiters, in no time.
+"""Draws docs/images/limits.svg, which shows which of the same requests each rate limit algorithm allows. The limiters use a manual clock.
 
 python scripts/primitives/limits_picture.py
 """
@@ -12,7 +12,7 @@ PAGE = Path(__file__).parents[2] / "docs/images/limits.svg"
 COUNT = 10
 PERIOD_MS = 1_000
 ASKED_MS = [*range(700, 2_400, 20), *range(3_200, 4_300, 20)]
-"""Somebody who asks far more often than allowed, begins shortly before a full second, and pauses."""
+"""The request times of a client that far exceeds the limit, starts shortly before a second boundary, and pauses once."""
 END_MS = 4_500
 LIMITERS: dict[str, dict[str, object]] = {
     "burst=10 (default)": {},
@@ -36,7 +36,8 @@ text { fill: #e8edf2; } .tick { fill: #a9b5c1; } .page { fill: #10151b; } .asked
 
 def let_through(settings: dict[str, object]) -> list[int]:
     clock = ManualClock()
-    limiter = RateLimiter("picture", rate=f"{COUNT}/s", clock=clock, **settings)  # type: ignore[arg-type]  # as LIMITERS has them
+    # The types match the entries of LIMITERS.
+    limiter = RateLimiter("picture", rate=f"{COUNT}/s", clock=clock, **settings)  # type: ignore[arg-type]
     passed = []
     for asked_ms in ASKED_MS:
         clock.advance((asked_ms - clock.now_ms()) / 1000)
@@ -46,7 +47,7 @@ def let_through(settings: dict[str, object]) -> list[int]:
 
 
 def worst_second(times: list[int]) -> tuple[int, int]:
-    """How many, and from when."""
+    """Returns the number of requests in the busiest second, and the negated start time of that second."""
     return max((sum(begin <= time < begin + PERIOD_MS for time in times), -begin) for begin in times)
 
 
@@ -58,7 +59,7 @@ def draw() -> str:
         return [line(x(time), top + 4, x(time), top + ROW - 10, class_) for time in times]
 
     bottom = TOP + ROW * (len(LIMITERS) + 1)
-    drawn = [text(LEFT + WIDTH + 12, TOP - 12, "most in a second", "tick"), text(LEFT - 12, TOP + 18, "asked", "", "end")]
+    drawn = [text(LEFT + WIDTH + 12, TOP - 12, "peak/second", "tick"), text(LEFT - 12, TOP + 18, "requests", "", "end")]
     seconds = [(x(ms), f"{ms // 1000} s") for ms in range(0, END_MS, PERIOD_MS)]
     drawn += [axis(bottom, seconds, LEFT, LEFT + WIDTH, TOP), *marks(ASKED_MS, TOP, "asked")]
     for number, (name, settings) in enumerate(LIMITERS.items(), 1):
@@ -69,7 +70,7 @@ def draw() -> str:
         drawn += marks(times, top, "passed")
         drawn += [text(LEFT - 12, top + 18, name, "", "end"), text(LEFT + WIDTH + 12, top + 18, str(most))]
     width, height = LEFT + WIDTH + RIGHT, bottom + 28
-    label = "What each algorithm lets through at 10 a second, with its fullest second"
+    label = "The requests that each algorithm allows at 10 per second, with its busiest second highlighted"
     return figure(width, height, label, element("style", STYLE), element("rect", width=width, height=height, class_="page"), *drawn)
 
 

@@ -1,8 +1,8 @@
-"""How long a lock stays with a dead holder, and how long it stands still when the cluster's leader dies. About a minute.
+"""Measures how long a lock is unavailable after its holder dies, and after the cluster's leader dies. The script takes about a minute.
 
-The holder is a process of its own, killed with kill -9 while another waits: the next one enters when its lease has ended, the ttl after the
-last renewal. Then the leader is killed while two clients hand a lock to each other and a third writes: the longest time without a grant
-stands beside the longest without an acknowledged write.
+The holder is a separate process that is killed with SIGKILL while another client waits. The waiter acquires the lock when the holder's
+lease expires, one TTL after its last renewal. Then the leader is killed while two clients pass a lock back and forth and a third client
+writes. The script reports the longest interval without a grant and the longest interval without an acknowledged write.
 
     python scripts/primitives/next_grant.py [TRIALS]
 """
@@ -20,7 +20,7 @@ from quorate.testkit.demo import temporary_cluster
 
 TTL_S = 2.0
 AROUND_S = 1.0
-"""Of load before the leader is killed, and after it is replaced."""
+"""The duration of the load before the leader is killed and after it is replaced."""
 
 HOLD = f"""
 import asyncio, sys
@@ -36,7 +36,7 @@ asyncio.run(main())
 
 
 async def after_the_holder(endpoints: str) -> float:
-    """Seconds from its death to the next grant."""
+    """Kills the lock holder and returns the seconds until the next grant."""
     holder = await asyncio.create_subprocess_exec(sys.executable, "-c", HOLD, endpoints, stdout=asyncio.subprocess.PIPE)
     try:
         assert holder.stdout is not None
@@ -57,7 +57,7 @@ async def after_the_holder(endpoints: str) -> float:
 
 
 async def after_the_leader(cluster: LocalCluster) -> tuple[float, float]:
-    """The longest time in seconds without a grant, and without an acknowledged write."""
+    """Kills the leader and returns the longest intervals, in seconds, without a grant and without an acknowledged write."""
     grants, writes = Driver(), Driver()
 
     async def take(client: Client) -> None:
@@ -90,7 +90,7 @@ def row(what: str, seconds: list[float]) -> None:
 async def main(trials: int) -> None:
     with temporary_cluster() as cluster:
         row(
-            f"the holder is killed, ttl {TTL_S:g} s: until the next one is in",
+            f"the holder is killed, ttl {TTL_S:g} s: time until the next grant",
             [await after_the_holder(cluster.endpoints) for _ in range(trials)],
         )
         gaps = [await after_the_leader(cluster) for _ in range(trials)]

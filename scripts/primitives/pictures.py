@@ -1,4 +1,4 @@
-"""How the pictures of hashing and breakers look: on light and dark pages, and without colours."""
+"""The shared style of the hashing and circuit breaker pictures. It works on light and dark pages, and in greyscale."""
 
 from quorate.testkit.reports.svg import element, figure
 
@@ -13,6 +13,6 @@ text { fill: #e8edf2; } .tick { fill: #a9b5c1; } .page { fill: #10151b; } .grid 
 
 
 def picture(width: float, height: float, label: str, *drawn: str) -> str:
-    """A file that a page can show."""
+    """Returns the contents of a complete SVG file."""
     page = element("rect", width=width, height=height, class_="page")
     return f"{figure(width, height, label, element('style', STYLE), page, *drawn)}\n"

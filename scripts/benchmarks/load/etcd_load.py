@@ -1,4 +1,4 @@
-"""Load generator for etcd through its asyncio client from PyPI, aetcd: etcd_load.py ENDPOINTS. See generator.py for the requests."""
+"""Load generator for etcd that uses the asyncio client aetcd. Usage: etcd_load.py ENDPOINTS. See generator.py for the requests."""
 
 import sys
 
@@ -6,7 +6,7 @@ import aetcd
 import uvloop
 from generator import KEY_COUNT, VALUE, Client, key, serve
 
-# One gRPC channel per member; with eight this client answered no faster at 64 and at 256 in flight.
+# One gRPC channel per member. Eight channels were no faster with 64 or 256 requests in flight.
 CONNECTIONS = 3
 KEYS = [key(number).encode() for number in range(KEY_COUNT)]
 
@@ -19,7 +19,7 @@ class Etcd:
         return await self._client.put(KEYS[number], VALUE)
 
     async def read(self, number: int) -> object:
-        return await self._client.get(KEYS[number])  # linearizable unless asked otherwise
+        return await self._client.get(KEYS[number])  # Reads are linearizable by default.
 
     async def close(self) -> None:
         await self._client.close()

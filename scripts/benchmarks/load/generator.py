@@ -1,8 +1,8 @@
-"""What the Python load generators share: the requests on standard input, and one measured cell of closed loops.
+"""Shared code of the Python load generators: the request protocol on standard input, and the measurement of one cell.
 
-One request a line: `fill`, `write|read|lock|handover IN_FLIGHT WARM_S SECONDS`, and what a generator adds. Answers: @start and @end around
-the measured time, then one JSON row. `lock` takes and releases locks that nobody else wants; `handover` is the time from the release of one
-lock that all want until the next one is in.
+Each line is one request: `fill`, `write|read|lock|handover IN_FLIGHT WARM_S SECONDS`, or a request that a specific generator adds. The
+generator prints @start and @end around the measured period, and then one JSON row. `lock` acquires and releases uncontended locks.
+`handover` measures the time from the release of a contended lock until the next contender acquires it.
 
 A generator runs in an environment that holds only a peer's client, or with another checkout's Quorate. It therefore imports the load driver
 and the quantile function through the symbolic links closed_loop.py and quantiles.py in this folder, and never from the package.
@@ -27,7 +27,7 @@ CONNECTIONS_MAX = 8
 LOCKS_OF_A_LOOP = 100
 HELD_S = 0.005
 """The hold time in held-handover: long enough for the previous holder to rejoin the queue before the lock is released."""
-# Each loop walks a fixed random walk of this length again and again: picking a key costs nothing while measuring.
+# Each loop cycles through a precomputed random key sequence of this length, so that choosing a key adds no cost to the measurement.
 WALK_LENGTH = 4_096
 
 
@@ -44,7 +44,7 @@ def answer(**fields: object) -> None:
 
 
 class Cell(Driver):
-    """One measurement. It tells the harness when the measured time begins and ends."""
+    """One measurement. Notifies the harness when the measured period begins and ends."""
 
     def begin_measuring(self) -> None:
         print("@start", flush=True)
@@ -72,7 +72,7 @@ class Cell(Driver):
 
 
 Lock = Callable[[str], AbstractAsyncContextManager[object]]
-"""By its name."""
+"""A function that returns the lock with the given name."""
 
 
 async def take_own_locks(cell: Cell, lock: Lock, loop_number: int) -> None:
@@ -95,7 +95,7 @@ async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float
 
 
 async def lock_loops(op: str, locks: list[Lock], in_flight: int, warm_s: float, measured_s: float) -> None:
-    """Measure and report the `lock` load or a hand-over load, spread over `locks` (one per connection)."""
+    """Measures and reports the `lock` load or a handover load, spread over `locks` (one per connection)."""
     cell, released = Cell(), [perf_counter()]
     held_s = HELD_S if op == "held-handover" else 0.0
     chosen = zip(range(in_flight), itertools.cycle(locks))
@@ -113,13 +113,13 @@ class Client(Protocol):
 
 
 Connect = Callable[[int], Coroutine[None, None, Client]]
-"""Makes the connection with this number."""
+"""A function that opens the connection with the given index."""
 
 
 async def _measure(connect: Connect, connections_max: int, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
     clients = [await connect(i) for i in range(min(in_flight, connections_max))]
     requests = itertools.cycle(client.write if op == "write" else client.read for client in clients)
-    cell = Cell(Exception)  # whatever a peer's client raises counts as a failed request
+    cell = Cell(Exception)  # Any exception from a peer's client counts as a failed request.
     await cell.measure((cell.repeat(map(next(requests), itertools.cycle(walk()))) for _ in range(in_flight)), measured_s, warm_s=warm_s)
     cell.report()
     for client in clients:
@@ -135,7 +135,7 @@ async def _fill(connect: Connect) -> None:
 
 
 def no_locks(op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
-    raise SystemExit(f"{op} is not measured with this client")
+    raise SystemExit(f"this client does not support the {op} benchmark")
 
 
 def serve(
@@ -144,7 +144,7 @@ def serve(
     run: Callable[[Coroutine[None, None, None]], None] = asyncio.run,
     locks: Callable[[str, int, float, float], None] = no_locks,
 ) -> None:
-    """Answer requests until standard input ends."""
+    """Handles requests until standard input is closed."""
     for line in sys.stdin:
         match line.split():
             case ["fill"]:
@@ -154,4 +154,4 @@ def serve(
             case [("lock" | "handover") as op, in_flight, warm_s, measured_s]:
                 locks(op, int(in_flight), float(warm_s), float(measured_s))
             case _:
-                raise SystemExit(f"not a request: {line!r}")
+                raise SystemExit(f"invalid request: {line!r}")

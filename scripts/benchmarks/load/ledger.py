@@ -1,7 +1,7 @@
-"""Which values a key may hold, given every write to it: what is read back at the end must be one of them.
+"""Tracks the values that each key may hold after a set of writes. The value read back at the end must be one of them.
 
-The rule: a write can be the last one unless an acknowledged write began after it had ended (linearizability of a register).
-A write without a definite outcome may still take effect at any later time, so it stays possible for ever.
+The rule follows from the linearizability of a register: a write can be the last one unless an acknowledged write began after it ended. A
+write without a definite outcome may still take effect at any later time, so its value remains possible forever.
 """
 
 from collections.abc import Iterable
@@ -9,13 +9,13 @@ from math import inf
 from typing import NamedTuple
 
 REFUSED = -inf
-"""The end of a write that definitely did not happen."""
+"""The end time of a write that definitely did not take effect."""
 UNCERTAIN = inf
-"""The end of a write that may have happened, or may still happen."""
+"""The end time of a write that may have taken effect, or may still do so."""
 
 
 class Write(NamedTuple):
-    """One write: key number, value, and when it began and ended."""
+    """One write, with its key number, value, start time and end time."""
 
     key: int
     value: bytes
@@ -24,7 +24,7 @@ class Write(NamedTuple):
 
 
 class Ledger:
-    """Possible values of each key."""
+    """The possible values of each key."""
 
     def __init__(self) -> None:
         self._possible: dict[int, set[bytes]] = {}
@@ -40,7 +40,7 @@ class Ledger:
         return sum(map(len, self._uncertain.values()))
 
     def settle(self, writes: Iterable[Write]) -> None:
-        """Take in writes none of which is still running, all begun after those settled before had ended."""
+        """Records a batch of finished writes. Each of them must have begun after all previously recorded writes ended."""
         writes = list(writes)
         latest: dict[int, float] = {}
         for write in writes:
@@ -57,5 +57,5 @@ class Ledger:
                 self._possible[write.key].add(write.value)
 
     def explains(self, number: int, value: bytes | None) -> bool:
-        """Whether the key may hold this value now."""
+        """Returns True if the recorded writes allow the key to hold `value`."""
         return value in self._possible[number]

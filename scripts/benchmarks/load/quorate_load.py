@@ -1,15 +1,17 @@
-"""Load generator for Quorate: one process, its public client, ordinary calls from N coroutines: quorate_load.py ENDPOINTS [spread].
+"""Load generator for Quorate that calls the public client from N coroutines in one process. Usage: quorate_load.py ENDPOINTS [spread].
 
-With "spread", linearizable reads go to all nodes in turn instead of the leader.
+With "spread", linearizable reads go to all nodes in turn instead of to the leader.
 
-Requests, one a line on standard input, are those of generator.py and
-  failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
-  task-handover IN_FLIGHT WARM_S SECONDS         as handover, where each contender has a client, but among the tasks of one
-  held-handover IN_FLIGHT WARM_S SECONDS         as handover, but each holds the lock for 5 ms
-  grow KEYS                                      write so many small keys
-  snapshot IN_FLIGHT                             have each node take a snapshot under load; the longest request beside that of quiet time
-  verify                                         read every written key back and judge it by the ledger
-Every value is unique, so that what is read back tells which write it was.
+The generator reads one request per line from standard input. It accepts those of generator.py and the following:
+
+    failover WRITERS KILL_AT_S SECONDS TIMELINE    print @kill and a JSON row; save the times (us) of successful writes in TIMELINE
+    task-handover IN_FLIGHT WARM_S SECONDS         like handover, but the contenders share one client instead of having one each
+    held-handover IN_FLIGHT WARM_S SECONDS         like handover, but each contender holds the lock for 5 ms
+    grow KEYS                                      write this number of small keys
+    snapshot IN_FLIGHT                             snapshot each node under load; report the maximum latency with and without a snapshot
+    verify                                         read back every written key and check it against the ledger
+
+Every value is unique, so a value that is read back identifies its write.
 """
 
 import asyncio
@@ -43,14 +45,14 @@ SETTLE_S = 1.0
 
 
 class Writer:
-    """One loop of writes. Its n-th write goes to the n-th key of its walk and has a value made of its name and n."""
+    """One write loop. Its n-th write goes to the n-th key of its sequence, with a value that consists of the writer's name and n."""
 
     def __init__(self, name: bytes, keys: list[int]) -> None:
         self._head = name.ljust(len(VALUE) - NUMBER_BYTES, b".")
         self._walk = keys
         self._acknowledged = Spans()
         self._failed: dict[int, float] = {}
-        """REFUSED or UNCERTAIN, by the number of the write."""
+        """The outcome of each failed write (REFUSED or UNCERTAIN), by write number."""
 
     def value(self, number: int) -> bytes:
         return self._head + number.to_bytes(NUMBER_BYTES, "big")
@@ -80,7 +82,7 @@ def read_on(cell: Cell, client: Client) -> Loop:
 
 
 class Load:
-    """The requests of one harness, and what they wrote."""
+    """Handles the requests of the harness, and tracks the values that they wrote."""
 
     def __init__(self, endpoints: list[str], *, spread_reads: bool) -> None:
         self._endpoints = endpoints
@@ -88,13 +90,13 @@ class Load:
         self._ledger = Ledger()
         self._names = itertools.count()
         self.errors = 0
-        """Of the last failover."""
+        """The number of errors during the most recent failover."""
 
     def _writer(self, keys: list[int]) -> Writer:
         return Writer(b"writer-%d" % next(self._names), keys)
 
     def _settle(self, writers: list[Writer]) -> None:
-        """Enters the writes into the ledger. All writers must have ended."""
+        """Records the writes in the ledger. All writers must have finished."""
         self._ledger.settle(itertools.chain.from_iterable(writer.writes() for writer in writers))
 
     async def write(self, in_flight: int, warm_s: float, measured_s: float) -> None:
@@ -125,9 +127,9 @@ class Load:
         answer(filled=KEY_COUNT)
 
     async def failover(self, count: int, kill_at_s: float, seconds: float) -> str:
-        """`count` loops and a probe every 10 ms, whatever became of the last one, through the death of the leader.
+        """Runs `count` write loops during a leader failure, and sends a probe write every 10 ms without waiting for the previous one.
 
-        The times of successful writes in microseconds of the clock, one a line.
+        Returns the wall-clock times of the successful writes in microseconds, one per line.
         """
         cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(count)]
@@ -151,7 +153,9 @@ class Load:
         answer(raw_bytes=count * (len(b"small-%08d" % 0) + len(SMALL_VALUE)))
 
     async def snapshot(self, in_flight: int) -> None:
-        """Half of the loops write, half read. First without a snapshot, then while each node takes one, the leader's last."""
+        """Measures latency without a snapshot, and then while each node takes one, the leader last. Half of the loops write and
+        half read.
+        """
         cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(in_flight // 2)]
         async with connect(self._endpoints) as client, connect(self._endpoints, timeout=SNAPSHOT_WITHIN_S) as asker:
@@ -220,7 +224,7 @@ def main() -> None:
             case ["verify"]:
                 uvloop.run(load.verify())
             case _:
-                raise SystemExit(f"not a request: {line!r}")
+                raise SystemExit(f"invalid request: {line!r}")
 
 
 if __name__ == "__main__":

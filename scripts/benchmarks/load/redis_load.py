@@ -1,7 +1,7 @@
-"""Load generator for Redis through redis-py's asyncio client with hiredis: redis_load.py ENDPOINT. See generator.py for the requests.
+"""Load generator for Redis that uses redis-py's asyncio client with hiredis. Usage: redis_load.py ENDPOINT.
 
-As with the other systems there are at most eight connections. redis-py sends one command at a time on each, so with more in flight
-the loops wait for a free connection, and that wait counts.
+See generator.py for the requests. As with the other systems, there are at most eight connections. redis-py sends one command at a time on
+each. With more requests in flight, the loops wait for a free connection, and that wait is part of the measured latency.
 """
 
 import sys
@@ -28,11 +28,11 @@ class Redis:
         await self._client.aclose()
 
     def lock(self, name: str) -> AbstractAsyncContextManager[object]:
-        return self._client.lock(f"lock/{name}", timeout=10)  # polls every 0.1 s, as by default
+        return self._client.lock(f"lock/{name}", timeout=10)  # Polls at the default interval of 0.1 s.
 
 
 async def measure_locks(host: str, port: int, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
-    client = Redis(redis.asyncio.Redis(host=host, port=port, max_connections=2 * in_flight))  # a waiting lock holds none
+    client = Redis(redis.asyncio.Redis(host=host, port=port, max_connections=2 * in_flight))  # A waiter holds no connection.
     await lock_loops(op, [client.lock], in_flight, warm_s, measured_s)
     await client.close()
 
@@ -47,7 +47,7 @@ def main() -> None:
     def locks(op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
         uvloop.run(measure_locks(host, int(port), op, in_flight, warm_s, measured_s))
 
-    serve(connect, 1, uvloop.run, locks)  # one pool, which holds the connections
+    serve(connect, 1, uvloop.run, locks)  # A single pool owns all connections.
 
 
 if __name__ == "__main__":

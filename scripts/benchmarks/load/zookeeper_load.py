@@ -1,7 +1,7 @@
-"""Load generator for ZooKeeper through kazoo, its client from PyPI: zookeeper_load.py SERVERS. See generator.py for the requests.
+"""Load generator for ZooKeeper that uses the Python client kazoo. Usage: zookeeper_load.py SERVERS. See generator.py for the requests.
 
-kazoo works with threads: its asynchronous calls are the fastest way to use it, each answer starting the next request on kazoo's own
-callback thread. A read is sync followed by get on one session, which keeps their order.
+kazoo is based on threads, and its asynchronous calls are the fastest way to use it. Each response starts the next request on kazoo's
+callback thread. A read is a sync followed by a get on the same session, which preserves their order.
 """
 
 import itertools
@@ -14,13 +14,13 @@ from closed_loop import ERROR_PAUSE_S
 from generator import KEY_COUNT, LOCKS_OF_A_LOOP, VALUE, Cell, answer, key, walk
 from kazoo.client import KazooClient
 
-SESSIONS_MAX = 3  # one a server; with eight kazoo answered no faster, and used more of the one interpreter
+SESSIONS_MAX = 3  # One session per server. Eight sessions were no faster and used more interpreter time.
 FILLERS = 64
 KEYS = [f"/bench/{key(number)}" for number in range(KEY_COUNT)]
 
 
 class Loop:
-    """One request in flight after the other, moved on by callbacks."""
+    """A closed loop that is driven by callbacks and has one request in flight at a time."""
 
     def __init__(self, cell: Cell, client: KazooClient, writes: bool) -> None:
         self._cell = cell
@@ -54,7 +54,7 @@ class Loop:
 
 
 def measure_threads(cell: Cell, warm_s: float, measured_s: float) -> None:
-    """Does what `Cell.measure` does for loops that run in threads."""
+    """The equivalent of `Cell.measure` for loops that run in threads."""
     time.sleep(warm_s)
     cell.begin_measuring()
     time.sleep(measured_s)
@@ -80,7 +80,7 @@ def measure(servers: list[str], op: str, in_flight: int, warm_s: float, measured
 
 
 def measure_locks(servers: list[str], op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
-    """kazoo's Lock blocks its thread, so each loop has one."""
+    """Measures locks with one thread per loop, because kazoo's Lock blocks its thread."""
     clients = [KazooClient(servers[i % len(servers)]) for i in range(min(in_flight, SESSIONS_MAX))]
     for client in clients:
         client.start(timeout=30)
@@ -139,7 +139,7 @@ def main() -> None:
             case [("lock" | "handover") as op, in_flight, warm_s, measured_s]:
                 measure_locks(servers, op, int(in_flight), float(warm_s), float(measured_s))
             case _:
-                raise SystemExit(f"not a request: {line!r}")
+                raise SystemExit(f"invalid request: {line!r}")
 
 
 if __name__ == "__main__":

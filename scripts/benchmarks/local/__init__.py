@@ -1,5 +1,5 @@
-"""scripts/bench --local: what works in one process, beside the libraries from PyPI that do the same.
+"""scripts/bench --local: compares the in-process primitives with equivalent libraries from PyPI.
 
-A module for each subject has its contests in CONTESTS. They run in an environment of their own, which has the libraries. Figures are calls
-a second of CPU; ratios are taken within each round, then their median.
+Each subject has a module that lists its comparisons in COMPARISONS. They run in a separate virtual environment that contains the libraries.
+Results are calls per CPU second. Ratios are computed within each round, and their median is reported.
 """

@@ -1,4 +1,4 @@
-"""`python -m benchmarks.local ROUNDS`, in the environment of the libraries: a JSON row a line."""
+"""Prints one JSON row per line. Run `python -m benchmarks.local ROUNDS` in the environment that contains the libraries."""
 
 import json
 import sys

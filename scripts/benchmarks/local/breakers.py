@@ -1,4 +1,4 @@
-"""Breakers: a call of an `async def` that succeeds at once, through the decorator of each library."""
+"""Compares circuit breakers by calling a coroutine function that succeeds immediately through each library's decorator."""
 
 from collections.abc import Awaitable, Callable
 

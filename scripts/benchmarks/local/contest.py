@@ -1,24 +1,27 @@
-"""A contest: the same work by several libraries in one process, in turns so short that a busy moment meets all of them."""
+"""Runs the same workload with several libraries in one process, in time slices so short that a slowdown affects all of them."""
 
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 SLICE_S = 0.08
-"""Of CPU, for each library in each round."""
+"""The CPU time that each library gets in each round."""
 
 Work = Callable[[int], Awaitable[None]]
-"""Does it so many times."""
+"""A function that performs the operation the given number of times."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contest:
-    """`works` by library: ours is "quorate". One that stands there again says what else it does: "limits (moving window)"."""
+    """A comparison of libraries on one workload.
+
+    `works` is keyed by library name, and Quorate's key is "quorate". A variant is named in parentheses, as in "limits (moving window)".
+    """
 
     title: str
     works: dict[str, Work]
     times_as_fast: float = 0
-    """As the best of the others, which is the target; 0: none."""
+    """The expected minimum speedup over the fastest other library, or 0 if there is no expectation."""
 
 
 async def cpu_s(work: Work, count: int) -> float:
@@ -28,7 +31,7 @@ async def cpu_s(work: Work, count: int) -> float:
 
 
 async def slice_count(work: Work) -> int:
-    """So many take about SLICE_S."""
+    """Returns the number of operations that take about SLICE_S."""
     count = 100
     while (took := await cpu_s(work, count)) < SLICE_S / 8:
         count *= 4

@@ -1,4 +1,4 @@
-"""Hashing: which of 100 nodes a key belongs to. Both libraries give a node 160 points, as ours does."""
+"""Compares the lookup of a key's node among 100 nodes. Like Quorate, both libraries give each node 160 points on the ring."""
 
 from collections.abc import Callable
 from itertools import cycle, islice
@@ -35,7 +35,7 @@ DICTIONARY = dict.fromkeys(KEYS, "10.0.0.1:11211")
 
 
 def hash_and_dictionary(key: str) -> str:
-    """What a look-up in a table needs at least."""
+    """Does the minimum work of any table lookup: one hash and one dictionary access."""
     xxh64_intdigest(key.encode())
     return DICTIONARY[key]
 

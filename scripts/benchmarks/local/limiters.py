@@ -1,4 +1,4 @@
-"""Limiters: the answer at once, let through or refused, and `async with` where nobody has to wait."""
+"""Compares rate limiters on non-blocking decisions, both allowed and rejected, and on `async with` when no caller has to wait."""
 
 from collections.abc import Callable
 from functools import partial
@@ -16,7 +16,7 @@ from benchmarks.local.contest import Contest, Work
 from quorate import RateLimiter
 
 MANY = 100_000_000
-"""A minute: more than anybody can ask for."""
+"""A limit per minute that no caller can reach."""
 FEW = 10
 KEY = "user/42"
 

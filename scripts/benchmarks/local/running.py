@@ -1,4 +1,4 @@
-"""Runs the contests in the environment of the libraries, and prints what came out."""
+"""Runs the comparisons in the environment that contains the libraries, and prints the results."""
 
 import json
 import os
@@ -28,14 +28,14 @@ def measure(rounds: int, emit: Callable[[Row], None]) -> None:
         for line in running.stdout:
             emit(json.loads(line))
     if running.returncode:
-        raise BenchError("a contest failed; its message is above")
+        raise BenchError("a comparison failed; see its output above")
 
 
 def report(rows: list[Row]) -> None:
     for op in dict.fromkeys(str(row["op"]) for row in rows):
         cells = {(str(row["system"]), row["round"]): float(str(row["per_cpu_s"])) for row in rows if row["op"] == op}
         table = Table(title=op, box=box.SIMPLE_HEAD, title_justify="left", title_style="bold", pad_edge=False)
-        for column in ("", "calls a second of CPU", "least", "most", "quorate / it"):
+        for column in ("", "calls per CPU second", "min", "max", "quorate / library"):
             table.add_column(column, justify="right" if column else "left", no_wrap=True)
         ratios = {}
         for system in dict.fromkeys(system for system, _ in cells):
@@ -46,4 +46,4 @@ def report(rows: list[Row]) -> None:
         target = next(float(str(row["target"])) for row in rows if row["op"] == op)
         least = min((ratio for system, ratio in ratios.items() if not system.startswith(OURS)), default=0)
         if target and least:
-            print(f"{'reached' if least >= target else 'MISSED'}: {target:g} times the best library; it was {least:.1f}\n")
+            print(f"{'ok' if least >= target else 'SLOW'}: {least:.1f} times as fast as the best library (expected at least {target:g})\n")

@@ -1,6 +1,6 @@
-"""The peers' programs: Debian's servers, load generators built from benchmarks/load, and an environment for the Python clients.
+"""Prepares the peer systems: Debian's servers, load generators built from benchmarks/load, and an environment for the Python clients.
 
-What is built lies in a cache folder and is built again when its source changed. Nothing goes into the project's own environment.
+Build results are cached, and are rebuilt when their source changes. Nothing is installed in the project's own environment.
 """
 
 import hashlib
@@ -24,14 +24,14 @@ PACKAGES = {
     "zookeeper": ("libzookeeper-java", "libslf4j-java", "default-jdk-headless"),
     "redis": ("redis-server", "golang-go"),
 }
-# Fixed, so that a run next year compares with the same clients.
+# The versions are pinned so that later runs compare with the same clients.
 PYTHON_CLIENTS = ("aetcd==1.0.0", "grpcio==1.85.1", "protobuf==7.36.2", "kazoo==2.11.0", "redis==8.1.0", "hiredis>=3", "uvloop>=0.19")
-LOCAL_LIBRARIES = (  # of scripts/bench --local; the last two are what ours needs there
+LOCAL_LIBRARIES = (  # For scripts/bench --local. The last two are required by Quorate's side of the comparison.
     "aiobreaker==1.2.0",
     "aiolimiter==1.3.0",
     "circuitbreaker==2.1.3",
     "hyx==0.0.2",
-    "ketama==0.1.1",  # needs a C compiler
+    "ketama==0.1.1",  # Requires a C compiler.
     "limits==5.8.0",
     "pyrate-limiter==4.6.0",
     "purgatory==3.0.1",
@@ -43,8 +43,9 @@ LOCAL_LIBRARIES = (  # of scripts/bench --local; the last two are what ours need
 ZOOKEEPER_JAR = Path("/usr/share/java/zookeeper.jar")
 JAVA_CLIENT_JARS = f"{ZOOKEEPER_JAR}:/usr/share/java/slf4j-nop.jar"
 REDIS_NOTE = (
-    "redis: one primary, two replicas. By default it syncs nothing before an answer (dumps after 1 to 60 minutes); redis-always "
-    "is the same with appendonly yes, appendfsync always. Replicas follow asynchronously in both, so a failover can lose answered writes."
+    "redis: one primary and two replicas. By default, Redis does not sync before it responds, and saves a dump after 1 to 60 "
+    "minutes. redis-always adds appendonly yes and appendfsync always. Replication is asynchronous in both, so a failover can "
+    "lose acknowledged writes."
 )
 BUILD_WITHIN_S = 300.0
 
@@ -53,11 +54,11 @@ Command = list[str | Path]
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A cluster to compare with, and the clients that can drive it here."""
+    """A cluster to compare with, and the clients that are available for it on this machine."""
 
     make: Callable[[Children, Path], Cluster]
     clients: list[tuple[str, Command, bool]]
-    """System name, command (endpoints are appended), whether a failover is measured through it."""
+    """Each client's system name, its command (without the endpoints), and whether it is used to measure failover."""
 
 
 def cache() -> Path:
@@ -67,22 +68,27 @@ def cache() -> Path:
 
 
 def install() -> None:
-    """apt-get install everything that the comparison needs. BenchError if that fails."""
+    """Installs the packages for all peers with apt-get. Raises BenchError if that fails."""
     packages = sorted({package for each in PACKAGES.values() for package in each})
     command = ["apt-get", "install", "-y", "--no-install-recommends", *packages]
     if os.geteuid() != 0:
         if shutil.which("sudo") is None:
-            raise BenchError(f"--install-peers needs root: run as root: {' '.join(command)}")
+            raise BenchError(f"--install-peers requires root privileges; run this as root: {' '.join(command)}")
         command = ["sudo", *command]
     environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
     for words in ([*command[: command.index("install")], "update"], command):
         if subprocess.run(words, env=environment, stdin=subprocess.DEVNULL).returncode != 0:
-            raise BenchError(f"{' '.join(words)} failed; its messages are above")
-    print("installed. Debian starts etcd and redis-server as services; to stop them: systemctl disable --now etcd redis-server")
+            raise BenchError(f"{' '.join(words)} failed; see its output above")
+    print(
+        "The peers are installed. Debian starts etcd and redis-server as services. To stop them: systemctl disable --now etcd redis-server"
+    )
 
 
 def prepare(names: list[str], kinds: list[str]) -> tuple[list[Peer], list[str]]:
-    """Check and build what these peers need: the peers, and notes about what is left out. BenchError names what to install."""
+    """Checks the peers' prerequisites and builds their clients. Returns the peers, and notes about any clients that are skipped.
+
+    Raises BenchError, with the packages to install, if a peer cannot be measured.
+    """
     notes: list[str] = []
     peers: list[Peer] = []
     for name in names:
@@ -93,12 +99,12 @@ def prepare(names: list[str], kinds: list[str]) -> tuple[list[Peer], list[str]]:
             if command is not None:
                 clients.append((name, command, name != "redis"))
             else:
-                needed = f"Install: apt-get install {' '.join(PACKAGES[name])}"
-                notes.append(f"{name}: no native client here, so only the Python one is measured. {needed}")
+                needed = f"To install it, run: apt-get install {' '.join(PACKAGES[name])}"
+                notes.append(f"{name}: the native client is unavailable, so only the Python client is measured. {needed}")
         if "python" in kinds:
             clients.append((f"{name}-python", [python_with(PYTHON_CLIENTS), LOAD / f"{name}_load.py"], False))
         if not clients:
-            raise BenchError(f"{name}: no client to measure it with. " + notes[-1])
+            raise BenchError(f"{name}: no client is available. " + notes[-1])
         makes: dict[str, type[Cluster]] = {"etcd": Etcd, "zookeeper": ZooKeeper, "redis": Redis}
         peers.append(Peer(makes[name], clients))
         if name == "redis":
@@ -115,11 +121,11 @@ def _check_server(name: str) -> None:
         "redis": shutil.which("redis-server"),
     }
     if not there[name]:
-        raise BenchError(f"{name} is not installed: apt-get install {' '.join(PACKAGES[name])} (or: scripts/bench --install-peers)")
+        raise BenchError(f"{name} is not installed; run apt-get install {' '.join(PACKAGES[name])} or scripts/bench --install-peers")
 
 
 def _native(name: str) -> Command | None:
-    """The command of the native load generator, None if its tools are missing."""
+    """Returns the command of the native load generator, or None if its build tools are missing."""
     if name == "zookeeper":
         if shutil.which("javac") is None:
             return None
@@ -131,7 +137,7 @@ def _native(name: str) -> Command | None:
 
 
 def _built(name: str, source: Path, build: Callable[[Path, Path], None]) -> Path:
-    """The folder with what `build` makes of this source, made now if this very source was not built before."""
+    """Returns the directory with the output of `build` for `source`. Runs the build unless this version of the source is cached."""
     folder = cache() / f"{name}-{hashlib.sha256(source.read_bytes()).hexdigest()[:12]}"
     if not (folder / "done").exists():
         shutil.rmtree(folder, ignore_errors=True)
@@ -158,7 +164,7 @@ def _run(words: Command, cwd: Path, environment: dict[str, str] | None = None) -
 
 def _compile_go(source: Path, folder: Path) -> None:
     shutil.copy(source, folder)
-    # Debian's Go libraries lie in a GOPATH.
+    # Debian installs Go libraries in a GOPATH.
     environment = os.environ | {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "GOCACHE": str(cache() / "go")}
     _run(["go", "build", "-o", folder / "load", "."], folder, environment)
 
@@ -168,12 +174,12 @@ def _compile_java(source: Path, folder: Path) -> None:
 
 
 def python_with(packages: tuple[str, ...]) -> Path:
-    """The interpreter of an environment that holds these and nothing else."""
+    """Returns the interpreter of a virtual environment that contains only `packages`."""
     folder = cache() / f"clients-{hashlib.sha256(' '.join((*packages, sys.version)).encode()).hexdigest()[:12]}"
     python = folder / "bin" / "python"
     if not (folder / "done").exists():
         shutil.rmtree(folder, ignore_errors=True)
-        print("making an environment with the libraries to compare with ...", file=sys.stderr)
+        print("creating a virtual environment for the libraries to compare with ...", file=sys.stderr)
         _run([sys.executable, "-m", "venv", folder], Path.cwd())
         _run([python, "-m", "pip", "install", "--quiet", *packages], folder)
         (folder / "done").touch()

@@ -1,4 +1,4 @@
-"""etcd: three members with etcd's defaults, which sync the log before an answer."""
+"""A three-member etcd cluster with default settings, under which etcd syncs its log before it responds."""
 
 import json
 import subprocess
@@ -34,7 +34,7 @@ class Etcd(Cluster):
         return self.children.spawn(command, self.log)
 
     def _leaders(self) -> list[tuple[str, str]]:
-        """For each member that answers, its own id and the id of the leader that it knows ("0" for none)."""
+        """Returns each member's ID and the ID of the leader that it reports. The leader ID is "0" if it is unknown."""
         known = []
         for endpoint in self._clients:
             try:

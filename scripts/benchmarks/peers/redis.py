@@ -1,9 +1,11 @@
-"""Redis: a primary and two replicas. Not a consensus system; shown because people compare with it.
+"""A Redis primary with two replicas. Redis is not a consensus system, but it is included because it is a common point of comparison.
 
-Its default durability: no append-only file; the whole data set is dumped after an hour with 1 change, 5 minutes with 100, or
-1 minute with 10,000. A crash loses what came after the last dump. "redis-always" adds `appendonly yes, appendfsync always`,
-so that a write is synced on the primary before its answer, as with the others. Replication is asynchronous in both: an answer
-says nothing about replicas, and a failover (which needs Sentinel and is not measured here) can lose answered writes.
+By default, Redis has no append-only file. It dumps the whole data set after an hour with 1 change, 5 minutes with 100 changes, or 1 minute
+with 10,000 changes. A crash loses all writes since the last dump. "redis-always" adds `appendonly yes` and `appendfsync always`, so that
+the primary syncs each write before it responds, as the other systems do.
+
+Replication is asynchronous in both configurations, so a failover can lose acknowledged writes. Failover requires Sentinel and is not
+measured here.
 """
 
 import socket

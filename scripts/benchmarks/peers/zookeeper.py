@@ -1,4 +1,4 @@
-"""ZooKeeper: three servers with its defaults: a write is synced before its answer (forceSync), 1,000 MB of heap as its script gives."""
+"""A three-server ZooKeeper ensemble with default settings: writes are synced before the response (forceSync), and the heap is 1,000 MB."""
 
 import socket
 import subprocess
@@ -24,7 +24,7 @@ class ZooKeeper(Cluster):
             home = data / f"s{number}"
             home.mkdir()
             (home / "myid").write_text(f"{number + 1}\n")
-            # The first three lines are those of ZooKeeper's own sample; the last but one keeps ports apart.
+            # The first three settings come from ZooKeeper's sample configuration. Disabling the admin server avoids port conflicts.
             (data / f"zoo{number}.cfg").write_text(
                 f"tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={home}\nclientPort={port}\nclientPortAddress=127.0.0.1\n"
                 f"admin.enableServer=false\n4lw.commands.whitelist=srvr,mntr\n{servers}"
@@ -40,7 +40,7 @@ class ZooKeeper(Cluster):
         return self.children.spawn(command, self.log)
 
     def _ask(self, number: int, word: str) -> dict[str, str]:
-        """The answer to a four-letter word, its lines split at the first colon or tab."""
+        """Sends a four-letter command and returns the response, with each line split at its first colon or tab."""
         with socket.create_connection(("127.0.0.1", self._clients[number]), ANSWER_WITHIN_S) as connection:
             connection.sendall(word.encode())
             lines = connection.makefile().read().splitlines()

@@ -92,4 +92,4 @@ def test_the_benchmark_of_backups_runs() -> None:
     command = [sys.executable, "-m", "scripts.benchmarks.backups", "--keys", "1000", "--rounds", "1"]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200)
 
-    assert "1,000 keys are restored" in ran.stdout, ran.stderr
+    assert "restored 1,000 keys" in ran.stdout, ran.stderr

@@ -16,5 +16,5 @@ def test_the_script_shows_both() -> None:
 
     assert 0 == done.returncode, done.stderr
     rows = {line.split()[0]: line for line in done.stdout.splitlines()}
-    assert all(" and " in rows[name] and rows[name].endswith("taken") for name in ALGORITHMS)
-    assert all(" and " not in rows[name] and "refused" in rows[name] for name in ("raft", "zab"))
+    assert all(" and " in rows[name] and rows[name].endswith("accepted") for name in ALGORITHMS)
+    assert all(" and " not in rows[name] and "rejected" in rows[name] for name in ("raft", "zab"))

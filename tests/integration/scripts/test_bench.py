@@ -1,6 +1,7 @@
 """scripts/bench: its rows are what others read, and its ledger is what would notice a lost write."""
 
 import importlib
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -27,14 +28,15 @@ def test_a_wrong_option_says_what_is_accepted() -> None:
     done = bench("--against", "etcd,consul")
 
     assert 2 == done.returncode
-    assert "unknown: 'consul'; known: etcd, zookeeper, redis" in done.stderr
+    assert "must be one of etcd, zookeeper, redis, got 'consul'" in done.stderr
 
 
 def test_an_unknown_engine_lists_the_known_ones() -> None:
     done = bench("--engines", "zab,chain")
 
     assert 2 == done.returncode
-    assert "unknown: 'chain'; known: raft, zab, " in done.stderr
+    assert "must be one of raft, zab, " in done.stderr
+    assert "got 'chain'" in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -139,4 +141,4 @@ async def test_a_contest_measures_each_library_in_each_round_and_tells_whether_t
     running.report(rows)
 
     assert [(0, "quorate"), (0, "theirs"), (1, "theirs"), (1, "quorate")] == [(row["round"], row["system"]) for row in rows]
-    assert "MISSED: 1000 times the best library; it was" in capsys.readouterr().out
+    assert re.search(r"SLOW: [\d.]+ times as fast as the best library \(expected at least 1000\)", capsys.readouterr().out)

@@ -17,5 +17,6 @@ def test_the_write_of_a_paused_holder_is_refused_by_the_fenced_cell_alone() -> N
     # Tokens are revisions, and the end of the first one's lease takes one too: before the second has joined, or after.
     second, first = map(int, re.findall(r"writes, token (\d+)", done.stdout))
     assert first < second
-    assert [["taken", "taken"], [f"refused: {second} was here", "taken"], ["the second's", "the first's"]] == [row[1:] for row in rows]
+    expected = [["accepted", "accepted"], [f"rejected: saw token {second}", "accepted"], ["the second's", "the first's"]]
+    assert expected == [row[1:] for row in rows]
     assert "The first process: LockLost: " in done.stdout

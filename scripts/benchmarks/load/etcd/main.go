@@ -1,13 +1,13 @@
-// Load generator for etcd on its own client, clientv3 (Debian's golang-etcd-server-dev). Closed loops.
+// Load generator for etcd that runs closed loops on the official client, clientv3 (Debian's golang-etcd-server-dev).
 //
-//	etcdload ENDPOINTS     one request a line on standard input:
+//	etcdload ENDPOINTS     reads one request per line from standard input:
 //	  fill                                           write every key once
 //	  write|read IN_FLIGHT WARM_S SECONDS            prints @start, @end and one JSON row
 //	  lock|handover IN_FLIGHT WARM_S SECONDS         the same with mutexes
 //	  failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
 //
-// A read is etcd's linearizable Get. Loop i uses connection i%C, at most eight of them; connection j talks to endpoint j%n only,
-// except in a failover, where every connection knows all endpoints and clientv3's own balancer picks.
+// A read is etcd's linearizable Get. Loop i uses connection i%C, where C is at most eight. Connection j uses only endpoint j%n,
+// except during a failover, when every connection has all endpoints and clientv3's balancer chooses among them.
 package main
 
 import (
@@ -104,7 +104,7 @@ func fill(endpoints []string) {
 	row(map[string]interface{}{"filled": keys})
 }
 
-// loops runs `inFlight` closed loops of `one`, which gives the time that counts, and prints what the measured seconds held.
+// loops runs `inFlight` closed loops of `one`, which returns the latency to record, and prints the results for the measured period.
 func loops(inFlight int, warm, seconds float64, one func(w int, random *rand.Rand) (time.Duration, error)) {
 	var on, stop int32
 	var errors int64
@@ -174,8 +174,9 @@ func measure(endpoints []string, op string, inFlight int, warm, seconds float64)
 	})
 }
 
-// measureLocks takes mutexes of clientv3/concurrency: each loop its own ones, or all the same one, timed from its release to the next entry.
-// Every loop has a session of its own, because contenders for one mutex need that; all are opened before.
+// measureLocks measures the mutexes of clientv3/concurrency. Either each loop acquires its own mutexes, or all loops contend for one,
+// which is timed from its release to the next acquisition.
+// Contenders for one mutex need separate sessions, so each loop has its own. All sessions are opened in advance.
 func measureLocks(endpoints []string, op string, inFlight int, warm, seconds float64) {
 	clients := dial(endpoints, connections(inFlight), false)
 	defer hangUp(clients)
@@ -250,7 +251,7 @@ func failover(endpoints []string, writers int, killAt, seconds float64, path str
 		}(w)
 	}
 	killed := false
-	for i := 0; time.Now().Before(end); i++ { // an open loop: one probe every 10 ms, whatever became of the last
+	for i := 0; time.Now().Before(end); i++ { // An open loop sends a probe every 10 ms without waiting for the previous one.
 		if !killed && time.Since(begun).Seconds() > killAt {
 			killed = true
 			fmt.Println("@kill")
@@ -283,7 +284,7 @@ func main() {
 		case len(words) == 5 && words[0] == "failover":
 			failover(endpoints, int(number(words[1])), number(words[2]), number(words[3]), words[4])
 		default:
-			fail(fmt.Errorf("not a request: %q", lines.Text()))
+			fail(fmt.Errorf("invalid request: %q", lines.Text()))
 		}
 	}
 }

@@ -1,10 +1,10 @@
-// Load generator for Redis, speaking its protocol (RESP) directly: at most eight pipelined connections, closed loops.
+// Load generator for Redis that implements RESP directly and runs closed loops on at most eight pipelined connections.
 //
-//	redisload ENDPOINT     one request a line on standard input:
+//	redisload ENDPOINT     reads one request per line from standard input:
 //	  fill                                           write every key once
 //	  write|read IN_FLIGHT WARM_S SECONDS            prints @start, @end and one JSON row
 //
-// All requests go to the primary. A write is answered once the primary has it; replicas follow later.
+// All requests go to the primary. A write is acknowledged once the primary has it, and is replicated asynchronously.
 package main
 
 import (
@@ -71,7 +71,7 @@ func reply(in *bufio.Reader) (ok bool) {
 
 type phase struct{ on, stop int32 }
 
-// connection keeps `depth` requests in flight: each reply that is read sends the next request, flushed once nothing more is waiting.
+// connection keeps `depth` requests in flight. Each reply triggers the next request. Requests are flushed when no more replies are buffered.
 func connection(endpoint, op string, depth int, phase *phase, seed int64) (latencies []float64, errors int) {
 	socket, err := net.Dial("tcp", endpoint)
 	if err != nil {
@@ -86,7 +86,7 @@ func connection(endpoint, op string, depth int, phase *phase, seed int64) (laten
 		begun = append(begun, time.Now())
 	}
 	out.Flush()
-	for oldest, waiting := 0, depth; waiting > 0; oldest = (oldest + 1) % depth { // replies come in the order of the requests
+	for oldest, waiting := 0, depth; waiting > 0; oldest = (oldest + 1) % depth { // Replies arrive in request order.
 		ok, took := reply(in), time.Since(begun[oldest])
 		if atomic.LoadInt32(&phase.on) == 1 {
 			if ok {
@@ -182,7 +182,7 @@ func main() {
 		case len(words) == 4 && (words[0] == "write" || words[0] == "read"):
 			measure(os.Args[1], words[0], int(number(words[1])), number(words[2]), number(words[3]))
 		default:
-			fail(fmt.Errorf("not a request: %q", lines.Text()))
+			fail(fmt.Errorf("invalid request: %q", lines.Text()))
 		}
 	}
 }

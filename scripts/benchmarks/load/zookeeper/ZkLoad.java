@@ -1,12 +1,12 @@
-// Load generator for ZooKeeper on its own asynchronous Java client. Closed loops.
+// Load generator for ZooKeeper that runs closed loops on the official asynchronous Java client.
 //
-//   java ZkLoad SERVERS     one request a line on standard input, all in this one JVM, whose compiled code so stays warm:
+//   java ZkLoad SERVERS     reads one request per line from standard input; one JVM handles all of them, so the JIT stays warm:
 //     fill                                           create every key
 //     write|read IN_FLIGHT WARM_S SECONDS            prints @start, @end and one JSON row
 //     failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
 //
-// A read is sync followed by getData on the same session, which is ZooKeeper's linearizable read. At most eight sessions; session j is
-// connected to server j%n only, except in a failover, where each session knows all servers and reconnects by itself.
+// A read is sync followed by getData on the same session, which is ZooKeeper's linearizable read. There are at most eight sessions.
+// Session j connects only to server j%n, except during a failover, when each session has all servers and reconnects automatically.
 import java.io.*;
 import java.util.*;
 import java.util.concurrent.*;
@@ -26,7 +26,7 @@ public class ZkLoad {
         ZooKeeper session = new ZooKeeper(server, SESSION_TIMEOUT_MS, event -> {
             if (event.getState() == Watcher.Event.KeeperState.SyncConnected) connected.countDown();
         });
-        if (!connected.await(30, TimeUnit.SECONDS)) throw new IOException("no connection to " + server);
+        if (!connected.await(30, TimeUnit.SECONDS)) throw new IOException("could not connect to " + server);
         return session;
     }
 
@@ -55,14 +55,14 @@ public class ZkLoad {
         print("{\"filled\": %d}", KEYS);
     }
 
-    /** What the loops of one measurement share. */
+    /** The state shared by the loops of one measurement. */
     static final class Phase {
         volatile boolean on, stop;
         final AtomicInteger live = new AtomicInteger();
         final AtomicLong errors = new AtomicLong();
     }
 
-    /** Latencies in nanoseconds of one session; its callbacks run on its one event thread. */
+    /** The latencies of one session, in nanoseconds. All callbacks of a session run on a single event thread. */
     static final class Latencies {
         long[] values = new long[1 << 16]; int count;
         void add(long value) { if (count == values.length) values = Arrays.copyOf(values, count * 2); values[count++] = value; }
@@ -80,7 +80,7 @@ public class ZkLoad {
             String k = key(random.nextInt(KEYS));
             begun = System.nanoTime();
             if (writes) { session.setData(k, VALUE, -1, (rc, path, context, stat) -> done(rc), null); return; }
-            // Sent back to back on one session, which keeps their order.
+            // Both requests are sent back to back on one session, which preserves their order.
             session.sync(k, (rc, path, context) -> { if (rc != 0) phase.errors.incrementAndGet(); }, null);
             session.getData(k, false, (rc, path, context, data, stat) -> done(rc), null);
         }
@@ -115,7 +115,7 @@ public class ZkLoad {
             phase.errors.get(), n / elapsed, all[n / 2] / 1e6, all[(int) (n * 0.99)] / 1e6, all[n - 1] / 1e6);
     }
 
-    /** Writers and probes that go on through a failover and note the time of each success. */
+    /** Runs writers and probes during a failover, and records the time of each success. */
     static final class Failover {
         final ZooKeeper[] sessions = open(FAILOVER_SESSIONS);
         final ScheduledExecutorService pause = Executors.newScheduledThreadPool(1);
@@ -125,7 +125,7 @@ public class ZkLoad {
 
         Failover(String path) throws Exception {
             timeline = new PrintWriter(new BufferedWriter(new FileWriter(path)));
-            for (ZooKeeper session : sessions) session.updateServerList(String.join(",", servers)); // first its own, then any
+            for (ZooKeeper session : sessions) session.updateServerList(String.join(",", servers)); // Allow reconnecting to any server.
         }
         synchronized void note(int rc) {
             java.time.Instant now = java.time.Instant.now();
@@ -142,13 +142,13 @@ public class ZkLoad {
         void run(int writers, double killAt, double seconds) throws Exception {
             for (int w = 0; w < writers; w++) loop(w % sessions.length, new Random(w));
             long begun = System.nanoTime(); boolean killed = false;
-            for (int i = 0; System.nanoTime() - begun < seconds * 1e9; i++) { // an open loop: one probe every 10 ms
+            for (int i = 0; System.nanoTime() - begun < seconds * 1e9; i++) { // An open loop sends a probe every 10 ms.
                 if (!killed && System.nanoTime() - begun > killAt * 1e9) { killed = true; print("@kill"); }
                 sessions[i % sessions.length].setData(key((i * 7919) % KEYS), VALUE, -1, (rc, path, context, stat) -> note(rc), null);
                 Thread.sleep(PROBE_EVERY_MS);
             }
             stop = true;
-            Thread.sleep(1000); // requests in flight come home
+            Thread.sleep(1000); // Wait for the requests in flight to complete.
             pause.shutdownNow();
             for (ZooKeeper session : sessions) session.close();
             synchronized (this) { timeline.close(); print("{\"errors\": %d}", errors); }
@@ -166,7 +166,7 @@ public class ZkLoad {
                 case "write": case "read":
                     measure(w[0].equals("write"), Integer.parseInt(w[1]), Double.parseDouble(w[2]), Double.parseDouble(w[3])); break;
                 case "failover": new Failover(w[4]).run(Integer.parseInt(w[1]), Double.parseDouble(w[2]), Double.parseDouble(w[3])); break;
-                default: throw new IllegalArgumentException("not a request: " + line);
+                default: throw new IllegalArgumentException("invalid request: " + line);
             }
         }
         System.exit(0);

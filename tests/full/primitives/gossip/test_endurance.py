@@ -12,5 +12,5 @@ def test_a_killed_process_is_the_only_one_that_is_taken_for_dead() -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=150)
 
     assert 0 == done.returncode, done.stdout + done.stderr
-    assert "taken for dead: nobody" in done.stdout
-    assert "m03 was killed: 3 of 3 others know" in done.stdout
+    assert "wrongly declared dead: none" in done.stdout
+    assert "m03 was killed: 3 of 3 other processes detected it" in done.stdout

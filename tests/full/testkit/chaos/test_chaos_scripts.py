@@ -42,12 +42,12 @@ def test_a_minority_gives_no_answer_and_a_majority_gives_all(running: Path) -> N
     done = play("cap", "--data", str(running))
 
     assert 0 == done.returncode, done.stdout + done.stderr
-    answers = {row[0]: row[1:] for row in rows(done.stdout, "ASKED") if len(row) == 3}
+    answers = {row[0]: row[1:] for row in rows(done.stdout, "REQUEST") if len(row) == 3}
     assert ["done", '"new"', '"new"'] == [inside for inside, _ in answers.values()]
-    assert answers["write"][1].startswith("no answer: ")
-    assert answers["linearizable read"][1].startswith("no answer: ")
-    assert '"old", which is out of date' == answers["local read"][1]
-    assert 'answers a linearizable read with "new".' in done.stdout
+    assert answers["write"][1].startswith("failed: ")
+    assert answers["linearizable read"][1].startswith("failed: ")
+    assert '"old" (stale)' == answers["local read"][1]
+    assert re.search(r'a linearizable read on n\d returns "new"\.', done.stdout)
 
 
 def test_gossip_answers_on_both_sides_differs_and_becomes_equal(running: Path) -> None:
@@ -87,7 +87,7 @@ def test_a_soak_says_which_node_died_and_calls_no_history_wrong_for_it(running: 
         said = soaking.stdout.read()
 
     assert 2 == soaking.returncode, said
-    assert "\nUNKNOWN: n2 stopped unexpectedly: its process ended. Last log line:\n" in said
+    assert "\nUNKNOWN: n2 stopped unexpectedly: its process ended. Last log lines:\n" in said
 
 
 def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_it() -> None:
@@ -95,7 +95,7 @@ def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_i
 
     assert 1 == done.returncode, done.stdout + done.stderr
     (former, acknowledged, gone), (promoted, kept, none) = rows(done.stdout, "PRIMARY")
-    assert (former.endswith(", cut off"), promoted.endswith(", promoted by hand")) == (True, True)
+    assert (former.endswith(", isolated"), promoted.endswith(", promoted manually")) == (True, True)
     assert acknowledged == gone
     assert acknowledged != "0" != kept
     assert "0" == none
@@ -128,7 +128,7 @@ def test_help_says_what_a_program_shows_and_takes() -> None:
     done = play("leader_kill", "--help")
 
     assert 0 == done.returncode, done.stderr
-    assert all(words in done.stdout for words in ("Kill the leader again and again", "--rounds ROUNDS", "default: 3", "--data DIR"))
+    assert all(words in done.stdout for words in ("Kills the leader repeatedly", "--rounds ROUNDS", "default: 3", "--data DIR"))
 
 
 def test_a_directory_without_a_cluster_is_named(tmp_path: Path) -> None:
