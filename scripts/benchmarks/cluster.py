@@ -16,22 +16,22 @@ from pathlib import Path
 from benchmarks.processes import BenchError, Children, LoadGenerator, cpu_seconds
 from quorate.testkit import closed_loop
 
-READY_WITHIN_S = 60.0  # Long enough to start three JVMs on a busy machine.
-FILL_WITHIN_S = 120.0
-ANSWER_WITHIN_S = 5.0
+READY_TIMEOUT_S = 60.0  # Long enough to start three JVMs on a busy machine.
+FILL_TIMEOUT_S = 120.0
+RESPONSE_TIMEOUT_S = 5.0
 MEMBERS = 3
 WRITERS_IN_FAILOVER = 16
 # A closed loop stops immediately. The slack covers connection setup, sorting a million latencies, and a busy machine.
 SLACK_S = 60.0
 BEFORE_KILL_S = 0.5
-BACK_BEFORE_END_S = 1.0  # The cluster counts as recovered if a write succeeded this close to the end of the load.
+RECOVERY_WINDOW_S = 1.0  # The cluster counts as recovered if a write succeeded this close to the end of the load.
 
 Row = dict[str, object]
 """One line of the --json output."""
 
 
 @dataclass
-class Pace:
+class Durations:
     """The durations of the phases of a run, in seconds."""
 
     warm: float
@@ -69,7 +69,7 @@ class Cluster(ABC):
         """The addresses that clients connect to."""
 
     @abstractmethod
-    def start_member(self, number: int, *, again: bool) -> subprocess.Popen[bytes]: ...
+    def start_member(self, number: int, *, restart: bool) -> subprocess.Popen[bytes]: ...
 
     @abstractmethod
     def leader(self) -> int | None:
@@ -84,11 +84,11 @@ class Cluster(ABC):
         return None
 
     def start(self) -> None:
-        self.members = [self.start_member(number, again=False) for number in range(MEMBERS)]
+        self.members = [self.start_member(number, restart=False) for number in range(MEMBERS)]
         self.wait_ready()
 
-    def wait_ready(self, within_s: float = READY_WITHIN_S) -> None:
-        deadline = time.monotonic() + within_s
+    def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
+        deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             for number, member in enumerate(self.members):
                 if member.poll() is not None:
@@ -99,7 +99,7 @@ class Cluster(ABC):
             except (OSError, ValueError, subprocess.SubprocessError):
                 pass  # The member is not listening yet, or its response was incomplete.
             time.sleep(0.1)
-        raise BenchError(f"{self.name}: not ready after {within_s:.0f} s; {self._log_tail()}")
+        raise BenchError(f"{self.name}: not ready after {timeout_s:.0f} s; {self._log_tail()}")
 
     def end(self) -> None:
         self.children.end(*self.members)
@@ -108,19 +108,19 @@ class Cluster(ABC):
         lines = self.log.read_text(errors="replace").splitlines()[-5:] if self.log.exists() else []
         return "last log lines: " + (" | ".join(lines) if lines else "none")
 
-    def must_lead(self) -> int:
+    def wait_leader(self) -> int:
         """Waits for a leader and returns its index. Raises BenchError if none is elected in time."""
-        deadline = time.monotonic() + READY_WITHIN_S
+        deadline = time.monotonic() + READY_TIMEOUT_S
         while time.monotonic() < deadline:
             number = self.leader()
             if number is not None:
                 return number
             time.sleep(0.05)
-        raise BenchError(f"{self.name}: no leader after {READY_WITHIN_S:.0f} s; {self._log_tail()}")
+        raise BenchError(f"{self.name}: no leader after {READY_TIMEOUT_S:.0f} s; {self._log_tail()}")
 
     def roles(self) -> dict[str, int]:
         """Returns the member index for each role: leader, follower1 and follower2."""
-        leader = self.must_lead()
+        leader = self.wait_leader()
         followers = [number for number in range(MEMBERS) if number != leader]
         return {"leader": leader, "follower1": followers[0], "follower2": followers[1]}
 
@@ -128,8 +128,8 @@ class Cluster(ABC):
 def call(url: str, body: object = None) -> str:
     """Sends a GET request, or a POST request if there is a JSON body. Raises OSError, such as URLError, if the request fails."""
     data = None if body is None else json.dumps(body).encode()
-    with urllib.request.urlopen(urllib.request.Request(url, data), timeout=ANSWER_WITHIN_S) as answer:
-        text: str = answer.read().decode()
+    with urllib.request.urlopen(urllib.request.Request(url, data), timeout=RESPONSE_TIMEOUT_S) as response:
+        text: str = response.read().decode()
     return text
 
 
@@ -146,11 +146,11 @@ def samples(page: str, names: Iterable[str], label: str = "") -> float:
 
 def fill(system: System) -> None:
     """Writes every key once, so that reads find a value and the first cell is not slower than the others."""
-    for _ in system.client.ask("fill", within_s=FILL_WITHIN_S):
+    for _ in system.client.request("fill", timeout_s=FILL_TIMEOUT_S):
         pass
 
 
-def cell(system: System, op: str, in_flight: int, pace: Pace) -> Row:
+def cell(system: System, op: str, in_flight: int, durations: Durations) -> Row:
     """Measures one cell of the results table: a closed loop with `in_flight` concurrent requests, after a warm-up."""
     cluster = system.cluster
     roles = cluster.roles()
@@ -160,9 +160,11 @@ def cell(system: System, op: str, in_flight: int, pace: Pace) -> Row:
     cores: dict[str, float] = {}
     syncs: list[float] | None = None
     synced_at = 0.0
-    answer: dict[str, float] = {}
+    response: dict[str, float] = {}
     row: Row = {"system": system.name, "op": op, "in_flight": in_flight}
-    for line in system.client.ask(op, in_flight, pace.warm, pace.measured, within_s=pace.warm + pace.measured + SLACK_S):
+    for line in system.client.request(
+        op, in_flight, durations.warm, durations.measured, timeout_s=durations.warm + durations.measured + SLACK_S
+    ):
         if line == "@start":
             # The counters are read outside the measured period, so that reading them does not add to the reported CPU time.
             synced_at, syncs = time.monotonic(), cluster.fsync_counts()
@@ -175,44 +177,44 @@ def cell(system: System, op: str, in_flight: int, pace: Pace) -> Row:
                 after = cluster.fsync_counts() or syncs
                 row["fsyncs_per_s"] = {role: round((after[number] - syncs[number]) / took, 1) for role, number in roles.items()}
         elif line.startswith("{"):
-            answer = json.loads(line)
+            response = json.loads(line)
     row |= {
-        "ops_per_s": round(answer["ops_per_s"], 1),
-        "p50_ms": round(answer.get("p50_ms", float("inf")), 4),
-        "p99_ms": round(answer.get("p99_ms", float("inf")), 4),
-        "max_ms": round(answer.get("max_ms", float("inf")), 4),
-        "errors": int(answer["errors"]),
+        "ops_per_s": round(response["ops_per_s"], 1),
+        "p50_ms": round(response.get("p50_ms", float("inf")), 4),
+        "p99_ms": round(response.get("p99_ms", float("inf")), 4),
+        "max_ms": round(response.get("max_ms", float("inf")), 4),
+        "errors": int(response["errors"]),
         "cpu_cores": cores,
-        "cpu_us_per_op": round(sum(cores.values()) / answer["ops_per_s"] * 1e6, 1) if answer["ops_per_s"] else float("inf"),
+        "cpu_us_per_op": round(sum(cores.values()) / response["ops_per_s"] * 1e6, 1) if response["ops_per_s"] else float("inf"),
     }
-    if op == "write" and answer["ops_per_s"] > 0:
-        row["cpu_us_per_write"] = {role: round(used / answer["ops_per_s"] * 1e6, 1) for role, used in cores.items()}
+    if op == "write" and response["ops_per_s"] > 0:
+        row["cpu_us_per_write"] = {role: round(used / response["ops_per_s"] * 1e6, 1) for role, used in cores.items()}
     return row
 
 
-def failover(system: System, pace: Pace, trial: int) -> Row:
+def failover(system: System, durations: Durations, trial: int) -> Row:
     """Kills the leader with SIGKILL under load, and measures the longest interval without a successful write."""
     cluster = system.cluster
     timeline = cluster.data / f"timeline-{system.name}-{trial}"
     killed_at = 0.0
-    victim = cluster.must_lead()
+    victim = cluster.wait_leader()
     row: Row = {"system": system.name, "op": "failover"}
-    words = ("failover", WRITERS_IN_FAILOVER, pace.kill_at, pace.failover, timeline)
-    for line in system.client.ask(*words, within_s=pace.failover + SLACK_S):
+    words = ("failover", WRITERS_IN_FAILOVER, durations.kill_at, durations.failover, timeline)
+    for line in system.client.request(*words, timeout_s=durations.failover + SLACK_S):
         if line == "@kill":
-            victim = cluster.must_lead()
+            victim = cluster.wait_leader()
             killed_at = time.time()
             cluster.members[victim].kill()
             cluster.members[victim].wait()
         elif line.startswith("{"):
             row["errors"] = int(json.loads(line)["errors"])
     successes = sorted(int(line) / 1e6 for line in timeline.read_text().split())
-    ended_at = killed_at + pace.failover - pace.kill_at
+    ended_at = killed_at + durations.failover - durations.kill_at
     row["gap_ms"] = longest_gap_ms(successes, killed_at, ended_at)
-    row["recovered"] = successes[-1] > ended_at - BACK_BEFORE_END_S
+    row["recovered"] = successes[-1] > ended_at - RECOVERY_WINDOW_S
     timeline.unlink()
     cluster.children.end(cluster.members[victim])
-    cluster.members[victim] = cluster.start_member(victim, again=True)
+    cluster.members[victim] = cluster.start_member(victim, restart=True)
     cluster.wait_ready()
     return row
 

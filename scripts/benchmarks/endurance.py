@@ -8,14 +8,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from statistics import median
 
-from benchmarks.cluster import MEMBERS, Pace, Row, System, cell, fill
+from benchmarks.cluster import MEMBERS, Durations, Row, System, cell, fill
 from benchmarks.processes import BenchError, resident_bytes
 from benchmarks.quorate_cluster import Quorate
 
-LOAD_WITHIN_S = 900.0
-STOP_WITHIN_S = 60.0
-RESTART_WITHIN_S = 300.0
-SNAPSHOT_WITHIN_S = 400.0
+LOAD_TIMEOUT_S = 900.0
+STOP_TIMEOUT_S = 60.0
+RESTART_TIMEOUT_S = 300.0
+SNAPSHOT_TIMEOUT_S = 400.0
 IN_FLIGHT_DURING_SNAPSHOT = 16
 SOAK_IN_FLIGHT = 256
 SOAK_CELL_S = 20.0  # Short enough for the client's per-request records to fit in memory.
@@ -29,14 +29,14 @@ def measure_state(system: System, cluster: Quorate, keys: int, progress: Progres
     before = [resident_bytes(member.pid) for member in cluster.members]
     progress(f"writing {keys:,} small keys")
     begun = time.monotonic()
-    answer = json.loads(list(system.client.ask("grow", keys, within_s=LOAD_WITHIN_S))[-1])
+    response = json.loads(list(system.client.request("grow", keys, timeout_s=LOAD_TIMEOUT_S))[-1])
     row: Row = {"system": system.name, "op": "state", "keys": keys, "load_s": round(time.monotonic() - begun, 1)}
-    raw: float = answer["raw_bytes"] / keys
+    raw: float = response["raw_bytes"] / keys
     grown = [(resident_bytes(member.pid) - was) / keys for member, was in zip(cluster.members, before, strict=True)]
     row |= {"raw_bytes_per_key": raw, "memory_bytes_per_key": {role: round(grown[n]) for role, n in cluster.roles().items()}}
     row["memory_over_raw"] = round(median(grown) / raw, 2)
     progress("taking snapshots under load")
-    measured = json.loads(list(system.client.ask("snapshot", IN_FLIGHT_DURING_SNAPSHOT, within_s=SNAPSHOT_WITHIN_S))[-1])
+    measured = json.loads(list(system.client.request("snapshot", IN_FLIGHT_DURING_SNAPSHOT, timeout_s=SNAPSHOT_TIMEOUT_S))[-1])
     row |= measured | {"snapshot_stall_ms": max(measured["longest_during_snapshot_ms"].values())}
     follower = cluster.roles()["follower1"]
     for name, end in (("restart_after_stop_s", signal.SIGTERM), ("restart_after_kill_s", signal.SIGKILL)):
@@ -50,20 +50,20 @@ def _restart(cluster: Quorate, number: int, end: signal.Signals) -> float:
     member = cluster.members[number]
     member.send_signal(end)
     try:
-        member.wait(STOP_WITHIN_S)
+        member.wait(STOP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
-        raise BenchError(f"member {number} did not exit within {STOP_WITHIN_S:.0f} s of {end.name}") from None
+        raise BenchError(f"member {number} did not exit within {STOP_TIMEOUT_S:.0f} s of {end.name}") from None
     cluster.children.end(member)
     begun = time.monotonic()
-    cluster.members[number] = cluster.start_member(number, again=True)
+    cluster.members[number] = cluster.start_member(number, restart=True)
     while not cluster.ready(number):
-        if cluster.members[number].poll() is not None or time.monotonic() - begun > RESTART_WITHIN_S:
+        if cluster.members[number].poll() is not None or time.monotonic() - begun > RESTART_TIMEOUT_S:
             raise BenchError(f"member {number} was not ready {time.monotonic() - begun:.0f} s after its restart")
         time.sleep(0.02)
     return round(time.monotonic() - begun, 2)
 
 
-def soak(system: System, cluster: Quorate, seconds: float, pace: Pace, progress: Progress) -> Row:
+def soak(system: System, cluster: Quorate, seconds: float, durations: Durations, progress: Progress) -> Row:
     """Runs at full load for `seconds`. Every new term counts as a spurious election."""
     fill(system)
     before = cluster.terms()
@@ -71,10 +71,10 @@ def soak(system: System, cluster: Quorate, seconds: float, pace: Pace, progress:
     cells: list[Row] = []
     while time.monotonic() < deadline:
         length = max(1.0, min(SOAK_CELL_S, deadline - time.monotonic()))
-        cells.append(cell(system, "write", SOAK_IN_FLIGHT, replace(pace, warm=0.0, measured=length)))
+        cells.append(cell(system, "write", SOAK_IN_FLIGHT, replace(durations, warm=0.0, measured=length)))
         elections = max(cluster.terms()) - max(before)
         progress(f"soak: {deadline - time.monotonic():.0f} s left, {cells[-1]['ops_per_s']} writes/s, elections {elections:.0f}")
-    verified = json.loads(list(system.client.ask("verify", within_s=LOAD_WITHIN_S))[-1])
+    verified = json.loads(list(system.client.request("verify", timeout_s=LOAD_TIMEOUT_S))[-1])
     return {
         "system": system.name,
         "op": "soak",

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.checkouts import checkout_path
-from benchmarks.cluster import Pace
+from benchmarks.cluster import Durations
 from quorate.protocols.engines import ENGINES
 
 PEERS = ("etcd", "zookeeper", "redis")
@@ -60,7 +60,7 @@ class Options:
     in_flight: list[int]
     rounds: int
     trials: int
-    pace: Pace
+    durations: Durations
     warm_up_s: float
     spread_reads: bool
     state: bool
@@ -169,7 +169,7 @@ def parse(words: list[str]) -> Options:
         ops = given.ops if given.ops is not None else ([] if given.state or given.soak else list(OPS))
     quick: bool = given.quick
     rounds = given.rounds or (2 if quick else 5)
-    pace = Pace(
+    durations = Durations(
         warm=0.5 if quick else 2.0,
         measured=given.secs or (2.0 if quick else 10.0),
         kill_at=2.0 if quick else KILL_AT_S,
@@ -184,7 +184,7 @@ def parse(words: list[str]) -> Options:
         in_flight=given.in_flight,
         rounds=rounds,
         trials=given.trials or rounds,
-        pace=pace,
+        durations=durations,
         warm_up_s=2.0 if quick else 8.0,
         spread_reads=given.spread_reads,
         state=given.state,

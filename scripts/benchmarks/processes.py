@@ -86,10 +86,10 @@ class LoadGenerator:
         self._log = log
         self._unread = b""
 
-    def ask(self, *words: object, within_s: float) -> Iterator[str]:
+    def request(self, *words: object, timeout_s: float) -> Iterator[str]:
         """Sends one request and yields each line of the response. The last line is the JSON row."""
         assert self.child.stdin is not None
-        deadline = time.monotonic() + within_s
+        deadline = time.monotonic() + timeout_s
         try:
             self.child.stdin.write((" ".join(str(word) for word in words) + "\n").encode())
         except BrokenPipeError:

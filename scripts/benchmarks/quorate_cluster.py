@@ -51,7 +51,7 @@ class Quorate(Cluster):
     def endpoints(self) -> list[str]:
         return [f"127.0.0.1:{port}" for port in self._clients]
 
-    def start_member(self, number: int, *, again: bool) -> subprocess.Popen[bytes]:
+    def start_member(self, number: int, *, restart: bool) -> subprocess.Popen[bytes]:
         command = *self.checkout.quorate, "node", "--config", self.config(number)
         return self.children.spawn(command, self.log, env=self.checkout.environment)
 

@@ -27,7 +27,7 @@ def spread(values: list[float], digits: int = 1) -> str:
     return text if len(values) == 1 else f"{text} ({min(values):,.{digits}f}..{max(values):,.{digits}f})"
 
 
-def of_roles(values: list[dict[str, float]], roles: Iterable[str], digits: int) -> str:
+def format_roles(values: list[dict[str, float]], roles: Iterable[str], digits: int) -> str:
     """Formats the median of each role over all rounds, as in "leader / follower / follower"."""
     if not values:
         return NOTHING
@@ -117,9 +117,9 @@ class Report:
             for system in results.systems(op):
                 rows = results.rows(op=op, system=system, in_flight=in_flight)
                 cores, syncs, used = (results.by_role(field, rows) for field in ("cpu_cores", "fsyncs_per_s", "cpu_us_per_write"))
-                cells = [of_roles(cores, MEMBERS, 2), of_roles(cores, ("client",), 2), of_roles(syncs, MEMBERS, 0)]
+                cells = [format_roles(cores, MEMBERS, 2), format_roles(cores, ("client",), 2), format_roles(syncs, MEMBERS, 0)]
                 if op == "write":
-                    cells.append(of_roles(used, ("client", *MEMBERS), 0))
+                    cells.append(format_roles(used, ("client", *MEMBERS), 0))
                 table.add_row(system, str(in_flight), *cells)
             table.add_section()
         self._console.print(table)

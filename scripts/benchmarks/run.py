@@ -27,7 +27,7 @@ from benchmarks.report import Report
 from quorate.testkit.comparison.engines import REFERENCE, fails_over_automatically
 
 WARM_UP_IN_FLIGHT = 64
-VERIFY_WITHIN_S = 120.0
+VERIFY_TIMEOUT_S = 120.0
 BETWEEN_CELLS_S = 0.5  # The estimated time for connecting, sorting latencies and reading counters.
 AROUND_FAILOVER_S = 4.0  # The estimated time for restarting the killed member.
 
@@ -69,7 +69,7 @@ class Run:
             progress(f"warming up {system.name}")
             fill(system)
             for op, seconds in (("write", options.warm_up_s), ("read", options.warm_up_s / 2)):
-                cell(system, op, WARM_UP_IN_FLIGHT, replace(options.pace, warm=0.0, measured=seconds))
+                cell(system, op, WARM_UP_IN_FLIGHT, replace(options.durations, warm=0.0, measured=seconds))
         return notes
 
     def _begin(self, cluster: Cluster) -> Cluster:
@@ -103,11 +103,11 @@ class Run:
                     if op in QUORATE_OPS and not isinstance(system.cluster, Quorate):
                         continue
                     progress(f"round {round_ + 1}: {op} at {in_flight} in flight, {system.name}")
-                    self._take(system, self._facts(system, op, round_), partial(cell, system, op, in_flight, options.pace))
+                    self._take(system, self._facts(system, op, round_), partial(cell, system, op, in_flight, options.durations))
             for system in systems if round_ < trials else []:
                 if system.fails_over:
                     progress(f"failover {round_ + 1}, {system.name}")
-                    self._take(system, {"round": round_}, partial(failover, system, options.pace, round_))
+                    self._take(system, {"round": round_}, partial(failover, system, options.durations, round_))
 
     def _take(self, system: System, facts: Row, measure: Callable[[], Row]) -> None:
         """Takes one measurement. A peer or engine that fails is skipped from then on, but a failure of Quorate's Raft aborts the run."""
@@ -136,20 +136,20 @@ class Run:
         for system in self._systems:
             if isinstance(system.cluster, Quorate) and system.name not in self.broken:
                 progress(f"reading back every acknowledged write, {system.name}")
-                lines = list(system.client.ask("verify", within_s=VERIFY_WITHIN_S))
+                lines = list(system.client.request("verify", timeout_s=VERIFY_TIMEOUT_S))
                 self.emit({"system": system.name, "op": "verify"} | json.loads(lines[-1]))
                 intact = intact and self.rows[-1]["lost"] == 0
         return intact
 
     def estimate_s(self) -> float:
         """Returns the estimated duration of all rounds."""
-        options, pace = self._options, self._options.pace
+        options, durations = self._options, self._options.durations
         cells = sum(op != "failover" for op in options.ops) * len(options.in_flight) * options.rounds
         failovers = options.trials * sum(system.fails_over for system in self._systems) * ("failover" in options.ops)
-        each = pace.warm + pace.measured + BETWEEN_CELLS_S
-        return cells * len(self._systems) * each + failovers * (pace.failover + AROUND_FAILOVER_S)
+        each = durations.warm + durations.measured + BETWEEN_CELLS_S
+        return cells * len(self._systems) * each + failovers * (durations.failover + AROUND_FAILOVER_S)
 
-    def endure(self) -> None:
+    def run_endurance(self) -> None:
         """Runs --state and --soak, each on a new cluster and with no other cluster running."""
         options = self._options
         for wanted, name in ((options.state, "state"), (options.soak_s > 0, "soak")):
@@ -163,7 +163,7 @@ class Run:
             if name == "state":
                 self.emit(measure_state(system, system.cluster, options.state_keys, progress))
             else:
-                self.emit(soak(system, system.cluster, options.soak_s, options.pace, progress))
+                self.emit(soak(system, system.cluster, options.soak_s, options.durations, progress))
 
     def end(self) -> None:
         self._children.end(*(system.client.child for system in self._systems))
@@ -218,7 +218,7 @@ def main(options: Options) -> int:
             progress(f"measuring for about {run.estimate_s() / 60:.0f} minutes")
             run.measure()
             intact = run.verify()
-        run.endure()
+        run.run_endurance()
     except (BenchError, OSError) as error:
         print(f"scripts/bench: {error}", file=sys.stderr)
         if isinstance(error, BenchError):

@@ -33,7 +33,7 @@ TURN_S = 0.5
 RANGES = 50
 KEYS = [f"app{number % RANGES}/{number}".encode() for number in range(10_000)]
 VALUE = b"x" * 100
-CROWD, CROWD_ROUNDS = 400, 5
+STORM_CLIENTS, STORM_ROUNDS = 400, 5
 PING_PAUSE_S = 0.002
 WAIT_S = 60
 
@@ -52,17 +52,19 @@ async def writes_per_s(client: Client, in_flight: int) -> float:
     return (await closed_loop.measure(puts, in_flight, TURN_S, drain=True)).rate()
 
 
-def crowd(address: str, credentials: Credentials) -> float:
+def connection_storm(address: str, credentials: Credentials) -> float:
     """Connects many clients at once and returns the seconds until all of them are connected."""
 
-    async def come() -> float:
+    async def connect_all() -> float:
         began = time.perf_counter()
-        clients = await asyncio.gather(*(connect(address, credentials=credentials, only_given=True, timeout=WAIT_S) for _ in range(CROWD)))
+        clients = await asyncio.gather(
+            *(connect(address, credentials=credentials, only_given=True, timeout=WAIT_S) for _ in range(STORM_CLIENTS))
+        )
         took_s = time.perf_counter() - began
         await asyncio.gather(*(client.close() for client in clients))
         return took_s
 
-    return uvloop.run(come())
+    return uvloop.run(connect_all())
 
 
 async def measure(plain: LocalCluster, secured: LocalCluster, rounds: int) -> None:
@@ -73,15 +75,15 @@ async def measure(plain: LocalCluster, secured: LocalCluster, rounds: int) -> No
             rates = [f"{median(side):,.0f}" for side in zip(*pairs)]
             print(f"{in_flight} in flight: {rates[0]} writes/s unsecured, {rates[1]} secured; ratio {median(b / a for a, b in pairs):.2f}")
         with ProcessPoolExecutor(1, get_context("spawn")) as other:
-            for _ in range(CROWD_ROUNDS):
-                coming, longest_s = other.submit(crowd, secured.client_address(secured.wait_leader()), user), 0.0
-                while not coming.done():
-                    asked = time.perf_counter()
+            for _ in range(STORM_ROUNDS):
+                storm, longest_s = other.submit(connection_storm, secured.client_address(secured.wait_leader()), user), 0.0
+                while not storm.done():
+                    sent = time.perf_counter()
                     await asyncio.sleep(PING_PAUSE_S)
                     await client.call("ping")
-                    longest_s = max(longest_s, time.perf_counter() - asked)
+                    longest_s = max(longest_s, time.perf_counter() - sent)
                 print(
-                    f"{CROWD} clients connected in {coming.result():.1f} s; at most {longest_s * 1000:.0f} ms between the leader's "
+                    f"{STORM_CLIENTS} clients connected in {storm.result():.1f} s; at most {longest_s * 1000:.0f} ms between the leader's "
                     "responses"
                 )
 

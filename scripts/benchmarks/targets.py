@@ -8,8 +8,8 @@ from statistics import median
 from benchmarks.results import Results
 
 STALL_MS_MAX = 100.0
-CPU_AIMS_US = {"client": 25.0, "leader": 30.0, "follower1": 12.0}
-FAILOVER_AIM_MS = 300.0
+CPU_US_MAX = {"client": 25.0, "leader": 30.0, "follower1": 12.0}
+FAILOVER_MS_MAX = 300.0
 STRONG_ENGINES = ("zab", "multipaxos", "kraft")
 ENGINE_RATIO_MIN = 0.8
 """The minimum write throughput of an engine, as a fraction of Raft's."""
@@ -52,7 +52,7 @@ def _writes(results: Results) -> Iterator[Target]:
         for in_flight in (64, 256):
             rate = results.ratio("ops_per_s", "write", peer, in_flight)
             yield _compare(f"writes at {in_flight}: at least 5 x {peer}", rate, ge, 5)
-    for role, aim in CPU_AIMS_US.items():
+    for role, aim in CPU_US_MAX.items():
         rows = results.rows(op="write", system="quorate", in_flight=256)
         costs = [cost[role] for cost in results.by_role("cpu_us_per_write", rows)]
         middle = median(costs) if costs else None
@@ -101,7 +101,7 @@ def _failover(results: Results) -> Iterator[Target]:
             yield Target(text, "", None)
         else:
             yield Target(text, f"{ours:,.0f} ms vs. {theirs:,.0f} ms", ours < theirs)
-    yield _compare(f"failover: at most {FAILOVER_AIM_MS:.0f} ms", ours, le, FAILOVER_AIM_MS, "ms")
+    yield _compare(f"failover: at most {FAILOVER_MS_MAX:.0f} ms", ours, le, FAILOVER_MS_MAX, "ms")
 
 
 def _endurance(results: Results) -> Iterator[Target]:

@@ -67,7 +67,7 @@ TARGETS = (
 GROUPS = "one", "two"
 FAILOVER_IN_FLIGHT = 16
 KILL_AFTER_S, AFTER_KILL_S = 2.0, 5.0
-RESTART_WITHIN_S = 60.0
+RESTART_TIMEOUT_S = 60.0
 
 
 class MemoryLog(CoordinatorLog):
@@ -214,8 +214,8 @@ async def failover(load: Load, cluster: Quorate, client: Client) -> Row:
         cluster.members[leader].kill()
         cluster.members[leader].wait()
         await asyncio.sleep(AFTER_KILL_S)
-    cluster.members[leader] = cluster.start_member(leader, again=True)
-    await asyncio.to_thread(cluster.wait_ready, RESTART_WITHIN_S)
+    cluster.members[leader] = cluster.start_member(leader, restart=True)
+    await asyncio.to_thread(cluster.wait_ready, RESTART_TIMEOUT_S)
     gap_ms = longest_gap_ms(sorted(ended for _, ended in driver.spans()), killed, killed + AFTER_KILL_S)
     return {"gap_ms": gap_ms, "rolled_back": driver.errors.total(), "first_failure": str(driver.first_error or "")}
 
@@ -232,13 +232,13 @@ async def _measure(options: Options, data: Path, children: Children, emit: Calla
         load = Load(client, observer.urls)
         await load.open(running)
         for work in load.works.values():
-            await cell(work, 16, 0, options.pace.warm)
+            await cell(work, 16, 0, options.durations.warm)
         for round_ in range(options.rounds):
             turn = round_ % len(SYSTEMS)
             for in_flight in options.in_flight:
                 for system in SYSTEMS[turn:] + SYSTEMS[:turn]:
                     progress(f"round {round_ + 1}: {system} at {in_flight} in flight")
-                    row = await cell(load.works[system], in_flight, options.pace.warm / 4, options.pace.measured)
+                    row = await cell(load.works[system], in_flight, options.durations.warm / 4, options.durations.measured)
                     emit({"system": system, "op": "transactions", "in_flight": in_flight, "round": round_} | row)
         for trial in range(options.trials if "failover" in options.ops else 0):
             progress(f"failover {trial + 1}")

@@ -8,7 +8,7 @@ The leader is isolated from the other nodes. One client on each side of the part
     local read            "new"                     "old" (stale)
 
 The isolated node fails a request rather than return a wrong result. Only a local read, which accepts stale data, succeeds there. A gossip
-node runs next to each cluster node and is subject to the same partition (see copies.py):
+node runs next to each cluster node and is subject to the same partition (see gossip_replicas.py):
 
     GOSSIP                IN THE MAJORITY (n2)      IN THE MINORITY (n1)      PROPERTY
     write                 done                      done                      basically available
@@ -21,7 +21,7 @@ Exit code: 0 if the results are as above and linearizable, 1 if the minority ser
 import argparse
 from dataclasses import replace
 
-from copies import Copies
+from gossip_replicas import GossipReplicas
 from laboratory import Laboratory, run
 
 from quorate import Client, QuorateError
@@ -31,7 +31,7 @@ from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.verdict import Validity, Verdict
 from quorate.testkit.demo import table
 
-KEY, PATIENCE_S = "who-was-here", 3.0
+KEY, TIMEOUT_S = "who-was-here", 3.0
 
 
 async def cap(lab: Laboratory, options: argparse.Namespace) -> Verdict:
@@ -40,33 +40,33 @@ async def cap(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     async with Client(lab.cluster.endpoints) as anywhere:
         await RecordedClient(anywhere, lab.recorder).put(lab.keys + KEY, "old")
     # The clients connect before the partition, because each must already know its node.
-    async with side(lab, *others) as majority, side(lab, old_leader) as minority, Copies(lab.cluster.names) as copies:
+    async with side(lab, *others) as majority, side(lab, old_leader) as minority, GossipReplicas(lab.cluster.names) as replicas:
         fault = await lab.injector.begin(parse(f"isolate {old_leader}"), ttl_s=60)
-        copies.cut_off(old_leader)
+        replicas.cut_off(old_leader)
         await lab.leader(other_than=old_leader)
-        inside = await asked(lab, majority)
-        outside = await asked(lab, minority)
+        inside = await send_requests(lab, majority)
+        outside = await send_requests(lab, minority)
         both = others[0], old_leader
-        gossip = [("write", copies.write(both[0], "majority"), copies.write(both[1], "minority"), "basically available")]
-        gossip.append(("read", *map(copies.read, both), "soft state"))
+        gossip = [("write", replicas.write(both[0], "majority"), replicas.write(both[1], "minority"), "basically available")]
+        gossip.append(("read", *map(replicas.read, both), "soft state"))
         await lab.injector.end(fault)
-        took_s = await copies.reunite()
-        gossip.append(("read after healing", *map(copies.read, both), "eventually consistent"))
+        took_s = await replicas.wait_converged()
+        gossip.append(("read after healing", *map(replicas.read, both), "eventually consistent"))
         healed = await read(lab, minority, Consistency.LINEARIZABLE)
     rows = [(what, inside[what], outside[what]) for what in inside]
     table(("REQUEST", f"IN THE MAJORITY ({', '.join(others)})", f"IN THE MINORITY ({old_leader})"), *rows)
     print(f"After the partition heals, a linearizable read on {old_leader} returns {healed}.\n")
     table(("GOSSIP", f"IN THE MAJORITY ({both[0]})", f"IN THE MINORITY ({both[1]})", "PROPERTY"), *gossip)
     print(f"All replicas converged {took_s:.1f} s after the partition healed.")
-    return judged(lab.verdict(), inside, outside)
+    return final_verdict(lab.verdict(), inside, outside)
 
 
 def side(lab: Laboratory, *names: str) -> Client:
     """Returns a client that connects only to the given nodes."""
-    return Client(lab.address(*names), only_given=True, spread_reads=True, timeout=PATIENCE_S)
+    return Client(lab.address(*names), only_given=True, spread_reads=True, timeout=TIMEOUT_S)
 
 
-async def asked(lab: Laboratory, client: Client) -> dict[str, str]:
+async def send_requests(lab: Laboratory, client: Client) -> dict[str, str]:
     return {
         "write": await write(lab, client),
         "linearizable read": await read(lab, client, Consistency.LINEARIZABLE),
@@ -84,16 +84,16 @@ async def write(lab: Laboratory, client: Client) -> str:
 
 async def read(lab: Laboratory, client: Client, consistency: Consistency) -> str:
     """Reads the key. Only linearizable reads are recorded, because other reads lack the guarantee that the checker verifies."""
-    asking = RecordedClient(client, lab.recorder) if consistency is Consistency.LINEARIZABLE else client
+    reader = RecordedClient(client, lab.recorder) if consistency is Consistency.LINEARIZABLE else client
     try:
-        found = await asking.get(lab.keys + KEY, consistency=consistency)
+        found = await reader.get(lab.keys + KEY, consistency=consistency)
     except QuorateError as error:
         return f"failed: {error.code}"
     value = "nothing" if found is None else f'"{found.value.decode()}"'
     return f"{value} (stale)" if value == '"old"' else value
 
 
-def judged(verdict: Verdict, inside: dict[str, str], outside: dict[str, str]) -> Verdict:
+def final_verdict(verdict: Verdict, inside: dict[str, str], outside: dict[str, str]) -> Verdict:
     wrong = [what for what in ("write", "linearizable read") if not outside[what].startswith("failed")]
     if wrong:
         return replace(verdict, answer=Validity.INVALID, reason=f"The minority served these requests: {', '.join(wrong)}.")

@@ -57,9 +57,9 @@ class Laboratory:
     """The load driver, which records the start and end time of each call."""
 
     def __post_init__(self) -> None:
-        self.record_anew()
+        self.reset_recording()
 
-    def record_anew(self) -> None:
+    def reset_recording(self) -> None:
         """Discards the recorded history and starts a new recording."""
         self.recorder = Recorder(now_ns=BootClock().now_ns, model="kv", seed=self.seed)
         self.keys, self.driver = f"chaos/{secrets.token_hex(4)}/", Driver(QuorateError, error_pause_s=0)
@@ -71,14 +71,14 @@ class Laboratory:
     async def leader(self, other_than: str = "") -> str:
         return await asyncio.to_thread(self.cluster.wait_leader, other_than=other_than)
 
-    async def reunite(self) -> None:
+    async def wait_converged(self) -> None:
         """Waits until all nodes report the same leader. After a partition heals, an isolated leader may briefly keep acting as
         the leader.
         """
         deadline_s = time.monotonic() + READY_S
         while True:
-            said = await asyncio.to_thread(self.cluster.statuses)
-            leaders = {name: status.groups[DEFAULT_GROUP].leader if status else "" for name, status in said.items()}
+            statuses = await asyncio.to_thread(self.cluster.statuses)
+            leaders = {name: status.groups[DEFAULT_GROUP].leader if status else "" for name, status in statuses.items()}
             if len(set(leaders.values())) == 1 and all(leaders.values()):
                 return
             if time.monotonic() > deadline_s:
@@ -94,10 +94,10 @@ class Laboratory:
                 yield
 
     def _calls(self, client: RecordedClient, number: int) -> Requests:
-        dice, values = Random(f"{self.seed}/{number}"), count(1)
+        rng, values = Random(f"{self.seed}/{number}"), count(1)
         while True:
-            key = f"{self.keys}{dice.choice((0, dice.randrange(KEYS)))}"
-            yield client.get(key) if dice.random() < 0.5 else client.put(key, f"{number}-{next(values)}")
+            key = f"{self.keys}{rng.choice((0, rng.randrange(KEYS)))}"
+            yield client.get(key) if rng.random() < 0.5 else client.put(key, f"{number}-{next(values)}")
 
     def call_count(self) -> int:
         return sum(1 for _ in self.driver.spans()) + self.driver.errors.total()
@@ -128,14 +128,14 @@ class Laboratory:
 
 @asynccontextmanager
 async def laboratory(options: argparse.Namespace) -> AsyncIterator[Laboratory]:
-    async with AsyncExitStack() as leaving:
+    async with AsyncExitStack() as stack:
         if options.data is not None:
             cluster = LocalCluster.open(options.data, attached=False)
         else:
-            cluster = leaving.enter_context(demo.temporary_cluster(engine=options.engine, proxied=True))
+            cluster = stack.enter_context(demo.temporary_cluster(engine=options.engine, proxied=True))
         control_address(cluster.record)  # This raises if the cluster has no fault proxy, which fault injection requires.
         await asyncio.to_thread(cluster.wait_ready)
-        injector = await leaving.enter_async_context(FaultInjector(cluster))
+        injector = await stack.enter_async_context(FaultInjector(cluster))
         try:
             yield Laboratory(cluster, injector, options.seed)
         finally:
@@ -158,10 +158,10 @@ def run(
     parser.add_argument("--seed", type=int, default=1, help="random seed for the faults and the clients")
     options = parser.parse_args()
 
-    async def all_of_it() -> Verdict:
+    async def run_program() -> Verdict:
         async with laboratory(options) as lab:
             return await program(lab, options)
 
-    verdict = demo.run(all_of_it(), error_exit_code=64)
+    verdict = demo.run(run_program(), error_exit_code=64)
     print(f"\n{verdict.answer.value.upper()}: {verdict.reason}", *(finding.why for finding in verdict.findings[:3]), sep="\n")
     sys.exit(verdict.answer.exit_code)

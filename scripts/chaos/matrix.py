@@ -58,10 +58,10 @@ class Row:
     again: str = ""
 
 
-def play(engine: str, name: str, seed: int, duration_s: float, place: Path) -> Row:
+def run_once(engine: str, name: str, seed: int, duration_s: float, output: Path) -> Row:
     """Performs one run. The run is inconclusive if its cluster could not be started."""
     scenario = scenario_files.named(name)
-    directory = place / f"{engine}-{name}-{seed}"
+    directory = output / f"{engine}-{name}-{seed}"
     directory.mkdir(parents=True)
     order = RunOptions(scenario, engine, seed, duration_s or scenario.duration_s, directory, name, Budget(CHECK_S, STATES_MAX))
     try:
@@ -72,11 +72,19 @@ def play(engine: str, name: str, seed: int, duration_s: float, place: Path) -> R
         shutil.rmtree(directory / "cluster")  # The logs take up several hundred megabytes.
         (directory / HISTORY).unlink()
     counts = record.counts
-    told = record.verdict.value, record.reasons, counts.operations, len(record.faults), counts.unknown, longest_away(record), record.command
-    return Row(engine, name, seed, str(directory), *told)
+    fields = (
+        record.verdict.value,
+        record.reasons,
+        counts.operations,
+        len(record.faults),
+        counts.unknown,
+        longest_unavailability(record),
+        record.command,
+    )
+    return Row(engine, name, seed, str(directory), *fields)
 
 
-def longest_away(record: RunRecord) -> float | None:
+def longest_unavailability(record: RunRecord) -> float | None:
     faults = next(((phase.start_ms, phase.end_ms) for phase in record.phases if phase.name == "faults"), (0.0, 0.0))
     alone = liveness.isolated_faults(record.nodes, record.faults, record.gaps, faults)
     times = unavailability(record.gaps, alone, record.election_timeout_ms)
@@ -88,10 +96,10 @@ def show(rows: list[Row]) -> None:
     for pair in dict.fromkeys((each.engine, each.scenario) for each in rows):
         runs = [each for each in rows if (each.engine, each.scenario) == pair]
         verdicts = [each.verdict for each in runs]
-        said = ", ".join(f"{verdicts.count(one)} {one}" for one in sorted(set(verdicts))) if len(runs) > 1 else verdicts[0]
+        summary = ", ".join(f"{verdicts.count(one)} {one}" for one in sorted(set(verdicts))) if len(runs) > 1 else verdicts[0]
         sums = (f"{sum(counts):,}" for counts in zip(*((each.operations, each.faults, each.unknown) for each in runs)))
         longest = max((each.away for each in runs if each.away is not None), default=None)
-        lines.append((*pair, said, *sums, "-" if longest is None else f"{longest:.1f}"))
+        lines.append((*pair, summary, *sums, "-" if longest is None else f"{longest:.1f}"))
     table(("ENGINE", "SCENARIO", "VERDICT", "OPERATIONS", "FAULTS", "UNKNOWN", "UNAVAILABLE"), *lines)
     for each in rows:
         if each.verdict != "passed":
@@ -116,14 +124,14 @@ def main() -> int:
             schedule(scenario, 0, duration_s or scenario.duration_s)
     except QuorateError as error:
         parser.error(error.message)
-    place = (options.out or Path(tempfile.mkdtemp(prefix="quorate-matrix-"))).absolute()
+    output = (options.out or Path(tempfile.mkdtemp(prefix="quorate-matrix-"))).absolute()
     wanted = [(engine, name, index) for engine in options.engines for name in options.scenarios for index in range(options.seeds)]
     rows: list[Row] = []
     for number, (engine, name, index) in enumerate(wanted, 1):
         seed = secrets.randbits(31) if options.first_seed is None else options.first_seed + index
         print(f"{number} of {len(wanted)}: {name} on {engine}:", end=" ", file=sys.stderr, flush=True)
         try:
-            rows.append(play(engine, name, seed, duration_s, place))
+            rows.append(run_once(engine, name, seed, duration_s, output))
         except asyncio.CancelledError:
             break
         print(rows[-1].verdict, file=sys.stderr, flush=True)

@@ -38,49 +38,49 @@ FAULTS = (
     "kill all",
     "pause leader",
 )
-CALM_S, BROKEN_S_MAX = 1.0, 6.0
+CALM_S, FAULT_S_MAX = 1.0, 6.0
 LINE = "{:<6} {:<44} {:>8} {:>12} {:>13}  {:<8} {}"
 
 
 async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
-    began_s, calls, dice = time.monotonic(), 0, Random(options.seed)
+    began_s, calls, rng = time.monotonic(), 0, Random(options.seed)
     lab.cluster.endings.check_all(lab.cluster.record.nodes)
     print(LINE.format("ROUND", "FAULT", "CALLS", "LONGEST GAP", "LARGEST NODE", "VERDICT", "TOTAL"), flush=True)
     number = 0
     while not number or time.monotonic() - began_s < 60 * options.minutes:
         number += 1
-        lab.record_anew()
+        lab.reset_recording()
         since_s = time.perf_counter()
         try:
-            said = await broken_for_a_while(lab, dice)
+            description = await run_round(lab, rng)
         except QuorateError:
-            if not stopped(lab):
+            if not unexpected_exits(lab):
                 raise
-            said = "-"
+            description = "-"
         # The check runs in another thread, because it can be slow and the event loop must keep the connections alive.
         verdict = await asyncio.to_thread(lab.verdict)
         calls += lab.call_count()
         minutes = int((time.monotonic() - began_s) / 60)
         so_far = f"{calls:,} calls, {minutes // 60} h {minutes % 60:02} min"
         gap, size = f"{lab.gap_ms(since_s):,.0f} ms", f"{largest_mib(lab)} MiB"
-        print(LINE.format(number, said, f"{lab.call_count():,}", gap, size, verdict.answer.value, so_far), flush=True)
+        print(LINE.format(number, description, f"{lab.call_count():,}", gap, size, verdict.answer.value, so_far), flush=True)
         if verdict.answer is not Validity.VALID:
             return verdict
-        if why := stopped(lab):
-            return replace(verdict, answer=Validity.UNKNOWN, reason=why)
+        if reason := unexpected_exits(lab):
+            return replace(verdict, answer=Validity.UNKNOWN, reason=reason)
         healed = await lab.injector.heal()
         if not healed.healed:
             return replace(verdict, answer=Validity.UNKNOWN, reason=f"The cluster could not be healed: {'; '.join(healed.problems)}.")
-        await forget(lab)
+        await compact(lab)
     return replace(verdict, reason=f"All {number} rounds were linearizable ({calls:,} calls).")
 
 
-async def broken_for_a_while(lab: Laboratory, dice: Random) -> str:
+async def run_round(lab: Laboratory, rng: Random) -> str:
     """Runs one round under load and returns a description of its fault."""
     async with lab.load():
         await asyncio.sleep(CALM_S)
-        fault = await lab.injector.begin(parse(dice.choice(FAULTS)), seed=dice.getrandbits(32))
-        await asyncio.sleep(dice.uniform(CALM_S, BROKEN_S_MAX))
+        fault = await lab.injector.begin(parse(rng.choice(FAULTS)), seed=rng.getrandbits(32))
+        await asyncio.sleep(rng.uniform(CALM_S, FAULT_S_MAX))
         await lab.injector.end(fault)
         await asyncio.to_thread(lab.cluster.wait_ready)
         await asyncio.sleep(CALM_S)
@@ -88,7 +88,7 @@ async def broken_for_a_while(lab: Laboratory, dice: Random) -> str:
     return str(fault.fault) if everybody else fault.text
 
 
-def stopped(lab: Laboratory) -> str:
+def unexpected_exits(lab: Laboratory) -> str:
     """Describes each node that stopped unexpectedly, with the end of its log. No fault here damages a disk, so no exit is expected."""
     lab.cluster.endings.check_all(lab.cluster.record.nodes)
     return "\n".join(
@@ -97,7 +97,7 @@ def stopped(lab: Laboratory) -> str:
     )
 
 
-async def forget(lab: Laboratory) -> None:
+async def compact(lab: Laboratory) -> None:
     """Deletes the round's keys and compacts their old versions, so that any remaining memory growth indicates a leak."""
     async with connect(lab.cluster.endpoints) as client:
         await client.delete_prefix(lab.keys)

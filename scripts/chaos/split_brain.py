@@ -27,7 +27,7 @@ from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.closed_loop import Driver
 from quorate.testkit.demo import table
 
-PATIENCE_S = 5.0
+TIMEOUT_S = 5.0
 
 
 async def split_brain(lab: Laboratory, options: argparse.Namespace) -> Verdict:
@@ -36,14 +36,14 @@ async def split_brain(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     written: dict[str, dict[str, str]] = {former: {}, promoted: {}}
     async with Client(lab.address(former), only_given=True) as there, Client(lab.address(promoted), only_given=True) as here:
         fault = await lab.injector.begin(parse(f"isolate {former}"), ttl_s=60)
-        async with connect(lab.cluster.endpoints) as somebody:
-            await somebody.reconfigure(ForcePrimary(promoted), timeout=PATIENCE_S)
+        async with connect(lab.cluster.endpoints) as operator:
+            await operator.reconfigure(ForcePrimary(promoted), timeout=TIMEOUT_S)
         await asyncio.gather(
-            write_on(lab, there, former, written[former], options.seconds),
-            write_on(lab, here, promoted, written[promoted], options.seconds),
+            write_loop(lab, there, former, written[former], options.seconds),
+            write_loop(lab, here, promoted, written[promoted], options.seconds),
         )
         await lab.injector.end(fault)
-    await lab.reunite()
+    await lab.wait_converged()
     rows = []
     async with connect(lab.cluster.endpoints) as client:
         reader = RecordedClient(client, lab.recorder)
@@ -56,7 +56,7 @@ async def split_brain(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     return lab.verdict()
 
 
-async def write_on(lab: Laboratory, client: Client, side: str, written: dict[str, str], seconds: float) -> None:
+async def write_loop(lab: Laboratory, client: Client, side: str, written: dict[str, str], seconds: float) -> None:
     """Writes to one new key after another, and records the acknowledged writes in `written`."""
     recorded, driver = RecordedClient(client, lab.recorder), Driver(QuorateError, error_pause_s=0)
 

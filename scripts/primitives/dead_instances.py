@@ -21,7 +21,7 @@ from quorate.testkit.demo import temporary_cluster
 
 TTLS_S = (0, 5, 30)
 LIVING, DYING = "127.0.0.1", "127.0.0.2"
-ASK_EVERY_S = 0.1
+CALL_INTERVAL_S = 0.1
 
 SERVE = f"""
 import asyncio, sys
@@ -40,7 +40,7 @@ asyncio.run(main())
 """
 
 
-class Measured:
+class CallerStats:
     """The statistics of one caller, including the last time that it was directed to the killed instance."""
 
     def __init__(self) -> None:
@@ -48,12 +48,12 @@ class Measured:
         self.failed_count = self.call_count = 0
         self.refused: list[float] = []
 
-    def record_queue(self, host: str) -> None:
+    def record_target(self, host: str) -> None:
         if host == DYING:
             self.last = perf_counter()
 
 
-async def ask_dns(server: DnsServer, name: str, delay_s: float, measured: Measured) -> None:
+async def query_dns(server: DnsServer, name: str, delay_s: float, measured: CallerStats) -> None:
     await asyncio.sleep(delay_s)
     resolver = Resolver(configure=False)
     resolver.nameservers, port = [server.address.split(":")[0]], server.address.split(":")[1]
@@ -61,16 +61,16 @@ async def ask_dns(server: DnsServer, name: str, delay_s: float, measured: Measur
     resolver.cache = Cache()
     while True:
         for record in await resolver.resolve(f"{name}.internal", "A"):
-            measured.record_queue(record.to_text())
-        await asyncio.sleep(ASK_EVERY_S)
+            measured.record_target(record.to_text())
+        await asyncio.sleep(CALL_INTERVAL_S)
 
 
-async def ask_service(client: Client, name: str, measured: Measured) -> None:
+async def call_service(client: Client, name: str, measured: CallerStats) -> None:
     service = ServiceClient(name, on=client)
 
     async def reach(instance: Instance) -> None:
         host, port = instance.address.split(":")
-        measured.record_queue(host)
+        measured.record_target(host)
         try:
             _, writer = await asyncio.open_connection(host, int(port))
         except OSError:
@@ -84,12 +84,12 @@ async def ask_service(client: Client, name: str, measured: Measured) -> None:
             await service.call(reach)
         except OSError:
             measured.failed_count += 1
-        await asyncio.sleep(ASK_EVERY_S)
+        await asyncio.sleep(CALL_INTERVAL_S)
 
 
 async def measure(endpoints: str, trials: int) -> None:
     names = {f"ttl{ttl}-{trial}": ttl for ttl in TTLS_S for trial in range(trials)}
-    by_dns, by_service = {name: Measured() for name in names}, Measured()
+    by_dns, by_service = {name: CallerStats() for name in names}, CallerStats()
     async with AsyncExitStack() as entered:
         client = await entered.enter_async_context(connect(endpoints))
         living = await asyncio.start_server(lambda reader, writer: writer.close(), LIVING, 0)
@@ -101,16 +101,16 @@ async def measure(endpoints: str, trials: int) -> None:
         dying = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
         assert dying.stdout is not None
         await dying.stdout.readline()
-        asking = [asyncio.create_task(ask_service(client, "ttl0-0", by_service))]
+        callers = [asyncio.create_task(call_service(client, "ttl0-0", by_service))]
         for place, (name, ttl) in enumerate(names.items()):
-            asking.append(asyncio.create_task(ask_dns(server, name, (place % trials) / trials * ttl, by_dns[name])))
+            callers.append(asyncio.create_task(query_dns(server, name, (place % trials) / trials * ttl, by_dns[name])))
         await asyncio.sleep(max(TTLS_S))
         killed = perf_counter()
         dying.kill()
         await asyncio.sleep(max(TTLS_S) + 12)
-        for task in asking:
+        for task in callers:
             task.cancel()
-        await asyncio.gather(*asking, return_exceptions=True)
+        await asyncio.gather(*callers, return_exceptions=True)
     print(f"{'DNS cache TTL':<24}{'median':>9}{'longest':>9}  time until no caller is sent to the dead instance")
     for ttl in TTLS_S:
         found = [measured.last - killed for name, measured in by_dns.items() if names[name] == ttl]

@@ -79,8 +79,8 @@ def show(endpoints: str) -> None:
     write("first", first)
     row("final value", f"the {fenced.value}'s", f"the {unfenced.value}'s")
     for name, worker in (("second", second), ("first", first)):
-        said, _ = worker.communicate()
-        print(f"\nThe {name} process: {said.strip()}", end="")
+        output, _ = worker.communicate()
+        print(f"\nThe {name} process: {output.strip()}", end="")
     print()
 
 

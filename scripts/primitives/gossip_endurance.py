@@ -21,7 +21,7 @@ DEATH_S = 60.0
 
 MEMBER = """
 import asyncio, json, sys, time
-from quorate import Gossip, Joined
+from quorate import Gossip, PeerJoined
 
 def say(**what):
     print(json.dumps(what), flush=True)
@@ -31,7 +31,7 @@ async def main(name, count, *join):
         say(address=gossip.address)
         async for event in gossip.events():
             say(event=type(event).__name__, peer=event.peer.name, at_s=time.monotonic(), suspicions=gossip.suspicions_count)
-            if isinstance(event, Joined) and len(gossip.members) == int(count):
+            if isinstance(event, PeerJoined) and len(gossip.members) == int(count):
                 say(sees_all=True)
 
 asyncio.run(main(*sys.argv[1:]))
@@ -59,13 +59,13 @@ class Member:
     async def listen(self) -> None:
         assert self.process is not None and self.process.stdout is not None
         async for line in self.process.stdout:
-            said = json.loads(line)
-            if "sees_all" in said:
+            output = json.loads(line)
+            if "sees_all" in output:
                 self.sees_all.set()
                 continue
-            self.suspicions = said["suspicions"]
-            if said["event"] in ("PeerDied", "PeerLeft"):
-                self.deaths[said["peer"]] = said["at_s"]
+            self.suspicions = output["suspicions"]
+            if output["event"] in ("PeerDied", "PeerLeft"):
+                self.deaths[output["peer"]] = output["at_s"]
                 self.has_seen_a_death.set()
 
 

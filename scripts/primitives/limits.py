@@ -18,7 +18,7 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_clust
 
 RATE = 100
 PROCESSES = 5
-ASK_AGAIN_S = 0.01
+RETRY_S = 0.01
 PAUSE_S = 1.0
 LEADERS_KILLED = 3
 BETWEEN_KILLS_NS = 2 * SECOND
@@ -49,7 +49,7 @@ def measure(mode: str, *, kills: bool, kill_count: int = LEADERS_KILLED, seed: i
             while True:
                 while cluster.loop.now_ns >= resumes_ns and (await limiter.take()).allowed:
                     times_ns.append(cluster.loop.now_ns)
-                await asyncio.sleep(ASK_AGAIN_S)
+                await asyncio.sleep(RETRY_S)
 
         async def listen(limiter: DistributedRateLimiter) -> None:
             async for event in limiter.events():

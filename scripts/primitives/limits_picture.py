@@ -11,7 +11,7 @@ from quorate.testkit.reports.svg import axis, box, element, figure, line, text
 PAGE = Path(__file__).parents[2] / "docs/images/limits.svg"
 COUNT = 10
 PERIOD_MS = 1_000
-ASKED_MS = [*range(700, 2_400, 20), *range(3_200, 4_300, 20)]
+REQUESTS_MS = [*range(700, 2_400, 20), *range(3_200, 4_300, 20)]
 """The request times of a client that far exceeds the limit, starts shortly before a second boundary, and pauses once."""
 END_MS = 4_500
 LIMITERS: dict[str, dict[str, object]] = {
@@ -34,15 +34,15 @@ text { fill: #e8edf2; } .tick { fill: #a9b5c1; } .page { fill: #10151b; } .asked
 }"""
 
 
-def let_through(settings: dict[str, object]) -> list[int]:
+def allowed_times(settings: dict[str, object]) -> list[int]:
     clock = ManualClock()
     # The types match the entries of LIMITERS.
     limiter = RateLimiter("picture", rate=f"{COUNT}/s", clock=clock, **settings)  # type: ignore[arg-type]
     passed = []
-    for asked_ms in ASKED_MS:
-        clock.advance((asked_ms - clock.now_ms()) / 1000)
+    for request_ms in REQUESTS_MS:
+        clock.advance((request_ms - clock.now_ms()) / 1000)
         if limiter.allow():
-            passed.append(asked_ms)
+            passed.append(request_ms)
     return passed
 
 
@@ -61,10 +61,10 @@ def draw() -> str:
     bottom = TOP + ROW * (len(LIMITERS) + 1)
     drawn = [text(LEFT + WIDTH + 12, TOP - 12, "peak/second", "tick"), text(LEFT - 12, TOP + 18, "requests", "", "end")]
     seconds = [(x(ms), f"{ms // 1000} s") for ms in range(0, END_MS, PERIOD_MS)]
-    drawn += [axis(bottom, seconds, LEFT, LEFT + WIDTH, TOP), *marks(ASKED_MS, TOP, "asked")]
+    drawn += [axis(bottom, seconds, LEFT, LEFT + WIDTH, TOP), *marks(REQUESTS_MS, TOP, "asked")]
     for number, (name, settings) in enumerate(LIMITERS.items(), 1):
         top = TOP + ROW * number
-        times = let_through(settings)
+        times = allowed_times(settings)
         most, begin = worst_second(times)
         drawn.append(box(x(-begin) - 2, top, x(PERIOD_MS) - LEFT, ROW - 6, "worst"))
         drawn += marks(times, top, "passed")

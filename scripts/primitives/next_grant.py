@@ -35,7 +35,7 @@ asyncio.run(main())
 """
 
 
-async def after_the_holder(endpoints: str) -> float:
+async def kill_holder(endpoints: str) -> float:
     """Kills the lock holder and returns the seconds until the next grant."""
     holder = await asyncio.create_subprocess_exec(sys.executable, "-c", HOLD, endpoints, stdout=asyncio.subprocess.PIPE)
     try:
@@ -56,7 +56,7 @@ async def after_the_holder(endpoints: str) -> float:
         await holder.wait()
 
 
-async def after_the_leader(cluster: LocalCluster) -> tuple[float, float]:
+async def kill_leader(cluster: LocalCluster) -> tuple[float, float]:
     """Kills the leader and returns the longest intervals, in seconds, without a grant and without an acknowledged write."""
     grants, writes = Driver(), Driver()
 
@@ -91,9 +91,9 @@ async def main(trials: int) -> None:
     with temporary_cluster() as cluster:
         row(
             f"the holder is killed, ttl {TTL_S:g} s: time until the next grant",
-            [await after_the_holder(cluster.endpoints) for _ in range(trials)],
+            [await kill_holder(cluster.endpoints) for _ in range(trials)],
         )
-        gaps = [await after_the_leader(cluster) for _ in range(trials)]
+        gaps = [await kill_leader(cluster) for _ in range(trials)]
         row("the leader is killed: longest time without a grant", [grant for grant, _ in gaps])
         row("    ... without an acknowledged write", [write for _, write in gaps])
 

@@ -24,7 +24,7 @@ from quantiles import quantile
 KEY_COUNT = 10_000
 VALUE = b"v" * 100
 CONNECTIONS_MAX = 8
-LOCKS_OF_A_LOOP = 100
+LOCKS_PER_LOOP = 100
 HELD_S = 0.005
 """The hold time in held-handover: long enough for the previous holder to rejoin the queue before the lock is released."""
 # Each loop cycles through a precomputed random key sequence of this length, so that choosing a key adds no cost to the measurement.
@@ -39,7 +39,7 @@ def walk() -> list[int]:
     return random.choices(range(KEY_COUNT), k=WALK_LENGTH)
 
 
-def answer(**fields: object) -> None:
+def respond(**fields: object) -> None:
     print(json.dumps(fields), flush=True)
 
 
@@ -68,7 +68,7 @@ class Cell(Driver):
     def report(self) -> None:
         took = self.latencies_ms()
         latencies = {"p50_ms": quantile(took, 0.5), "p99_ms": quantile(took, 0.99), "max_ms": took[-1]} if took else {}
-        answer(errors=self.error_count(), ops_per_s=self.rate(), **latencies)
+        respond(errors=self.error_count(), ops_per_s=self.rate(), **latencies)
 
 
 Lock = Callable[[str], AbstractAsyncContextManager[object]]
@@ -80,7 +80,7 @@ async def take_own_locks(cell: Cell, lock: Lock, loop_number: int) -> None:
         async with lock(f"{loop_number}/{number}"):
             pass
 
-    await cell.repeat(map(take, itertools.cycle(range(LOCKS_OF_A_LOOP))))
+    await cell.repeat(map(take, itertools.cycle(range(LOCKS_PER_LOOP))))
 
 
 async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float) -> None:
@@ -131,7 +131,7 @@ async def _fill(connect: Connect) -> None:
     for first in range(0, KEY_COUNT, 100):
         await asyncio.gather(*(client.write(number) for number in range(first, first + 100)))
     await client.close()
-    answer(filled=KEY_COUNT)
+    respond(filled=KEY_COUNT)
 
 
 def no_locks(op: str, in_flight: int, warm_s: float, measured_s: float) -> None:

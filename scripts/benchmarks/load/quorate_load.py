@@ -27,7 +27,7 @@ from time import perf_counter
 
 import uvloop
 from closed_loop import Loop, Spans, measure
-from generator import KEY_COUNT, VALUE, Cell, answer, key, lock_loops, walk
+from generator import KEY_COUNT, VALUE, Cell, key, lock_loops, respond, walk
 from ledger import REFUSED, UNCERTAIN, Ledger, Write
 
 from quorate import Client, Lock, QuorateError, connect
@@ -39,7 +39,7 @@ GROWERS = 256
 SMALL_VALUE = b"x" * 16
 PROBE_EVERY_S = 0.01
 LOST_SHOWN = 5
-SNAPSHOT_WITHIN_S = 120.0
+SNAPSHOT_TIMEOUT_S = 120.0
 QUIET_S = 5.0
 SETTLE_S = 1.0
 
@@ -76,7 +76,7 @@ class Writer:
             yield Write(self._walk[number % len(self._walk)], self.value(number), *span)
 
 
-def read_on(cell: Cell, client: Client) -> Loop:
+def read_loop(cell: Cell, client: Client) -> Loop:
     """Returns one loop of linearizable reads."""
     return cell.repeat(map(client.get, itertools.cycle([KEYS[number] for number in walk()])))
 
@@ -110,7 +110,7 @@ class Load:
     async def read(self, in_flight: int, warm_s: float, measured_s: float) -> None:
         cell = Cell(QuorateError)
         async with connect(self._endpoints, spread_reads=self._spread_reads) as client:
-            await cell.measure((read_on(cell, client) for _ in range(in_flight)), measured_s, warm_s=warm_s)
+            await cell.measure((read_loop(cell, client) for _ in range(in_flight)), measured_s, warm_s=warm_s)
         cell.report()
 
     async def lock(self, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
@@ -124,7 +124,7 @@ class Load:
             for first in range(0, KEY_COUNT, FILLERS):
                 await asyncio.gather(*(client.put(name, VALUE) for name in KEYS[first : first + FILLERS]))
         self._ledger.settle(Write(number, VALUE, 0.0, 0.0) for number in range(KEY_COUNT))
-        answer(filled=KEY_COUNT)
+        respond(filled=KEY_COUNT)
 
     async def failover(self, count: int, kill_at_s: float, seconds: float) -> str:
         """Runs `count` write loops during a leader failure, and sends a probe write every 10 ms without waiting for the previous one.
@@ -150,7 +150,7 @@ class Load:
     async def grow(self, count: int) -> None:
         async with connect(self._endpoints) as client:
             await measure((client.put(b"small-%08d" % number, SMALL_VALUE) for number in range(count)), GROWERS)
-        answer(raw_bytes=count * (len(b"small-%08d" % 0) + len(SMALL_VALUE)))
+        respond(raw_bytes=count * (len(b"small-%08d" % 0) + len(SMALL_VALUE)))
 
     async def snapshot(self, in_flight: int) -> None:
         """Measures latency without a snapshot, and then while each node takes one, the leader last. Half of the loops write and
@@ -158,22 +158,22 @@ class Load:
         """
         cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(in_flight // 2)]
-        async with connect(self._endpoints) as client, connect(self._endpoints, timeout=SNAPSHOT_WITHIN_S) as asker:
+        async with connect(self._endpoints) as client, connect(self._endpoints, timeout=SNAPSHOT_TIMEOUT_S) as admin:
             cell.start(writer.run(cell, client) for writer in writers)
-            cell.start(read_on(cell, client) for _ in writers)
+            cell.start(read_loop(cell, client) for _ in writers)
             await asyncio.sleep(SETTLE_S)
             quiet = (perf_counter(), perf_counter() + QUIET_S)
             await asyncio.sleep(QUIET_S)
-            leader = (await asker.status()).node
+            leader = (await admin.status()).node
             taken = {}
-            for name in sorted([member.name for member in await asker.members()], key=lambda name: name == leader):
+            for name in sorted([member.name for member in await admin.members()], key=lambda name: name == leader):
                 begun = perf_counter()
-                await asker.snapshot(name)
+                await admin.snapshot(name)
                 taken["leader" if name == leader else name] = (begun, perf_counter())
                 await asyncio.sleep(SETTLE_S)
             await cell.stop()
         self._settle(writers)
-        answer(
+        respond(
             errors=cell.error_count(),
             longest_quiet_ms=cell.longest_ms(*quiet),
             longest_during_snapshot_ms={name: cell.longest_ms(*span) for name, span in taken.items()},
@@ -193,7 +193,7 @@ class Load:
 
         async with connect(self._endpoints) as client:
             await asyncio.gather(*(verify_some(client) for _ in range(FILLERS)))
-        answer(
+        respond(
             acknowledged=self._ledger.acknowledged_count,
             uncertain=self._ledger.uncertain_count,
             keys=len(self._ledger.keys),
@@ -216,7 +216,7 @@ def main() -> None:
                 uvloop.run(load.lock(op, int(in_flight), float(warm_s), float(measured_s)))
             case ["failover", writers, kill_at_s, seconds, timeline]:
                 Path(timeline).write_text(uvloop.run(load.failover(int(writers), float(kill_at_s), float(seconds))))
-                answer(errors=load.errors)
+                respond(errors=load.errors)
             case ["grow", count]:
                 uvloop.run(load.grow(int(count)))
             case ["snapshot", in_flight]:

@@ -11,7 +11,7 @@ import time
 from time import perf_counter
 
 from closed_loop import ERROR_PAUSE_S
-from generator import KEY_COUNT, LOCKS_OF_A_LOOP, VALUE, Cell, answer, key, walk
+from generator import KEY_COUNT, LOCKS_PER_LOOP, VALUE, Cell, key, respond, walk
 from kazoo.client import KazooClient
 
 SESSIONS_MAX = 3  # One session per server. Eight sessions were no faster and used more interpreter time.
@@ -88,7 +88,7 @@ def measure_locks(servers: list[str], op: str, in_flight: int, warm_s: float, me
     cell.recorded.append(spans := [])
 
     def take_own(client: KazooClient, loop: int) -> None:
-        for number in itertools.cycle(range(LOCKS_OF_A_LOOP)):
+        for number in itertools.cycle(range(LOCKS_PER_LOOP)):
             if cell.stopping.is_set():
                 return
             begin = perf_counter()
@@ -125,7 +125,7 @@ def fill(servers: list[str]) -> None:
             each.wait(30)
     client.stop()
     client.close()
-    answer(filled=KEY_COUNT)
+    respond(filled=KEY_COUNT)
 
 
 def main() -> None:

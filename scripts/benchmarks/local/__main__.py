@@ -6,14 +6,14 @@ import sys
 import uvloop
 
 from benchmarks.local import breakers, hashing, limiters
-from benchmarks.local.contest import hold
+from benchmarks.local.comparison import run_comparison
 
-CONTESTS = [*limiters.CONTESTS, *breakers.CONTESTS, *hashing.CONTESTS]
+COMPARISONS = [*limiters.COMPARISONS, *breakers.COMPARISONS, *hashing.COMPARISONS]
 
 
 async def main(rounds: int) -> None:
-    for contest in CONTESTS:
-        for row in await hold(contest, rounds):
+    for comparison in COMPARISONS:
+        for row in await run_comparison(comparison, rounds):
             print(json.dumps(row), flush=True)
 
 

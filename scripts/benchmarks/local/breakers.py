@@ -7,15 +7,15 @@ from circuitbreaker import circuit
 from hyx.circuitbreaker import consecutive_breaker
 from purgatory import AsyncCircuitBreakerFactory
 
-from benchmarks.local.contest import Contest, Work
+from benchmarks.local.comparison import Comparison, Workload
 from quorate import CircuitBreaker
 
 
-async def answer(question: int) -> int:
-    return question
+async def echo(value: int) -> int:
+    return value
 
 
-def called(guarded: Callable[[int], Awaitable[int]]) -> Work:
+def call_workload(guarded: Callable[[int], Awaitable[int]]) -> Workload:
     async def work(count: int) -> None:
         for _ in range(count):
             await guarded(42)
@@ -27,22 +27,22 @@ async def in_block(count: int) -> None:
     breaker = CircuitBreaker("bench")
     for _ in range(count):
         async with breaker:
-            await answer(42)
+            await echo(42)
 
 
-CONTESTS = [
-    Contest(
+COMPARISONS = [
+    Comparison(
         "breaker: guarded call",
         {
-            "quorate": called(CircuitBreaker("bench")(answer)),
-            "quorate (slow calls too)": called(CircuitBreaker("bench", slow=1)(answer)),
-            "quorate (window of time)": called(CircuitBreaker("bench", period=10)(answer)),
+            "quorate": call_workload(CircuitBreaker("bench")(echo)),
+            "quorate (slow calls too)": call_workload(CircuitBreaker("bench", slow=1)(echo)),
+            "quorate (window of time)": call_workload(CircuitBreaker("bench", period=10)(echo)),
             "quorate (async with)": in_block,
-            "circuitbreaker": called(circuit(answer)),
-            "hyx": called(consecutive_breaker(exceptions=(Exception,), failure_threshold=5, recovery_time_secs=30)(answer)),
-            "purgatory": called(AsyncCircuitBreakerFactory()("bench")(answer)),
-            "aiobreaker": called(AioBreaker()(answer)),
+            "circuitbreaker": call_workload(circuit(echo)),
+            "hyx": call_workload(consecutive_breaker(exceptions=(Exception,), failure_threshold=5, recovery_time_secs=30)(echo)),
+            "purgatory": call_workload(AsyncCircuitBreakerFactory()("bench")(echo)),
+            "aiobreaker": call_workload(AioBreaker()(echo)),
         },
-        times_as_fast=1.8,
+        speedup_min=1.8,
     )
 ]

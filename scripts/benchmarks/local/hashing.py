@@ -9,14 +9,14 @@ from ketama import Ketama as LibKetama
 from uhashring import HashRing as UHashRing
 from xxhash import xxh64_intdigest
 
-from benchmarks.local.contest import Contest, Work
+from benchmarks.local.comparison import Comparison, Workload
 from quorate import HashRing, Ketama, Maglev, Rendezvous, jump_hash
 
 NODES = [f"10.0.0.{number}:11211" for number in range(100)]
 KEYS = [f"user/{number}" for number in range(10_000)]
 
 
-def looked_up(find: Callable[[str], object]) -> Work:
+def lookup_workload(find: Callable[[str], object]) -> Workload:
     async def work(count: int) -> None:
         for key in islice(cycle(KEYS), count):
             find(key)
@@ -40,31 +40,31 @@ def hash_and_dictionary(key: str) -> str:
     return DICTIONARY[key]
 
 
-CONTESTS = [
-    Contest(
+COMPARISONS = [
+    Comparison(
         "ring: look-up",
         {
-            "quorate": looked_up(HashRing(NODES).node),
-            "uhashring": looked_up(UHashRing(NODES).get_node),
+            "quorate": lookup_workload(HashRing(NODES).node),
+            "uhashring": lookup_workload(UHashRing(NODES).get_node),
         },
-        times_as_fast=3,
+        speedup_min=3,
     ),
-    Contest(
+    Comparison(
         "ring: look-up, beside a library in C",
         {
-            "quorate": looked_up(HashRing(NODES).node),
-            "quorate (Ketama)": looked_up(Ketama(NODES).node),
-            "ketama": looked_up(libketama().get_server),
+            "quorate": lookup_workload(HashRing(NODES).node),
+            "quorate (Ketama)": lookup_workload(Ketama(NODES).node),
+            "ketama": lookup_workload(libketama().get_server),
         },
     ),
-    Contest(
+    Comparison(
         "Maglev: look-up",
         {
-            "quorate": looked_up(Maglev(NODES).node),
-            "quorate (jump)": looked_up(lambda key: jump_hash(key, 100)),
-            "quorate (rendezvous)": looked_up(Rendezvous(NODES).node),
-            "a hash and a dictionary": looked_up(hash_and_dictionary),
+            "quorate": lookup_workload(Maglev(NODES).node),
+            "quorate (jump)": lookup_workload(lambda key: jump_hash(key, 100)),
+            "quorate (rendezvous)": lookup_workload(Rendezvous(NODES).node),
+            "a hash and a dictionary": lookup_workload(hash_and_dictionary),
         },
-        times_as_fast=0.8,
+        speedup_min=0.8,
     ),
 ]

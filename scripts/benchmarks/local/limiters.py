@@ -12,7 +12,7 @@ from pyrate_limiter import Limiter as PyrateLimiter
 from pyrate_limiter import Rate as PyrateRate
 from throttled import Throttled, per_min
 
-from benchmarks.local.contest import Contest, Work
+from benchmarks.local.comparison import Comparison, Workload
 from quorate import RateLimiter
 
 MANY = 100_000_000
@@ -21,15 +21,15 @@ FEW = 10
 KEY = "user/42"
 
 
-def repeated(ask: Callable[[], object]) -> Work:
+def repeated(call: Callable[[], object]) -> Workload:
     async def work(count: int) -> None:
         for _ in range(count):
-            ask()
+            call()
 
     return work
 
 
-def at_once(per_minute: int) -> dict[str, Work]:
+def non_blocking(per_minute: int) -> dict[str, Workload]:
     ours = RateLimiter("bench", rate=f"{per_minute}/min")
     item = RateLimitItemPerMinute(per_minute)
     fixed, moving = FixedWindowRateLimiter(MemoryStorage()), MovingWindowRateLimiter(MemoryStorage())
@@ -45,22 +45,22 @@ def at_once(per_minute: int) -> dict[str, Work]:
     }
 
 
-async def ours_in_turn(count: int) -> None:
+async def quorate_async_with(count: int) -> None:
     limiter = RateLimiter("bench", rate=f"{MANY}/min")
     for _ in range(count):
         async with limiter:
             pass
 
 
-async def aiolimiter_in_turn(count: int) -> None:
+async def aiolimiter_async_with(count: int) -> None:
     limiter = AsyncLimiter(MANY, 60)
     for _ in range(count):
         async with limiter:
             pass
 
 
-CONTESTS = [
-    Contest("limiter: let through", at_once(MANY), times_as_fast=5),
-    Contest("limiter: refused", at_once(FEW), times_as_fast=5),
-    Contest("limiter: async with", {"quorate": ours_in_turn, "aiolimiter": aiolimiter_in_turn}),
+COMPARISONS = [
+    Comparison("limiter: let through", non_blocking(MANY), speedup_min=5),
+    Comparison("limiter: refused", non_blocking(FEW), speedup_min=5),
+    Comparison("limiter: async with", {"quorate": quorate_async_with, "aiolimiter": aiolimiter_async_with}),
 ]

@@ -47,7 +47,7 @@ REDIS_NOTE = (
     "minutes. redis-always adds appendonly yes and appendfsync always. Replication is asynchronous in both, so a failover can "
     "lose acknowledged writes."
 )
-BUILD_WITHIN_S = 300.0
+BUILD_TIMEOUT_S = 300.0
 
 Command = list[str | Path]
 
@@ -153,7 +153,7 @@ def _run(words: Command, cwd: Path, environment: dict[str, str] | None = None) -
         [str(word) for word in words],
         cwd=cwd,
         env=environment,
-        timeout=BUILD_WITHIN_S,
+        timeout=BUILD_TIMEOUT_S,
         capture_output=True,
         text=True,
         stdin=subprocess.DEVNULL,

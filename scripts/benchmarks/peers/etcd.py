@@ -24,13 +24,13 @@ class Etcd(Cluster):
     def endpoints(self) -> list[str]:
         return self._clients
 
-    def start_member(self, number: int, *, again: bool) -> subprocess.Popen[bytes]:
+    def start_member(self, number: int, *, restart: bool) -> subprocess.Popen[bytes]:
         client, peer = f"http://{self._clients[number]}", self._peers[number]
         members = ",".join(f"m{n}={url}" for n, url in enumerate(self._peers))
         command = ["etcd", "--name", f"m{number}", "--data-dir", str(self.data / f"m{number}")]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-        command += ["--initial-cluster", members, "--initial-cluster-state", "existing" if again else "new"]
+        command += ["--initial-cluster", members, "--initial-cluster-state", "existing" if restart else "new"]
         return self.children.spawn(command, self.log)
 
     def _leaders(self) -> list[tuple[str, str]]:

@@ -16,7 +16,7 @@ from benchmarks.cluster import MEMBERS, Cluster
 from benchmarks.processes import Children
 from quorate.cluster.local.ports import free_ports
 
-ANSWER_WITHIN_S = 5.0
+RESPONSE_TIMEOUT_S = 5.0
 ALWAYS = ("--appendonly", "yes", "--appendfsync", "always")
 
 
@@ -32,7 +32,7 @@ class Redis(Cluster):
     def endpoints(self) -> list[str]:
         return [f"127.0.0.1:{self._ports[0]}"]
 
-    def start_member(self, number: int, *, again: bool) -> subprocess.Popen[bytes]:
+    def start_member(self, number: int, *, restart: bool) -> subprocess.Popen[bytes]:
         home = self.data / f"r{number}"
         home.mkdir(exist_ok=True)
         command = ["redis-server", "--port", str(self._ports[number]), "--bind", "127.0.0.1", "--dir", str(home), *self.durability]
@@ -41,7 +41,7 @@ class Redis(Cluster):
         return self.children.spawn(command, self.log)
 
     def _replication(self, number: int) -> dict[str, str]:
-        with socket.create_connection(("127.0.0.1", self._ports[number]), ANSWER_WITHIN_S) as connection:
+        with socket.create_connection(("127.0.0.1", self._ports[number]), RESPONSE_TIMEOUT_S) as connection:
             connection.sendall(b"INFO replication\r\nQUIT\r\n")
             lines = connection.makefile().read().splitlines()
         return dict(line.split(":", 1) for line in lines if ":" in line)

@@ -9,7 +9,7 @@ from benchmarks.processes import Children
 from quorate.cluster.local.ports import free_ports
 
 JARS = "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar"
-ANSWER_WITHIN_S = 5.0
+RESPONSE_TIMEOUT_S = 5.0
 
 
 class ZooKeeper(Cluster):
@@ -34,14 +34,14 @@ class ZooKeeper(Cluster):
     def endpoints(self) -> list[str]:
         return [f"127.0.0.1:{port}" for port in self._clients]
 
-    def start_member(self, number: int, *, again: bool) -> subprocess.Popen[bytes]:
+    def start_member(self, number: int, *, restart: bool) -> subprocess.Popen[bytes]:
         command = ["java", "-Xmx1000m", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", JARS]
         command += ["org.apache.zookeeper.server.quorum.QuorumPeerMain", str(self.data / f"zoo{number}.cfg")]
         return self.children.spawn(command, self.log)
 
-    def _ask(self, number: int, word: str) -> dict[str, str]:
+    def _command(self, number: int, word: str) -> dict[str, str]:
         """Sends a four-letter command and returns the response, with each line split at its first colon or tab."""
-        with socket.create_connection(("127.0.0.1", self._clients[number]), ANSWER_WITHIN_S) as connection:
+        with socket.create_connection(("127.0.0.1", self._clients[number]), RESPONSE_TIMEOUT_S) as connection:
             connection.sendall(word.encode())
             lines = connection.makefile().read().splitlines()
         pairs = (line.replace("\t", ":", 1).partition(":") for line in lines)
@@ -49,7 +49,7 @@ class ZooKeeper(Cluster):
 
     def _mode(self, number: int) -> str | None:
         try:
-            return self._ask(number, "srvr").get("Mode")
+            return self._command(number, "srvr").get("Mode")
         except OSError:
             return None
 
@@ -60,4 +60,4 @@ class ZooKeeper(Cluster):
         return sorted(str(self._mode(number)) for number in range(MEMBERS)) == ["follower", "follower", "leader"]
 
     def fsync_counts(self) -> list[float]:
-        return [float(self._ask(number, "mntr").get("zk_cnt_fsynctime", "0")) for number in range(MEMBERS)]
+        return [float(self._command(number, "mntr").get("zk_cnt_fsynctime", "0")) for number in range(MEMBERS)]

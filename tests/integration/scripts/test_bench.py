@@ -20,7 +20,7 @@ processes = importlib.import_module("benchmarks.processes")
 options = importlib.import_module("benchmarks.options")
 results = importlib.import_module("benchmarks.results")
 targets = importlib.import_module("benchmarks.targets")
-contest = importlib.import_module("benchmarks.local.contest")
+comparison = importlib.import_module("benchmarks.local.comparison")
 running = importlib.import_module("benchmarks.local.running")
 
 
@@ -137,7 +137,7 @@ async def test_a_contest_measures_each_library_in_each_round_and_tells_whether_t
     async def work(count: int) -> None:
         sum(range(10 * count))
 
-    rows = await contest.hold(contest.Contest("sums", {"quorate": work, "theirs": work}, times_as_fast=1_000), rounds=2)
+    rows = await comparison.run_comparison(comparison.Comparison("sums", {"quorate": work, "theirs": work}, speedup_min=1_000), rounds=2)
     running.report(rows)
 
     assert [(0, "quorate"), (0, "theirs"), (1, "theirs"), (1, "quorate")] == [(row["round"], row["system"]) for row in rows]

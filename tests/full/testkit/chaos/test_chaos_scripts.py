@@ -19,8 +19,8 @@ from tests.full.testkit.chaos.scripts import FOLDER, play
 from tests.support.cluster.processes import running_cluster
 from tests.support.runs import CONCLUSIVE_S, require_passed
 
-PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("copies", "laboratory", "matrix"))
-"""`laboratory` is what they share; `copies` is half of `cap`; `matrix` does whole runs."""
+PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("gossip_replicas", "laboratory", "matrix"))
+"""`laboratory` is what they share; `gossip_replicas` is half of `cap`; `matrix` does whole runs."""
 
 
 @pytest.fixture

@@ -17,40 +17,40 @@ CONVERGED_S = 60.0
 """The timeout for convergence, which normally takes far less time."""
 
 
-class CutSockets(Sockets):
+class PartitionedSockets(Sockets):
     def __init__(self) -> None:
         super().__init__()
-        self.beyond: set[str] = set()
+        self.blocked: set[str] = set()
         """The addresses on the other side of the partition."""
 
     def send(self, to: str, data: bytes, *, is_stream: bool) -> None:
-        if to not in self.beyond:
+        if to not in self.blocked:
             super().send(to, data, is_stream=is_stream)
 
 
-class Copies:
+class GossipReplicas:
     """Gossip replicas of one key and one counter, with one replica for each named node."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
-        self._sockets = {name: CutSockets() for name in names}
+        self._sockets = {name: PartitionedSockets() for name in names}
         self._nodes: dict[str, Gossip] = {}
-        self._leaving = AsyncExitStack()
+        self._stack = AsyncExitStack()
 
-    async def __aenter__(self) -> "Copies":
+    async def __aenter__(self) -> "GossipReplicas":
         for name in self._names:
             join = [node.address for node in self._nodes.values()]
             node = Gossip(name, listen="127.0.0.1:0", join=join, network=self._sockets[name])
-            self._nodes[name] = await self._leaving.enter_async_context(node)
+            self._nodes[name] = await self._stack.enter_async_context(node)
         await self._until(lambda: all(len(node.members) == len(self._names) for node in self._nodes.values()))
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._leaving.aclose()
+        await self._stack.aclose()
 
     def cut_off(self, victim: str) -> None:
         for source, destination in isolate(self._names, victim):
-            self._sockets[source].beyond.add(self._nodes[destination].address)
+            self._sockets[source].blocked.add(self._nodes[destination].address)
 
     def write(self, name: str, value: str) -> str:
         """Writes the key and increments the counter on the named node. Returns the result to display."""
@@ -62,11 +62,11 @@ class Copies:
         node = self._nodes[name]
         return f'"{node.map("notes").get("who-was-here")}", visits: {node.counter("visits").value}'
 
-    async def reunite(self) -> float:
+    async def wait_converged(self) -> float:
         """Heals the partition and returns the seconds until all replicas have converged."""
         began_s = time.monotonic()
         for sockets in self._sockets.values():
-            sockets.beyond.clear()
+            sockets.blocked.clear()
         await self._until(lambda: len({self.read(name) for name in self._names}) == 1)
         return time.monotonic() - began_s
 

@@ -7,30 +7,30 @@ from dataclasses import dataclass
 SLICE_S = 0.08
 """The CPU time that each library gets in each round."""
 
-Work = Callable[[int], Awaitable[None]]
+Workload = Callable[[int], Awaitable[None]]
 """A function that performs the operation the given number of times."""
 
 
 @dataclass(frozen=True, slots=True)
-class Contest:
+class Comparison:
     """A comparison of libraries on one workload.
 
-    `works` is keyed by library name, and Quorate's key is "quorate". A variant is named in parentheses, as in "limits (moving window)".
+    `workloads` is keyed by library name, and Quorate's key is "quorate". A variant is named in parentheses, as in "limits (moving window)".
     """
 
     title: str
-    works: dict[str, Work]
-    times_as_fast: float = 0
+    workloads: dict[str, Workload]
+    speedup_min: float = 0
     """The expected minimum speedup over the fastest other library, or 0 if there is no expectation."""
 
 
-async def cpu_s(work: Work, count: int) -> float:
+async def cpu_s(work: Workload, count: int) -> float:
     began = time.process_time()
     await work(count)
     return time.process_time() - began
 
 
-async def slice_count(work: Work) -> int:
+async def slice_count(work: Workload) -> int:
     """Returns the number of operations that take about SLICE_S."""
     count = 100
     while (took := await cpu_s(work, count)) < SLICE_S / 8:
@@ -38,13 +38,15 @@ async def slice_count(work: Work) -> int:
     return round(count * SLICE_S / took)
 
 
-async def hold(contest: Contest, rounds: int) -> list[dict[str, object]]:
-    counts = {name: await slice_count(work) for name, work in contest.works.items()}
+async def run_comparison(comparison: Comparison, rounds: int) -> list[dict[str, object]]:
+    counts = {name: await slice_count(work) for name, work in comparison.workloads.items()}
     rows: list[dict[str, object]] = []
     for number in range(rounds):
-        turn = list(contest.works.items())
+        turn = list(comparison.workloads.items())
         turn = turn[number % len(turn) :] + turn[: number % len(turn)]
         for name, work in turn:
             per_s = counts[name] / await cpu_s(work, counts[name])
-            rows.append({"op": contest.title, "system": name, "round": number, "per_cpu_s": round(per_s), "target": contest.times_as_fast})
+            rows.append(
+                {"op": comparison.title, "system": name, "round": number, "per_cpu_s": round(per_s), "target": comparison.speedup_min}
+            )
     return rows
