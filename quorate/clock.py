@@ -56,7 +56,8 @@ class Clock(Protocol):
 class Cancellable(Protocol):
     """A timer that can be cancelled before it fires."""
 
-    def cancel(self) -> None: ...
+    def cancel(self) -> None:
+        """Prevents the callback from running, unless it has already run."""
 
 
 class Timing(Protocol):
@@ -158,6 +159,7 @@ class ManualTimer:
         self.callback: Callable[[], object] | None = callback
 
     def cancel(self) -> None:
+        """Prevents the callback from running, unless it has already run."""
         self.callback = None
 
 

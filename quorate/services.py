@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from quorate import _renamed
 from quorate.cluster.http.samples import Distribution, Sample
-from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.wire.permissions import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
@@ -35,6 +35,7 @@ __all__ = [
     "ServerConnection",
     "Service",
     "StateMachine",
+    "StatusLine",
     "Verb",
     "audited",
     "with_client",

@@ -12,20 +12,6 @@ from tests.support.compatibility import Promise, breaking_changes, describe_inst
 
 RELEASES = sorted(Path(__file__).with_name("releases").glob("*.txt"))
 ACCEPTED = {
-    # These base classes were never exported. They are now called Policy, KeyBackend, TransactionContext and BackgroundService.
-    "29d1e7e": [
-        "quorate.Breaker: lost the base class Protection",
-        "quorate.Bulkhead: lost the base class Protection",
-        "quorate.Guard: lost the base class Protection",
-        "quorate.Here: lost the base class KeyPlace",
-        "quorate.Limiter: lost the base class Protection",
-        "quorate.Retry: lost the base class Protection",
-        "quorate.SharedLimiter: lost the base class Protection",
-        "quorate.Throttle: lost the base class Protection",
-        "quorate.transactions.Joined: lost the base class Participation",
-        "quorate.transactions.Outbox: lost the base class Service",
-        "quorate.transactions.Transaction: lost the base class Participation",
-    ],
     # The manual of this release describes none of these, and 29d1e7e was released without them.
     "799a95c": [
         "quorate.Lease.__init__: no longer takes the parameter calls",
@@ -51,6 +37,14 @@ ACCEPTED = {
     ],
 }
 """The breaking changes that are accepted, by release."""
+RENAMED_BASES = {"KeyPlace": "KeyBackend", "Participation": "TransactionContext", "Protection": "Policy", "Service": "BackgroundService"}
+"""The base classes that were never exported, so that programs could not name them, with their current names."""
+
+
+def with_current_bases(promise: Promise) -> Promise:
+    if promise.kind != "class":
+        return promise
+    return promise._replace(detail=" ".join(RENAMED_BASES.get(base, base) for base in promise.detail.split()))
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +58,7 @@ def test_the_releases_are_recorded() -> None:
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
 def test_the_public_interface_of_a_release_is_kept(release: Path, current: list[Promise]) -> None:
-    recorded = list(from_text(release.read_text("utf-8")))
+    recorded = list(map(with_current_bases, from_text(release.read_text("utf-8"))))
 
     assert {"class", "coroutine", "command", "option", "setting"} <= {promise.kind for promise in recorded}
     assert ACCEPTED.get(release.stem, []) == breaking_changes(recorded, current)

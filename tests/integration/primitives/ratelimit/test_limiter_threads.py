@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from quorate import BulkheadFull, ConcurrencyLimiter, ManualClock, RateLimiter
+from quorate.primitives import ratelimit
 from quorate.primitives.ratelimit.limiter import ALGORITHMS
 from tests.support.forks import in_child
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -21,7 +22,7 @@ THREAD_COUNT = 4
 
 def yield_at_each_line(frame, event: str, _: object):
     """A trace function that lets other threads run between any two lines of a limiter."""
-    if "limiting" not in frame.f_code.co_filename.split("/")[-2:]:
+    if frame.f_globals.get("__package__") != ratelimit.__name__:
         return None
     time.sleep(0)
     return yield_at_each_line
