@@ -18,7 +18,7 @@ HISTORIES, LOCKS, SERVICES, TRANSACTIONS = (
     "docs/testing/history-checking.md",
     "docs/guides/locks.md",
     "docs/internals/writing-a-service.md",
-    "docs/operations/transactions.md",
+    "docs/reference/transactions-http-api.md",
 )
 """Pages whose examples have a test file of their own."""
 TESTED = {

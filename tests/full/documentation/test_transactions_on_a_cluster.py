@@ -98,22 +98,22 @@ class Mistakes:
         async with tx:
             yield tx
 
-    async def the_server_does_not_prepare(self) -> None:
+    async def prepared_transactions_are_disabled(self) -> None:
         with running(Unprepared, "") as server:
             async with self.coordinator(server.url("postgres", "asyncpg")):
                 pass
 
-    async def the_user_may_not_create(self) -> None:
+    async def the_user_lacks_privileges(self) -> None:
         await self._server.execute(f"CREATE USER {self._database}_app")
         async with self.coordinator(user=f"{self._database}_app"):
             pass
 
-    async def the_database_cannot_be_reached(self) -> None:
+    async def the_database_is_unreachable(self) -> None:
         [port] = free_ports(1, self._folder)
         async with self.coordinator(f"postgresql://app@127.0.0.1:{port}/bank") as tx, tx.begin(), self.bank.session():
             pass
 
-    async def an_argument_cannot_be_kept(self) -> None:
+    async def an_argument_is_not_serializable(self) -> None:
         async with self.coordinator() as tx, tx.begin():
             await self.book(object())
 
@@ -121,7 +121,7 @@ class Mistakes:
         async with self.coordinator() as tx, tx.begin(timeout=0.05):
             await asyncio.Event().wait()
 
-    async def two_branches_want_the_same_row(self) -> None:
+    async def two_branches_lock_the_same_row(self) -> None:
         update = text("UPDATE account SET balance = balance + 1")
         async with self.coordinator() as tx, tx.begin():
 
@@ -133,7 +133,7 @@ class Mistakes:
                 await session.execute(update)
             await asyncio.get_running_loop().create_task(other(), context=Context())  # else it would join the transaction here
 
-    async def the_header_names_no_transaction(self) -> None:
+    async def the_header_names_an_unknown_transaction(self) -> None:
         async with self.coordinator() as tx, tx.join("0" * 32):
             await self.book("12A")
 
@@ -142,14 +142,14 @@ async def book(seat: str) -> None: ...
 
 
 async def test_mistakes_are_answered_as_the_page_says(tmp_path: Path, postgresql: Server) -> None:
-    section = page("docs/guides/transactions/overview.md").partition("## Mistakes")[2]
+    section = page("docs/guides/transactions/overview.md").partition("## Common mistakes")[2]
     listed = {cells[0]: (cells[1].strip("`"), cells[2].strip("`")) for cells in rows(section) if cells[1].startswith("`")}
     database = await postgresql.new_database()
     await postgresql.execute(*ACCOUNT, database=database)
 
     assert listed
     for words, (name, said) in listed.items():
-        mistake = getattr(Mistakes(tmp_path / "log", postgresql, database), words.replace(" ", "_"))
+        mistake = getattr(Mistakes(tmp_path / "log", postgresql, database), words.lower().replace(" ", "_"))
         with pytest.raises(Exception, match=".*".join(map(re.escape, said.split("...")))) as met:
             await mistake()
         assert name == type(met.value).__name__, words

@@ -1,4 +1,4 @@
-"""docs/operations/transactions.md is true: its requests are answered as shown, and its settings are accepted."""
+"""docs/reference/transactions-http-api.md is true: its requests are answered as shown, and its settings are accepted."""
 
 import asyncio
 import re
@@ -10,7 +10,7 @@ from tests.support.documentation.pages import page
 from tests.support.documentation.tours import steps
 from tests.support.waiting import until
 
-PAGE = "docs/operations/transactions.md"
+PAGE = "docs/reference/transactions-http-api.md"
 ID = re.compile(r"\b([0-9a-f]{32}|[0-9a-f]{8})\b")
 
 

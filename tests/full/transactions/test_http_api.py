@@ -141,7 +141,7 @@ async def test_a_service_in_another_language_takes_part_in_the_transaction_of_a_
     called = []
 
     async def answer(request: web.Request) -> web.Response:
-        """As docs/operations/transactions.md tells such a service to do."""
+        """As docs/reference/transactions-http-api.md tells such a service to do."""
         gid = request.headers["Quorate-Transaction"].partition(";")[0]
         called.append(request.path)
         if request.path != "/order":

@@ -41,7 +41,10 @@ async def run(code: str, names: dict[str, object]) -> str:
     return printed.getvalue()
 
 
-EMBEDDED = tuple(f"docs/guides/transactions/{name}.md" for name in ("overview", "at", "tcc", "saga", "messages", "outbox", "databases"))
+EMBEDDED = (
+    "docs/start/first-transaction.md",
+    *(f"docs/guides/transactions/{name}.md" for name in ("at", "tcc", "saga", "messages", "outbox")),
+)
 """Their programs need no server."""
 ON_A_CLUSTER = ("docs/guides/transactions/xa.md", "docs/guides/transactions/keys.md")
 SERVICES = "docs/guides/transactions/across-services.md"

@@ -1,11 +1,11 @@
-"""The settings in docs/operations/transactions.md are accepted."""
+"""The settings in docs/reference/transactions-http-api.md are accepted."""
 
 import tomllib
 
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from tests.support.documentation.pages import blocks, page
 
-PAGE = "docs/operations/transactions.md"
+PAGE = "docs/reference/transactions-http-api.md"
 
 
 def test_the_settings_of_the_page_are_accepted() -> None:
