@@ -43,7 +43,7 @@ async def run(code: str, names: dict[str, object]) -> str:
 
 EMBEDDED = (
     "docs/start/first-transaction.md",
-    *(f"docs/guides/transactions/{name}.md" for name in ("at", "tcc", "saga", "messages", "outbox")),
+    *(f"docs/guides/transactions/{name}.md" for name in ("at", "tcc", "saga", "messages", "outbox", "databases")),
 )
 """Their programs need no server."""
 ON_A_CLUSTER = ("docs/guides/transactions/xa.md", "docs/guides/transactions/keys.md")
