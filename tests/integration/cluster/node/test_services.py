@@ -198,9 +198,9 @@ def test_a_service_brings_workloads_for_chaos_runs(install_tally: Install) -> No
     install_tally({"quorate.services": {"tally": "tally:Busy"}})
 
     assert (KeysWorkload, "Busy") == (named("keys"), named("busy").__name__)
-    with pytest.raises(BadRequest, match="no workload 'lazy'; known: busy, idle, keys"):
+    with pytest.raises(BadRequest, match="unknown workload 'lazy'; the available workloads are busy, idle, keys"):
         named("lazy")
-    with pytest.raises(BadRequest, match="workload 'idle' is no subclass"):
+    with pytest.raises(BadRequest, match="workload 'idle' must be a subclass"):
         named("idle")
 
 
