@@ -44,7 +44,6 @@ UNTESTED = {
     ("docs/guides/locks.md", "text"): "a deadlock, as an illustration",
     ("docs/operations/logging.md", "text"): "for logrotate and systemd",
     ("docs/reference/metrics.md", "yaml"): "for Prometheus",
-    ("docs/operations/cluster.md", "ini"): "for systemd",
     ("docs/testing/chaos-runs.md", "text"): "an error, as an illustration",
     ("docs/internals/writing-an-engine.md", ""): "a drawing",
     ("examples/shop/README.md", "text"): "what tests/full/docker/test_shop.py gets, and checks",

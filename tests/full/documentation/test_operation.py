@@ -1,4 +1,4 @@
-"""The blocks of docs/operations/cluster.md that save and restore a survivor, typed twice: the second time stops and changes nothing."""
+"""The blocks of docs/operations/backup.md that save and restore a survivor, typed twice: the second time stops and changes nothing."""
 
 import shutil
 from pathlib import Path
@@ -19,7 +19,7 @@ def test_saving_merging_and_restoring_a_second_time_fails_and_replaces_nothing(t
         tour.run(command, codes=range(1, 256))
         assert first == result.read_bytes()
 
-    section = page("docs/operations/cluster.md").partition("### From the disks of survivors")[2].partition("### Revisions")[0]
+    section = page("docs/operations/backup.md").partition("## Recovering from surviving nodes")[2].partition("### Revisions")[0]
     save, merge, restore = (block.body for block in blocks(section))
     tour = Tour(tmp_path)
     with LocalCluster.create(tmp_path / "nodes", nodes=1) as cluster:

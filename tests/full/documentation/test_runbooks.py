@@ -65,7 +65,7 @@ async def while_all_nodes_run(operator: Operator) -> None:
     operator.follow("Transactions do not finish")
     assert "is intact" in operator.follow("No recent backup")
     assert 2 == len(list(operator.folder.glob("cluster-*.backup")))
-    for block in blocks(page("docs/operations/cluster.md").partition("## Backups")[2].partition("###")[0]):
+    for block in blocks(page("docs/operations/backup.md").partition("## Taking a backup")[2].partition("###")[0]):
         for _ in range(2):
             assert "is intact" in operator.run(block.body, codes=[0])
         assert "is intact" not in operator.run(f"export QUORATE_CERTIFICATE=missing.pem\n{block.body}", codes=range(1, 7))

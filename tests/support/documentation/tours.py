@@ -19,7 +19,7 @@ TOURS = (
     "docs/start/quickstart.md",
     "docs/guides/embedded.md",
     "docs/guides/gossip.md",
-    "docs/operations/cluster.md",
+    "docs/operations/membership.md",
     "docs/operations/security.md",
     "docs/internals/writing-an-engine.md",
 )
