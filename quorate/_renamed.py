@@ -4,9 +4,11 @@ The three tables are the only place where the old names are defined. docs/refere
 """
 
 import inspect
+from collections import ChainMap
 from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
+from itertools import takewhile
 from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -112,7 +114,8 @@ class RenamedMembers:
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        defined = dict(vars(cls))
+        mixins = takewhile(lambda base: not issubclass(base, RenamedMembers), cls.__mro__[1:])
+        defined = ChainMap(*(dict(vars(each)) for each in (cls, *mixins)))
         for base in cls.__mro__:
             for old, new in MEMBERS.get(base.__name__, {}).items() if RenamedMembers in base.__bases__ else ():
                 # A method is copied rather than forwarded, so that an override can call `super()` under either name.

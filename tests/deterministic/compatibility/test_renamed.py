@@ -83,6 +83,17 @@ def test_a_subclass_may_override_either_name_and_call_the_base_by_it(door, name:
         Subclass()
 
 
+def test_a_plain_mixin_may_override_the_old_name(door) -> None:
+    class Mixin:
+        def enter(self):
+            return "mixin"
+
+    class Subclass(Mixin, door):
+        pass
+
+    assert "mixin" == Subclass().acquire()
+
+
 def test_an_attribute_is_read_and_written_by_either_name(door) -> None:
     instance = type("Concrete", (door,), {"acquire": lambda self: None})()
     assert "none" == instance.why
