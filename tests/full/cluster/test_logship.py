@@ -189,5 +189,5 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
 async def test_nobody_but_log_shipping_promotes_by_hand(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1) as cluster:
         async with connect(cluster.endpoints) as client:
-            with pytest.raises(QuorateError, match="n1 runs raft, which elects its leader itself"):
+            with pytest.raises(QuorateError, match="n1 runs raft, which elects its leader automatically"):
                 await client.reconfigure(ForcePrimary("n1"), timeout=10)

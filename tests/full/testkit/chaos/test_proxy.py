@@ -186,5 +186,5 @@ async def test_who_waits_for_a_cluster_hears_that_its_proxy_could_not_begin(tmp_
             cluster.start()
             await until(lambda: not cluster.proxy.pid, "the proxy has ended", blocking=True)
 
-            with pytest.raises(NotReady, match=r"the fault proxy between the nodes has ended; .* cannot listen on .* for client>n2"):
+            with pytest.raises(NotReady, match=r"the fault proxy between the nodes has exited; .* cannot listen on .* for client>n2"):
                 cluster.wait_ready(timeout_s=0.1)
