@@ -72,7 +72,7 @@ async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
         if not healed.healed:
             return replace(verdict, answer=Validity.UNKNOWN, reason=f"The cluster could not be healed: {'; '.join(healed.problems)}.")
         await compact(lab)
-    return replace(verdict, reason=f"All {number} rounds were linearizable ({calls:,} calls).")
+    return replace(verdict, reason=f"Every round was linearizable (rounds: {number}, calls: {calls:,}).")
 
 
 async def run_round(lab: Laboratory, rng: Random) -> str:
