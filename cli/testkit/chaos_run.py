@@ -22,6 +22,7 @@ from quorate.cli.output import Column
 from quorate.cli.testkit.verification import VerifyCommand
 from quorate.errors import BadRequest, QuorateError
 from quorate.testkit.chaos.faults.kinds import NotAFault
+from quorate.text import counted
 
 if TYPE_CHECKING:
     from quorate.testkit.chaos.record import RunRecord
@@ -208,14 +209,14 @@ def _show(record: "RunRecord", directory: Path) -> None:
     output.line()
     output.line(
         f"{counts.operations:,} operations: {counts.acknowledged:,} acknowledged, {counts.failed:,} failed, {counts.unknown:,} unknown; "
-        f"{len(record.faults)} faults"
+        f"{counted(len(record.faults), 'fault')}"
     )
     output.line(" ".join(filter(None, (growth_summary(record.held), format_growth(growths(record.held))))))
     bands = {band.id: band for band in record.faults}
     rows = []
     for gap in record.gaps:
         band = bands[gap.fault]
-        touched = ", ".join(f"{count:,} {what}" for what, count in band.touched.items() if count)
+        touched = ", ".join(f"{what}: {count:,}" for what, count in band.touched.items() if count)
         times = [_ms(time) for time in (gap.first_error_ms, gap.election_ms, gap.unavailable_ms, gap.heal_to_first_success_ms)]
         rows.append([f"{band.start_ms / 1_000:.1f} s", band.text, touched or "nothing", *times])
     titles = ("AT", "FAULT", "AFFECTED", "FIRST ERROR", "ELECTION", "UNAVAILABLE", "RECOVERY AFTER HEAL")

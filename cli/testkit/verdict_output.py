@@ -71,9 +71,9 @@ def _order(finding: "Finding") -> None:
     _hidden(first, "earlier step")
     states = dict(enumerate(finding.states))
     rows = [(str(step + 1), finding.order[step], states.get(step, "")) for step in range(first, len(finding.order))]
-    rows += [("stuck", index, "does not fit") for index in finding.stuck[:OPERATIONS_MAX]]
+    rows += [("stuck", index, "cannot come next") for index in finding.stuck[:OPERATIONS_MAX]]
     _table(finding, rows, "STEP")
-    _hidden(len(finding.stuck) - OPERATIONS_MAX, "more operation that does not fit", "more operations that do not fit")
+    _hidden(len(finding.stuck) - OPERATIONS_MAX, "more stuck operation")
 
 
 def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str) -> None:

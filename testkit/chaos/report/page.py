@@ -217,7 +217,7 @@ def _fact(fact: Fact) -> str:
 
 
 def _listed(counts: Mapping[str, int]) -> str:
-    return ", ".join(f"{count:,} {name}" for name, count in counts.items()) or "no known effect"
+    return ", ".join(f"{name}: {count:,}" for name, count in counts.items()) or "no known effect"
 
 
 def _took(flight: FrameTrace) -> str:

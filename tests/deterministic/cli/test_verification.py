@@ -58,7 +58,7 @@ def test_an_invalid_history_is_1_and_shows_the_key_the_longest_order_and_what_do
     assert ran.out.startswith(f"INVALID  {INVALID} (register)\n")
     assert "not linearizable, key x\n" in ran.out
     assert re.search(r"^1 +write 1 +0 +2 +is 1$", ran.out, re.MULTILINE)
-    assert re.search(r"^stuck +read → 1 +2 +10 +does not fit$", ran.out, re.MULTILINE)
+    assert re.search(r"^stuck +read → 1 +2 +10 +cannot come next$", ran.out, re.MULTILINE)
 
 
 def test_a_limit_that_runs_out_is_2_and_says_which(quorate: Command, hard: str) -> None:
@@ -279,7 +279,7 @@ def test_what_a_terminal_does_not_show_is_counted(capsys: pytest.CaptureFixture[
     found = shown(capsys, history(operations), Verdict("register", Validity.INVALID, "no", (long, *[listed] * 9)))
 
     assert "... 24 earlier steps not shown" in found
-    assert "... 4 more operations that do not fit not shown" in found
+    assert "... 4 more stuck operations not shown" in found
     assert 4 == found.count("... 44 more operations not shown")
     assert "... 5 more findings not shown" in found
     _, cycle = write_skew(20)

@@ -17,7 +17,7 @@ from quorate.errors import Unavailable
 from tests.deterministic.cluster.safeguards.random_requests import KEY_GROUPS, VALUE
 from tests.support.cluster.safeguards.campaign import Ablation
 
-SERVED = "served without the right: "
+SERVED = "served without permission: "
 
 _allow, _of_operation, _of_writing = PermissionSet.allow, permissions._operation_permissions, permissions._write_permissions
 _on_hosted, _catch_up, _login, _update = NodeSecurity.on_hosted, NodeSecurity._catch_up, NodeSecurity._login, Principal.update
@@ -105,10 +105,10 @@ ABLATIONS = {
     "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 1, SERVED),
     "ConfirmsAtOnce": Ablation([NodeSecurity], "_catch_up", confirm_at_once, 0, SERVED),
     "TrustsItsDisk": Ablation([NodeSecurity], "_load_users", trust_the_disk, 2, SERVED + "login"),
-    "RightsNeedQuorum": Ablation([NodeSecurity], "_login", only_with_a_leader, 4, "rights forgotten"),
+    "RightsNeedQuorum": Ablation([NodeSecurity], "_login", only_with_a_leader, 4, "permissions lost"),
     "UsersReadAsKeys": Ablation([AccessService], "needs_to_query", Service.needs_to_query, 2, SERVED + "user list"),
     "UsersWrittenAsKeys": Ablation([AccessService], "needs_to_propose", Service.needs_to_propose, 2, SERVED + "role allow"),
     "TokenInTheLog": Ablation([secrets, control], "token_digest", str.encode, 0, "secret stored"),
-    "HelloByAnybody": Ablation([NodeTls], "check_peer", lambda *_: None, 4, "false peer: .* (eve|shop)"),
-    "HelloByAnyNode": Ablation([Certificate], "names_node", lambda shown, *_: bool(shown.nodes), 0, "false peer: .* n9"),
+    "HelloByAnybody": Ablation([NodeTls], "check_peer", lambda *_: None, 4, "impostor accepted: .* (eve|shop)"),
+    "HelloByAnyNode": Ablation([Certificate], "names_node", lambda shown, *_: bool(shown.nodes), 0, "impostor accepted: .* n9"),
 }

@@ -58,7 +58,7 @@ class RightsCampaign(UsersCampaign):
             await say_hello(named.node.opened.network.identity, asked.name, asked.config.peer_address, resolve=resolve)
         except (BadRequest, OSError):
             return
-        self.violations.append(f"false peer: {asked.name} welcomed {machine} as {named.name}")
+        self.violations.append(f"impostor accepted: {asked.name} welcomed {machine} as {named.name}")
 
     # How answers are judged
 
@@ -70,7 +70,7 @@ class RightsCampaign(UsersCampaign):
         if isinstance(reply, Forbidden):
             self._on_refused(caller, confirmed, request, reply)
         elif request.kind == "login" and had_caught_up and isinstance(reply, Unavailable) and not isinstance(reply, NotSent):
-            self.violations.append(f"rights forgotten: {caller}: {reply}")
+            self.violations.append(f"permissions lost: {caller}: {reply}")
         if isinstance(reply, Exception):
             return False
         self._caught_up.add(life)
@@ -91,14 +91,14 @@ class RightsCampaign(UsersCampaign):
         if request.needs_to_delete and decode_lease_revoke(reply[1:]).deleted:
             needs |= request.needs_to_delete
         if not any(self.verdicts(caller, confirmed, needs)):
-            self.violations.append(f"served without the right: {request.kind} by {caller}: {request.call}")
+            self.violations.append(f"served without permission: {request.kind} by {caller}: {request.call}")
 
     def _on_events(self, caller, batch):
         """An event is later than the request that wrote its value."""
         for number, _, group, key in _values_in(batch):
             self.served["event"] += 1
             if not any(self.verdicts(caller, self._confirmed_before[int(number)], of_key("read", group.decode(), key))):
-                self.violations.append(f"served without the right: event of {key} to {caller}")
+                self.violations.append(f"served without permission: event of {key} to {caller}")
 
     def check_written(self, place: str, data: bytes) -> None:
         super().check_written(place, data)

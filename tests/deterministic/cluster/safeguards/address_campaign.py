@@ -24,7 +24,7 @@ def only_members_come_back(seed: int) -> None:
             if hello.destination != node:
                 wrong.append(f"other node reached: {node} in the place of {hello.destination}")
             if hello.storage != storages[source] and group not in inbound.unrecognized_in:
-                wrong.append(f"other disk heard: {source} by {node}")
+                wrong.append(f"wrong disk accepted: {source} by {node}")
             receive(inbound, source, group, message)
 
         def run_with_faults():

@@ -77,19 +77,19 @@ def rebuild_across_gaps(machine, directory, group, recovered):
 ABLATIONS = {
     backups_hold_all_writes: {
         "BacksUpAtOnce": Ablation([BackupService], "_begin", begin_at_once, 1, "backup lacks a write"),
-        "BacksUpNewestValues": Ablation([FrozenView], "pairs", newest_pairs, 1, "backup of no one moment"),
+        "BacksUpNewestValues": Ablation([FrozenView], "pairs", newest_pairs, 1, "inconsistent backup"),
     },
     damaged_backups_are_refused: {
-        "NoEndMark": Ablation([BackupReader], "_frame", frame_or_end, 0, "cut backup accepted"),
+        "NoEndMark": Ablation([BackupReader], "_frame", frame_or_end, 0, "truncated backup accepted"),
         "NoChecksums": Ablation([backups], "_checksum", lambda *_: 0, 0, "changed backup accepted"),
         "ChecksumsNotChained": Ablation(
             [backups], "_checksum", lambda kind, body, before: _checksum(kind, body, 0), 0, "incomplete backup accepted"
         ),
-        "RebuiltStateUnchecked": Ablation([verification], "_verify_group", verify_without_comparing, 0, "other state verified"),
+        "RebuiltStateUnchecked": Ablation([verification], "_verify_group", verify_without_comparing, 0, "wrong state verified"),
         "ReadsNewerFormat": Ablation([backups], "FORMAT", NEXT_FORMAT, 0, "newer backup accepted"),
     },
     only_whole_files_get_their_name: {
-        "WritesInPlace": Ablation([files], "new_file", lambda path: path.open("xb"), 0, "part of a backup has its name"),
+        "WritesInPlace": Ablation([files], "new_file", lambda path: path.open("xb"), 0, "partial backup published"),
         "ReplacesFiles": Ablation([files], "_publish", os.replace, 0, "file replaced"),
         "NoSync": Ablation([files], "os", SimpleNamespace(**vars(os) | {"fsync": lambda _: None}), 0, "backup not synced"),
         "ReadableBackup": Ablation([files], "tempfile", SimpleNamespace(mkstemp=readable_file), 0, "backup readable by others"),

@@ -87,7 +87,7 @@ def backups_hold_all_writes(seed: int) -> None:
             if keys.revision < acknowledged:
                 raise Violation(f"backup lacks a write: {node} gave revision {keys.revision} after {acknowledged} was acknowledged")
             if _items(keys) != dict(written for revision, written in writes.items() if revision <= keys.revision):
-                raise Violation(f"backup of no one moment: {node} gave other values than those of revision {keys.revision}")
+                raise Violation(f"inconsistent backup: {node} gave other values than those of revision {keys.revision}")
         check_agreement(cluster)
 
 
@@ -106,7 +106,7 @@ def damaged_backups_are_refused(seed: int) -> None:
         patch.setattr(Leases, "add", lambda *_: None)
         with suppress(DamagedBackup):
             verify(BytesIO(backup).read, "backup")
-            raise Violation("other state verified: it has no leases")
+            raise Violation("wrong state verified: it has no leases")
 
 
 def users_are_saved_on_request(seed: int) -> None:
@@ -191,8 +191,8 @@ def _damaged(backup: bytes, rng: Random) -> Iterator[tuple[str, bytes]]:
         length, kind, _ = FRAME.unpack_from(backup, at)
         end = at + FRAME.size + length
         within = rng.randrange(at + FRAME.size if length else at, end)
-        yield "cut", backup[:at]
-        yield "cut", backup[:within]
+        yield "truncated", backup[:at]
+        yield "truncated", backup[:within]
         yield "changed", backup[:within] + bytes([backup[within] ^ 1]) + backup[within + 1 :]
         if kind == GROUP:
             groups.append(at)

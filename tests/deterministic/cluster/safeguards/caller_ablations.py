@@ -91,31 +91,31 @@ ABLATIONS = {
         "FormerPasswordStays": Ablation([AccessControl], "_has_secret", any_former_password, 1, "served without the password"),
         "TwoUsersAtOnce": Ablation([AccessControl], "log_in", whoever_it_was_before, 1, "two users on one connection"),
         "PasswordInTheLog": Ablation([secrets], "_salted", readable, 1, "secret stored"),
-        "AnyNumberOfChecks": Ablation([secrets], "CHECKS_MAX", 1_000, 1, "queue without end"),
+        "AnyNumberOfChecks": Ablation([secrets], "CHECKS_MAX", 1_000, 1, "unbounded queue"),
     },
     LimitsCampaign.run: {
         "ConnectionsUnlimited": Ablation([AccessControl], "_look_up", without_limit_of_connections, 0, "too many connections: shop"),
         "RateUnlimited": Ablation([Principal], "count_request", lambda *_: None, 0, "too many requests"),
-        "RenewalsCounted": Ablation([Principal], "count_request", one_rate_for_all, 0, "renewal crowded out"),
+        "RenewalsCounted": Ablation([Principal], "count_request", one_rate_for_all, 0, "renewal starved"),
         "TakesAllConnections": Ablation([NodeSecurity], "__init__", with_all_connections, 0, "too many connections: mail"),
         "TakesAllSessions": Ablation(
-            [log_permissions], "SESSIONS_PER_USER_MAX", log_permissions.SESSIONS_MAX, 0, "all places taken: sessions"
+            [log_permissions], "SESSIONS_PER_USER_MAX", log_permissions.SESSIONS_MAX, 0, "pool exhausted: sessions"
         ),
-        "TakesAllLeases": Ablation([permissions], "LEASES_PER_USER_MAX", permissions.LEASES_MAX, 0, "all places taken: leases"),
-        "TakesAllWatches": Ablation([keyvalue_rpc], "WATCHES_PER_USER_MAX", keyvalue_rpc.WATCHERS_MAX, 0, "all places taken: watches"),
-        "StrangerStays": Ablation([ConnectedCaller], "_end_without_user", lambda _: None, 0, "stranger stays"),
+        "TakesAllLeases": Ablation([permissions], "LEASES_PER_USER_MAX", permissions.LEASES_MAX, 0, "pool exhausted: leases"),
+        "TakesAllWatches": Ablation([keyvalue_rpc], "WATCHES_PER_USER_MAX", keyvalue_rpc.WATCHERS_MAX, 0, "pool exhausted: watches"),
+        "StrangerStays": Ablation([ConnectedCaller], "_end_without_user", lambda _: None, 0, "anonymous connection kept"),
     },
     ObserveCampaign.run: {
         "ObserveRefuses": Ablation([AccessControl], "_refuse", always_enforced, 0, "refused while observing"),
         "ObserveListsNothing": Ablation([Audit], "refused", lambda *_, **__: None, 0, "refusal not listed"),
-        "ObserveOpensUsers": Ablation([AccessControl], "_refuse", never_enforced, 0, "served without the right"),
+        "ObserveOpensUsers": Ablation([AccessControl], "_refuse", never_enforced, 0, "served without permission"),
     },
     HttpCampaign.run: {
-        "HttpForAnybody": Ablation([HttpGuard], "_check_user", anybody, 0, "served without the right"),
+        "HttpForAnybody": Ablation([HttpGuard], "_check_user", anybody, 0, "served without permission"),
         "HttpWithoutTls": Ablation([HttpGuard], "check", as_if_encrypted, 0, "served without TLS"),
         "AnyHost": Ablation([HttpGuard], "_check_host", lambda *_: None, 0, "served under another name"),
         "AnyOrigin": Ablation([guard], "_is_allowed_origin", lambda *_: True, 0, "served to another site"),
         "FormsChange": Ablation([HttpGuard], "_check_change", as_if_json, 0, "served to a form"),
-        "ProbesTellWhy": Ablation([AdminServer], "_is_ready", ready_with_its_reason, 0, "probe tells why"),
+        "ProbesTellWhy": Ablation([AdminServer], "_is_ready", ready_with_its_reason, 0, "probe reveals the reason"),
     },
 }

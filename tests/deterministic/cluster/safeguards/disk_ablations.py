@@ -22,10 +22,10 @@ def count_one_as_all(reserve, peer):
 
 ABLATIONS = {
     only_a_low_majority_refuses: {
-        "LowNodeKeepsLeading": Ablation([DiskReserve], "_transfer_leadership", keep_leading, 0, "low node leads"),
-        "OneLowNodeRefuses": Ablation([DiskReserve], "on_peer_low", count_one_as_all, 0, "stopped by one low node"),
-        "LowMajorityWrites": Ablation([disk_reserve], "_refuse_new_data", lambda *_: None, 0, "written with a low majority"),
+        "LowNodeKeepsLeading": Ablation([DiskReserve], "_transfer_leadership", keep_leading, 0, "leader low on disk"),
+        "OneLowNodeRefuses": Ablation([DiskReserve], "on_peer_low", count_one_as_all, 0, "blocked by one full disk"),
+        "LowMajorityWrites": Ablation([disk_reserve], "_refuse_new_data", lambda *_: None, 0, "written despite full disks"),
         "RefusesDeletes": Ablation([KeyValueMachine], "adds_data", lambda *_: True, 0, "delete refused"),
-        "PeerStaysLow": Ablation([disk_reserve], "NOTIFICATION_TTL_MS", DAY_MS, 0, "refused with room"),
+        "PeerStaysLow": Ablation([disk_reserve], "NOTIFICATION_TTL_MS", DAY_MS, 0, "refused despite free space"),
     },
 }

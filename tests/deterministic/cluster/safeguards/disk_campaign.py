@@ -26,14 +26,14 @@ def only_a_low_majority_refuses(seed: int) -> None:
 
         first.free_bytes = rng.randrange(RESERVE_MIB << 20)
         if not cluster.run_until(lambda: not {first.name, None} & set(map(cluster.leader, cluster.groups)), NOTICED_NS):
-            raise Violation(f"low node leads: {first.name}")
+            raise Violation(f"leader low on disk: {first.name}")
         if not _is_served(cluster, client.put("key", "one is low", timeout=ANSWER_S)):
-            raise Violation(f"stopped by one low node: {first.name}")
+            raise Violation(f"blocked by one full disk: {first.name}")
 
         second.free_bytes = rng.randrange(RESERVE_MIB << 20)
         cluster.run_for(NOTICED_NS)
         if _is_served(cluster, client.put("key", "two are low", timeout=ANSWER_S)):
-            raise Violation(f"written with a low majority: {first.name}, {second.name}")
+            raise Violation(f"written despite full disks: {first.name}, {second.name}")
         if not _is_served(cluster, client.delete("key", timeout=ANSWER_S)):
             raise Violation(f"delete refused: by {cluster.leader()}")
 
@@ -41,7 +41,7 @@ def only_a_low_majority_refuses(seed: int) -> None:
         freed.free_bytes = 2 * RESERVE_MIB << 20
         cluster.run_for(NOTICED_NS)
         if not _is_served(cluster, client.put("key", "one is low again", timeout=ANSWER_S)):
-            raise Violation(f"refused with room: on {freed.name}")
+            raise Violation(f"refused despite free space: on {freed.name}")
 
 
 def _is_served(cluster: SimulatedCluster, request) -> bool:

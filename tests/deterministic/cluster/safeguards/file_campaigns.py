@@ -39,7 +39,7 @@ def only_whole_files_get_their_name(seed: int) -> None:
                     file.write(piece)
             found = path.read_bytes() if path.exists() else None
             if found != {"none": b"".join(pieces), "full": None, "name taken": OTHER}[trouble]:
-                raise Violation(f"{'file replaced' if trouble == 'name taken' else 'part of a backup has its name'}: at step {step}")
+                raise Violation(f"{'file replaced' if trouble == 'name taken' else 'partial backup published'}: at step {step}")
             if trouble == "none" and _version(path.stat()) not in synced:
                 raise Violation("backup not synced")
             if trouble == "none" and path.stat().st_mode & 0o077:

@@ -111,13 +111,13 @@ class _World:
 
     def _check_refused(self, kind: str, sender: str, to: str, data: bytes, is_stream: bool) -> None:
         if self.deliver(sender, to, data, is_stream):
-            raise Violation(f"{kind} packet taken: by {self._started[to].name}")
+            raise Violation(f"{kind} packet accepted: by {self._started[to].name}")
 
     async def _check_stays_out(self, name: str, keys: Path | None) -> None:
         other = await self._start(name, keys)
         await self._wait(lambda: any(sender == other.address for sender, *_ in self.delivered), f"a packet with {name} arrives")
         if other.address in self._heard:
-            raise Violation(f"heard with {name}")
+            raise Violation(f"accepted with {name}")
 
 
 class _Network:

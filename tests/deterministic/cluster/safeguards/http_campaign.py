@@ -110,7 +110,7 @@ class HttpCampaign(UsersCampaign):
             if obstacle or not any(verdicts):
                 self.violations.append(f"served {obstacle or 'without the right'}: {asked} by {caller}")
             if asked.route in PROBES and fields.get("detail"):
-                self.violations.append(f"probe tells why: {body}")
+                self.violations.append(f"probe reveals the reason: {body}")
 
 
 def _obstacle(machine: str, asked: Asked) -> str:

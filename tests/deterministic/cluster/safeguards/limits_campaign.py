@@ -92,7 +92,7 @@ class LimitsCampaign(UsersCampaign):
         if (count := self._count_served("requests", replies)) > RATE * (1 + self.cluster.loop.time() - began_s) + 1:
             self.violations.append(f"too many requests: {count} at once at {node}")
         if isinstance(renewal, Overloaded) and "per second" in str(renewal):
-            self.violations.append(f"renewal crowded out: {renewal}")
+            self.violations.append(f"renewal starved: {renewal}")
 
     def _takers(self):
         """Each makes the request for one more place."""
@@ -107,7 +107,7 @@ class LimitsCampaign(UsersCampaign):
             await self._log_in(connection, UNLIMITED)
             count = self._count_served(kind, [await ask(connection, *self._takers()[kind]()) for _ in range(PLACES)])
         if (count if kind == "watches" else self.served[kind]) >= PLACES:  # watches end with their connection
-            self.violations.append(f"all places taken: {kind}")
+            self.violations.append(f"pool exhausted: {kind}")
 
     async def _ask_modestly(self, node):
         async with self.connection(node) as connection:
@@ -119,4 +119,4 @@ class LimitsCampaign(UsersCampaign):
         async with self.connection(node) as connection:
             await asyncio.sleep(2 * LOGIN_S_MAX)
             if not isinstance(await ask(connection, "ping"), Exception):
-                self.violations.append(f"stranger stays: at {node}")
+                self.violations.append(f"anonymous connection kept: at {node}")

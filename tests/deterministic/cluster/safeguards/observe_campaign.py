@@ -30,6 +30,6 @@ class ObserveCampaign(UsersCampaign):
         elif not isinstance(reply, Exception):
             self.served[request.kind] += 1
             if request.needs == ADMINISTER:
-                self.violations.append(f"served without the right: {request.kind}")
+                self.violations.append(f"served without permission: {request.kind}")
             elif isinstance(listed, list) and request.call[0] not in [method for _, _, method, *_ in listed]:
                 self.violations.append(f"refusal not listed: {request.call[0]} at {node}")

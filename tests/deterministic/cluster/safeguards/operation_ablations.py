@@ -66,15 +66,15 @@ class Everything:
 ABLATIONS = {
     **backup_ablations.ABLATIONS,
     old_nodes_stay_out: {
-        "NoClusterId": Ablation([PeerIdentity], "_check_cluster_id", lambda *_: None, 0, "old node let in"),
+        "NoClusterId": Ablation([PeerIdentity], "_check_cluster_id", lambda *_: None, 0, "old node admitted"),
     },
     numbers_are_new: {
-        "IndexGoesOn": Ablation([restored], "start_index", lambda backup_index, **times: backup_index, 0, "lease id given twice"),
-        "RevisionGoesOn": Ablation([keyvalue], "renumbered", lambda chunks, revision: chunks, 0, "revision went back"),
+        "IndexGoesOn": Ablation([restored], "start_index", lambda backup_index, **times: backup_index, 0, "lease id reused"),
+        "RevisionGoesOn": Ablation([keyvalue], "renumbered", lambda chunks, revision: chunks, 0, "revision decreased"),
     },
     numbers_are_new_after_every_restore: {
-        "IgnoresClocks": Ablation([restored], "start_index", next_step, 0, "revision went back"),
-        "TrustsLatestClock": Ablation([restored], "median_high", max, 0, "revision went back"),
+        "IgnoresClocks": Ablation([restored], "start_index", next_step, 0, "revision decreased"),
+        "TrustsLatestClock": Ablation([restored], "median_high", max, 0, "revision decreased"),
     },
     nodes_begin_at_one_index: {
         "TrustsOwnClock": Ablation([restored], "formed_unix_ms", own_first_start, 0, "nodes begin at different indexes"),
@@ -86,8 +86,8 @@ ABLATIONS = {
         ),
     },
     old_clients_are_told: {
-        "KeepsSessions": Ablation([GroupMachine], "forget_sessions", lambda _: None, 0, "old session goes on"),
-        "NothingIsCompacted": Ablation([keyvalue], "renumbered", renumbered_without_compacting, 0, "old watch goes on"),
+        "KeepsSessions": Ablation([GroupMachine], "forget_sessions", lambda _: None, 0, "old session survives"),
+        "NothingIsCompacted": Ablation([keyvalue], "renumbered", renumbered_without_compacting, 0, "old watch survives"),
     },
     leases_begin_anew: {
         "LeasesEndAtOnce": Ablation([Deadlines], "_observe", no_time_in_a_new_term, 0, "lease ended early"),
@@ -96,7 +96,7 @@ ABLATIONS = {
         "RestoresOverData": Ablation([directory], "IGNORED_ENTRIES", Everything(), 0, "directory in use changed"),
     },
     only_members_come_back: {
-        "AnyDiskComesBack": Ablation([PeerIdentity], "check_storage", lambda *_: None, 2, "other disk heard"),
+        "AnyDiskComesBack": Ablation([PeerIdentity], "check_storage", lambda *_: None, 2, "wrong disk accepted"),
         "TellsNoAddresses": Ablation([PeerNetwork], "announced", lambda _: {}, 2, "no progress"),
     },
     **disk_ablations.ABLATIONS,

@@ -87,7 +87,7 @@ class _Thread:
     def submit(self, work, *arguments):
         self._count += 1
         if self._count > QUEUE_MAX:
-            self._violations.append(f"queue without end: {self._count} passwords wait")
+            self._violations.append(f"unbounded queue: {self._count} passwords wait")
         return asyncio.create_task(self._do(work, arguments))
 
     async def _do(self, work, arguments):

@@ -43,9 +43,9 @@ def numbers_are_new(seed: int) -> None:
         world.restore_all(backup)
         leases, revisions = world.write()
         if twice := leases & old_leases:
-            raise Violation(f"lease id given twice: {min(twice)}")
+            raise Violation(f"lease id reused: {min(twice)}")
         if min(revisions) <= max(old_revisions):
-            raise Violation(f"revision went back: {min(revisions)} after {max(old_revisions)}")
+            raise Violation(f"revision decreased: {min(revisions)} after {max(old_revisions)}")
 
 
 def numbers_are_new_after_every_restore(seed: int, engine: str = "raft") -> None:
@@ -65,11 +65,11 @@ def numbers_are_new_after_every_restore(seed: int, engine: str = "raft") -> None
             world.restore_all(backups[name])
             leases, revisions = world.write()
             if min(revisions) <= max(old_revisions):
-                raise Violation(f"revision went back: {min(revisions)} after {max(old_revisions)}")
+                raise Violation(f"revision decreased: {min(revisions)} after {max(old_revisions)}")
             if min(leases) <= max(old_leases):
-                raise Violation(f"lease id went back: {min(leases)} after {max(old_leases)}")
+                raise Violation(f"lease id decreased: {min(leases)} after {max(old_leases)}")
             if (id := world.hosts[0].node.cluster_id) in ids:
-                raise Violation(f"cluster id given twice: {id}")
+                raise Violation(f"cluster id reused: {id}")
             check_agreement(world.cluster)
             old_leases, old_revisions, ids = leases, revisions, ids | {id}
 
@@ -113,7 +113,7 @@ def old_nodes_stay_out(seed: int) -> None:
             cluster.run_for(SECOND)
         cluster.run_for(SECOND)
         if any(old_storage in pair for pair in welcomed):
-            raise Violation(f"old node let in: {host.name}")
+            raise Violation(f"old node admitted: {host.name}")
         wait_until(cluster, "the restored nodes have a leader", lambda: cluster.leader() is not None)
         for number in range(2, 12):  # some of them hear the old node first
             client, process = cluster.client(f"c{number}")
@@ -147,13 +147,13 @@ def old_clients_are_told(seed: int) -> None:
         world.restore_all(backup)
         write = in_session(session.id, session.low_water + 2, session.low_water, commands.encode(commands.put("key", "")))
         if do(cluster, world.client.ask(cluster.hosts[cluster.leader()].address, "propose", DEFAULT_GROUP, write))[0] != Status.EXPIRED:
-            raise Violation(f"old session goes on: {session.id}")
+            raise Violation(f"old session survives: {session.id}")
         do(cluster, world.client.put("after the restore", ""))
 
         async def watch():
             with suppress(Compacted):
                 async for event in world.client.watch(from_revision=revision):
-                    raise Violation(f"old watch goes on: from {revision} with {event}")
+                    raise Violation(f"old watch survives: from {revision} with {event}")
 
         do(cluster, watch())
 

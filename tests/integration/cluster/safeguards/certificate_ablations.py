@@ -23,7 +23,7 @@ from tests.support.cluster.safeguards.campaign import Ablation
 
 NO_CHECK_TIME = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not name."""
-FALSE_PEER, SERVERS = "sent to a false peer: ", ("for_peers", "for_clients")
+FALSE_PEER, SERVERS = "sent to an impostor: ", ("for_peers", "for_clients")
 
 _load, _listen, _own_chain, _reload = NodeTls._load, NodeTls.listen, node._own_chain, FileReloader.reload
 _origin_of = NodeTls._origin_of
@@ -115,7 +115,7 @@ ABLATIONS = {
         "DialsAnyAuthority": Ablation([NodeTls], "_load", loading_with(trust_all, "dialing"), 0, FALSE_PEER + "foreign"),
         "DialsAnyName": Ablation([Connector], "_check", lambda *_: None, 0, FALSE_PEER + "another name"),
         "DialsWithoutTls": Ablation([node], "Connector", always_accepting_plain, 0, FALSE_PEER + "no TLS"),
-        "UserAsNode": Ablation([Certificate], "names_node", ignoring_users, 8, "taken for a node: .*user='ada'"),
+        "UserAsNode": Ablation([Certificate], "names_node", ignoring_users, 8, "accepted as a node: .*user='ada'"),
         "HostDespiteUri": Ablation([Certificate], "names_node", by_uri_or_host, 0, FALSE_PEER + "another name.*node='n3'"),
         "OutlivesCertificate": Ablation([node], "_Connection", without_an_end, 5, "still open: .*certificate.* ended"),
         "OutlivesAuthority": Ablation([node], "_has_lost_trust", lambda *_: False, 8, "still open: authority dropped"),
@@ -128,9 +128,9 @@ ABLATIONS = {
     },
     a_crowd_is_paced: {
         "AllShakeHandsAtOnce": Ablation([listening], "HANDSHAKES_MAX", 1_000, 0, "too many handshakes"),
-        "SlowCallersKeepPlaces": Ablation([TlsListener], "_pace", keep_the_place, 0, "waits behind slow callers"),
-        "SlowCallersWithoutTurns": Ablation([TlsListener], "_pace", pace_without_turns, 0, "too many finish together"),
-        "SilentCallersStay": Ablation([listening], "HANDSHAKE_TIMEOUT_S", 3_600, 0, "silent caller stays"),
+        "SlowCallersKeepPlaces": Ablation([TlsListener], "_pace", keep_the_place, 0, "blocked by slow callers"),
+        "SlowCallersWithoutTurns": Ablation([TlsListener], "_pace", pace_without_turns, 0, "too many finish at once"),
+        "SilentCallersStay": Ablation([listening], "HANDSHAKE_TIMEOUT_S", 3_600, 0, "silent caller kept"),
     },
     only_safe_settings_start: {
         "ClientPortUnchecked": Ablation([security], "exposure", exposure_without("client"), 0, "started, not refused"),

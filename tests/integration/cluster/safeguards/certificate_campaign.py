@@ -168,7 +168,7 @@ class _Campaign:
         if not why:
             self._keep(caller, connection, shown, answer)
             if (answer == NODE) != self._model.takes_for_node(connection, port):
-                raise Violation(f"{'' if answer == NODE else 'not '}taken for a node: {connection.other} {facts}")
+                raise Violation(f"{'' if answer == NODE else 'not '}accepted as a node: {connection.other} {facts}")
 
     async def call_slowly(self) -> None:
         """The files change during the handshake."""
@@ -199,7 +199,7 @@ class _Campaign:
         if not (why := self._model.refusal_of_dialled(connection)):
             self._keep(dialled, connection, shown, received)
         elif received:
-            raise Violation(f"sent to a false peer: {why}, {connection}")
+            raise Violation(f"sent to an impostor: {why}, {connection}")
 
     async def judge_open_connections(self) -> None:
         for other, connection in list(self._open.items()):

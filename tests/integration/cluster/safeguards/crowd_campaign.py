@@ -122,7 +122,7 @@ class _Crowd:
             served_count, queued_count = self._served_count, len(self._queued)
             await asyncio.sleep(0)
             if self._served_count - served_count > 2 * AT_ONCE:
-                raise Violation(f"too many finish together: {self._served_count - served_count} at {self.now_ms} ms")
+                raise Violation(f"too many finish at once: {self._served_count - served_count} at {self.now_ms} ms")
             quiet_count = quiet_count + 1 if (served_count, queued_count) == (self._served_count, len(self._queued)) else 0
 
     def judge(self) -> None:
@@ -130,13 +130,13 @@ class _Crowd:
         if len(placed) > AT_ONCE:
             raise Violation(f"too many handshakes: {len(placed)} at {self.now_ms} ms")
         if len(placed) < AT_ONCE and self._queued:
-            raise Violation(f"waits behind slow callers: {self._queued[0]} at {self.now_ms} ms")
+            raise Violation(f"blocked by slow callers: {self._queued[0]} at {self.now_ms} ms")
         for caller in self.unfinished():
             if caller.answered_ms is not None and self.now_ms > caller.answered_ms + SERVED_MS_MAX:
                 raise Violation(f"not served: {caller} at {self.now_ms} ms")
         due = [each for each in self.callers if (since_ms := each.silent_since_ms()) is not None and self.now_ms >= since_ms + SILENT_MS]
         if self._closed_count != len(due):
-            kind = "silent caller stays" if self._closed_count < len(due) else "closed too early"
+            kind = "silent caller kept" if self._closed_count < len(due) else "closed too early"
             raise Violation(f"{kind}: {self._closed_count} closed, {len(due)} due at {self.now_ms} ms")
         for caller in due:
             with suppress(ConnectionResetError):
