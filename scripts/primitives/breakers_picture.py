@@ -66,10 +66,10 @@ def draw() -> str:
                 drawn.append(text(at, ROWS["breaker"] + 20, state, "tick"))
             begin = number
     for number, (words, class_) in enumerate(RESULTS.items()):
-        at = LEFT + 110 * number
+        at = LEFT + 125 * number
         count = sum(ended == words for _, ended, _ in calls)
         drawn += [box(at, 184, 11, 11, class_, 0), text(at + 17, 194, f"{count} {words}")]
-    at = LEFT + 110 * len(RESULTS)
+    at = LEFT + 125 * len(RESULTS)
     drawn += [box(at, 184, 11, 11, STATES["half-open"], 0), text(at + 17, 194, "half-open: up to 3 trial calls")]
     return picture(LEFT + WIDTH + RIGHT, 208, "How a circuit breaker handles a service that fails for 36 seconds", *drawn)
 

@@ -112,7 +112,7 @@ def picture(seen: Sequence[Moment]) -> Markup:
         *(line(LEFT - 4, height(count), LEFT, height(count), "axis") for count in (0, others)),
         *(text(LEFT - 8, height(count) + 4, str(count), "tick", "end") for count in (0, others)),
         text(along(3_600), height(others // 2), "suspected"),
-        text(along(7_200), height(others // 2), "declared dead", "know"),
+        text(along(7_450), height(others // 2), "dead", "know"),
     )
 
 
