@@ -64,7 +64,7 @@ def section(path: str, command: "Command") -> str:
     options = [option for option in command.params if option.param_type_name == "option" and not option.hidden]
     own = [option for option in options if option.name != "help" and (option.name, option.help) not in SHARED]
     text = f"### `{usage(path, command)}`\n\n{(command.help or '').strip()}\n"
-    return text + ("\n| option | meaning |\n|---|---|\n" + "".join(map(row, own)) if own else "")
+    return text + ("\n| Option | Description |\n|---|---|\n" + "".join(map(row, own)) if own else "")
 
 
 def reference() -> str:

@@ -9,7 +9,7 @@ from quorate.cli import exits
 from quorate.cli.exits import Exit
 from tests.support.documentation.pages import page, rows
 
-DEFINITE = {"yes": True, "**no**": False}
+DEFINITE = {"Yes": True, "**No**": False}
 
 
 def errors(module: ModuleType) -> dict[str, bool]:

@@ -15,7 +15,7 @@ from tests.support.documentation.pages import blocks, page, rows
 
 TABLES: dict[str, type[BaseModel]] = {"members": MemberConfig, "groups": GroupConfig}
 """Settings that hold one section for each name."""
-IN_WORDS = ("needed", "none", "see below", "as the node")
+IN_WORDS = ("Required", "None", "Derived", "Inherited")
 """Defaults that are no value."""
 
 
@@ -56,7 +56,7 @@ def test_every_setting_is_listed_with_its_default_and_what_it_accepts() -> None:
     assert list(known) == list(listed)
     for name, (default, accepts) in listed.items():
         field = known[name]
-        assert field.is_required() == (default == "needed"), name
+        assert field.is_required() == (default == "Required"), name
         if default not in IN_WORDS:
             assert written(field.default) == default.strip("`"), name
         if (words := accepted(field)) is not None:
