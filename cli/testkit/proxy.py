@@ -28,7 +28,7 @@ def proxy(
 
     The command prints one port for each ordered pair of nodes. The source node must connect to the destination only through that port.
     Without a fault, the proxy only relays traffic. Faults are set over HTTP, each for a limited time, and are listed in
-    docs/testing/fault-proxy.md. When the proxy stops, the nodes see their connections close.
+    docs/reference/fault-proxy-api.md. When the proxy stops, the nodes see their connections close.
 
     A sample file:
 

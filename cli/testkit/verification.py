@@ -59,7 +59,7 @@ def verify(
             "-m",
             case_sensitive=False,
             metavar="MODEL",
-            help="The model to check the history against. Default: the model find_checker in the file.",
+            help="The model to check the history against. Default: the model named in the file.",
             show_default=False,
         ),
     ] = None,

@@ -1,4 +1,4 @@
-"""Injects link faults through the fault proxy's control API. See docs/testing/fault-proxy.md.
+"""Injects link faults through the fault proxy's control API. See docs/reference/fault-proxy-api.md.
 
 Each fault is one transaction in the proxy. Its effect is measured by the proxy's counters on its links between its start and its end. If
 two faults overlap, both count the events on their shared links, although only the newer fault acts there.

@@ -2,7 +2,7 @@
 
 Nothing happens without a command: clocks do not advance, messages do not arrive and snapshots are not streamed. The only exception is that
 disks sync immediately by default. All invariants are checked continuously, and a violation is printed as a line that starts with VIOLATION.
-docs/testing/scenarios.md explains how to write a scenario and lists the verbs.
+docs/testing/scenarios.md explains how to write a scenario, and docs/reference/scenario-language.md lists the verbs.
 """
 
 from quorate.testkit.engine_simulator.engines.engine import Engine

@@ -33,8 +33,8 @@ TESTED = {
         TRANSACTIONS,
     ),
     "yaml": ("docs/testing/chaos-runs.md",),
-    "json": (HISTORIES,),
-    "scenario": ("docs/testing/scenarios.md",),
+    "json": ("docs/reference/history-format.md",),
+    "scenario": ("docs/testing/scenarios.md", "docs/reference/scenario-language.md"),
     "mermaid": tuple(f"docs/internals/{name}.md" for name in ("transactions", "locks", "zab-and-raft")),  # See test_manual.py.
 }
 """In which pages something runs the blocks of a language. Those in `sh` are parsed wherever they are, see test_commands."""
@@ -45,7 +45,6 @@ UNTESTED = {
     ("docs/operations/logging.md", "text"): "for logrotate and systemd",
     ("docs/reference/metrics.md", "yaml"): "for Prometheus",
     ("docs/testing/chaos-runs.md", "text"): "an error, as an illustration",
-    ("docs/internals/writing-an-engine.md", ""): "a drawing",
     ("examples/shop/README.md", "text"): "what tests/full/docker/test_shop.py gets, and checks",
 }
 

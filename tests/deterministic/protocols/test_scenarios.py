@@ -1,7 +1,7 @@
 """Every scenario of tests/scenarios, played on the engine that its name begins with, gives the output that its file shows.
 QUORATE_REWRITE=1 writes what it gives instead.
 
-How to write one: docs/testing/scenarios.md, whose own examples are played here too.
+How to write one: docs/testing/scenarios.md. The examples in the manual are played here too.
 """
 
 import os
@@ -18,6 +18,7 @@ from tests.support.paths import ROOT
 FOLDER = ROOT / "tests" / "scenarios"
 FILES = sorted(FOLDER.glob("*.txt"))
 GUIDE = ROOT / "docs/testing/scenarios.md"
+REFERENCE = ROOT / "docs/reference/scenario-language.md"
 EXAMPLE = re.compile(r"```scenario\n(.*?)```\n", re.DOTALL)
 
 
@@ -43,18 +44,19 @@ def test_there_are_scenarios() -> None:
 # --- the guide ---
 
 
-def test_every_example_of_the_guide_gives_what_it_shows() -> None:
-    text = GUIDE.read_text()
+@pytest.mark.parametrize("page", [GUIDE, REFERENCE], ids=lambda page: page.name)
+def test_every_example_in_the_manual_gives_what_it_shows(page: Path) -> None:
+    text = page.read_text()
 
     def play(block: re.Match[str]) -> str:
-        return f"```scenario\n{Scenario(RAFT).run(block[1], GUIDE.name)}```\n"
+        return f"```scenario\n{Scenario(RAFT).run(block[1], page.name)}```\n"
 
     played = EXAMPLE.sub(play, text)
     if os.environ.get("QUORATE_REWRITE"):
-        GUIDE.write_text(played)
+        page.write_text(played)
         text = played
 
-    assert text == played, "docs/testing/scenarios.md: if the new output is right, QUORATE_REWRITE=1 writes it"
+    assert text == played, f"{page.name}: if the new output is right, QUORATE_REWRITE=1 writes it"
 
 
 def used(texts: list[str]) -> set[str]:
@@ -69,15 +71,15 @@ def used(texts: list[str]) -> set[str]:
     return found
 
 
-def test_the_guide_lists_every_verb_as_it_is() -> None:
-    section = GUIDE.read_text().partition("## Every verb\n")[2].partition("\n## ")[0]
+def test_the_reference_lists_every_verb_as_it_is() -> None:
+    section = REFERENCE.read_text().partition("## Verbs\n")[2].partition("\n## ")[0]
     listed = re.findall(r"^\| `(.+?)` \| (.+?) \|$", section, re.MULTILINE)
 
     assert sorted((verb.usage.replace("|", "\\|"), verb.meaning) for verb in VERBS.values()) == sorted(listed)
 
 
-def test_every_verb_has_an_example_in_the_guide_and_is_used_by_a_scenario() -> None:
-    assert set(VERBS) == used(EXAMPLE.findall(GUIDE.read_text()))
+def test_every_verb_has_an_example_in_the_manual_and_is_used_by_a_scenario() -> None:
+    assert set(VERBS) == used(EXAMPLE.findall(GUIDE.read_text() + REFERENCE.read_text()))
     assert set(VERBS) == used([path.read_text() for path in FILES])
 
 

@@ -1,5 +1,4 @@
-"""docs/testing/history-checking.md is true: its commands print what it shows, its programs run, its models and functions are those that
-there are.
+"""The examples in docs/testing/history-checking.md print what the page shows, and docs/reference/history-format.md lists every model.
 
 `QUORATE_REWRITE=1` puts what the commands print into the page; read it as you would review code.
 """
@@ -19,6 +18,7 @@ from quorate.testkit.checkers.models import MODELS
 from tests.support.paths import ROOT
 
 PAGE = ROOT / "docs/testing/history-checking.md"
+REFERENCE = ROOT / "docs/reference/history-format.md"
 BLOCK = re.compile(r"```(?P<language>\w+)\n(?P<body>.*?)```\n", re.DOTALL)
 SECONDS = re.compile(r'(\bseconds"?:?) [\d.e-]+')
 
@@ -77,7 +77,7 @@ def test_the_commands_and_programs_of_the_page_do_what_it_shows(tmp_path: Path) 
 
 
 def test_the_example_of_the_format_is_a_history() -> None:
-    [block] = [block["body"] for block in BLOCK.finditer(PAGE.read_text("utf-8")) if block["language"] == "json"]
+    [block] = [block["body"] for block in BLOCK.finditer(REFERENCE.read_text("utf-8")) if block["language"] == "json"]
 
     history = read_stream(io.BytesIO(block.encode()), "the page")
     assert ("register", 7, 0) == tuple(history.facts[name] for name in ("model", "seed", "initial"))
@@ -85,12 +85,12 @@ def test_the_example_of_the_format_is_a_history() -> None:
 
 
 def test_every_model_function_and_level_stands_in_the_page() -> None:
-    text = PAGE.read_text("utf-8")
+    text = REFERENCE.read_text("utf-8")
     rows = dict(re.findall(r"^\| `([\w-]+)` \| (.*)", text, re.MULTILINE))
 
     assert set(CHECKS) <= set(rows)
     for name, model in MODELS.items():
-        # `cas` says "also": it has what the register has.
+        # The row of `cas` refers to the functions of `register`.
         described = rows[name] + (rows["register"] if name == "cas" else "")
         assert all(f"`{function}`" in described for function in model.functions), name
     for check in CHECKS.values():

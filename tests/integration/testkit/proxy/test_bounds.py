@@ -84,7 +84,7 @@ async def test_a_destination_that_cannot_be_reached_is_no_reset_of_a_fault(world
 
 
 def test_the_documentation_names_every_field_of_a_fault() -> None:
-    text = (ROOT / "docs/testing/fault-proxy.md").read_text("utf-8")
-    table = text[text.index("| field |") : text.index("**Links**")]
+    text = (ROOT / "docs/reference/fault-proxy-api.md").read_text("utf-8")
+    table = text[text.index("| Field |") : text.index("### Link selectors")]
 
     assert [] == [name for name in FaultPayload.model_fields if f"`{name}`" not in table and name not in ("links", "shape")]
