@@ -131,7 +131,7 @@ def resident_bytes(cluster: LocalCluster) -> int:
 async def test_the_quota_counts_about_what_keys_take(
     tmp_path: Path, key_bytes: int, value_bytes: int, key_count: int, is_leased: bool
 ) -> None:
-    """Prints a row of the memory table in docs/reference/benchmarks.md: the growth of the resident memory of a node that has loaded these keys."""
+    """Prints a row of the table in docs/reference/benchmarks.md: how much resident memory a node needs for these keys."""
     with running_cluster(tmp_path / "cluster", nodes=1, settings={"log": {"segment_mib": 1}}) as cluster:
         empty_bytes = resident_bytes(cluster)
         async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:

@@ -58,7 +58,7 @@ class Operator(Tour):
 
 
 async def while_all_nodes_run(operator: Operator) -> None:
-    assert "n2 leads" in operator.follow("Leaders change often")
+    assert "n2 is now the leader" in operator.follow("Leaders change often")
     assert "is now the leader" in operator.follow("A slow disk")
     assert "MATCH" in operator.follow("A node is behind")
     operator.follow("Corrupt frames")
