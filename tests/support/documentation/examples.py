@@ -10,6 +10,8 @@ from contextlib import redirect_stdout
 SESSIONS = (
     "docs/guides/load-balancing.md",
     "docs/guides/circuit-breakers.md",
+    "docs/guides/concurrency-limits.md",
+    "docs/guides/decorators.md",
     "docs/guides/key-value.md",
     "docs/guides/latches-barriers-counters.md",
     "docs/guides/service-discovery.md",
