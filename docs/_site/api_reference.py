@@ -47,13 +47,15 @@ def _constant_docstring(module: str, name: str) -> str:
     return ""
 
 
-def convert_code_blocks(app: Sphinx, kind: str, name: str, value: Any, options: Any, lines: list[str]) -> None:
+def convert_markdown(app: Sphinx, kind: str, name: str, value: Any, options: Any, lines: list[str]) -> None:
     """Turns the Markdown code fences of a docstring into reStructuredText."""
 
     def block(fence: re.Match[str]) -> str:
         return f"\n{fence[1]}.. code-block:: {fence[2] or 'text'}\n\n{textwrap.indent(fence[3], '   ')}"
 
     lines[:] = FENCE.sub(block, "\n".join(lines)).split("\n")
+    if kind in ("attribute", "property", "data"):
+        lines.insert(0, "")  # Napoleon would read the text before a colon in the first line as a type.
 
 
 def hide_old_arguments(app: Sphinx, value: Any, is_bound: bool) -> None:
@@ -64,5 +66,5 @@ def hide_old_arguments(app: Sphinx, value: Any, is_bound: bool) -> None:
 def setup(app: Sphinx) -> dict[str, bool]:
     app.connect("source-read", expand_names)
     app.connect("autodoc-before-process-signature", hide_old_arguments)
-    app.connect("autodoc-process-docstring", convert_code_blocks, priority=400)  # It must run before Napoleon.
+    app.connect("autodoc-process-docstring", convert_markdown, priority=400)  # It must run before Napoleon.
     return {"parallel_read_safe": True}

@@ -19,12 +19,10 @@ extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphin
 
 myst_heading_anchors = 4
 myst_fence_as_directive = ["mermaid"]
-smartquotes = False  # Smart quotes would turn the two hyphens of an option into a dash.
 
 default_role = "code"  # Docstrings put code in single backticks, as Markdown does.
 add_module_names = False
 autodoc_member_order = "bysource"
-autodoc_preserve_defaults = True
 autodoc_typehints_format = "short"
 python_use_unqualified_type_names = True
 maximum_signature_line_length = 100
