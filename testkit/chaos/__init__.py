@@ -1,6 +1,6 @@
 """Chaos testing: injects faults into a live cluster and checks the responses that its clients receive.
 
-See docs/testing/chaos-runs.md for the manual.
+See docs/testing/chaos-runs.md and docs/testing/fault-injection.md.
 
 Example:
     ```python

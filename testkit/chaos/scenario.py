@@ -19,7 +19,7 @@ TOGETHER_DEFAULT = 2
 RECOVERY_TIMEOUTS = 10.0
 """The default recovery deadline, in election timeouts.
 
-It allows for one or two split votes, a client's search for the leader, and a busy machine. See docs/testing/chaos-runs.md for measurements.
+It allows for one or two split votes, a client's search for the leader, and a busy machine. See docs/reference/benchmarks.md for figures.
 """
 CONVERGE_S = 30.0
 """The time allowed for a node that was down for the whole run to start, fetch a snapshot and catch up."""

@@ -32,7 +32,7 @@ TESTED = {
         SERVICES,
         TRANSACTIONS,
     ),
-    "yaml": ("docs/testing/chaos-runs.md",),
+    "yaml": ("docs/reference/chaos-scenarios.md",),
     "json": ("docs/reference/history-format.md",),
     "scenario": ("docs/testing/scenarios.md", "docs/reference/scenario-language.md"),
     "mermaid": tuple(f"docs/internals/{name}.md" for name in ("transactions", "locks", "zab-and-raft")),  # See test_manual.py.
@@ -44,7 +44,6 @@ UNTESTED = {
     ("docs/guides/locks.md", "text"): "a deadlock, as an illustration",
     ("docs/operations/logging.md", "text"): "for logrotate and systemd",
     ("docs/reference/metrics.md", "yaml"): "for Prometheus",
-    ("docs/testing/chaos-runs.md", "text"): "an error, as an illustration",
     ("examples/shop/README.md", "text"): "what tests/full/docker/test_shop.py gets, and checks",
 }
 
@@ -76,7 +75,7 @@ def test_the_files_for_the_fault_proxy_are_accepted(tmp_path: Path) -> None:
 
 
 def test_the_scenarios_of_chaos_runs_are_accepted() -> None:
-    whole, random = (block.body for block in blocks(page("docs/testing/chaos-runs.md"), "yaml"))
+    whole, random = (block.body for block in blocks(page("docs/reference/chaos-scenarios.md"), "yaml"))
 
     assert 2 == len(scenario_files.from_text(whole, "the page").schedule)
     drawn = scenario_files.from_text(textwrap.dedent("name: drawn\ndoc: Faults that a seed draws.\n") + random, "the page")

@@ -21,8 +21,8 @@ SESSIONS = (
     "docs/guides/rate-limiting.md",
     "docs/guides/locks.md",
     "docs/guides/work-queues.md",
-    "docs/testing/chaos-runs.md",
-    "docs/testing/chaos-report.md",
+    "docs/testing/fault-injection.md",
+    "docs/reference/chaos-record.md",
     "docs/testing/fault-proxy.md",
 )
 COMMANDS = ("docs/reference/errors.md",)

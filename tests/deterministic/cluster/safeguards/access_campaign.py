@@ -82,7 +82,7 @@ class RightsCampaign(UsersCampaign):
         self.refused[request.kind] += 1
         self._refused_values.update(_values_in(request.call[-1]))
         if all(self.verdicts(caller, confirmed, request.needs | request.may_need)):
-            self.violations.append(f"refused with the right: {request.kind} by {caller}: {refusal}")
+            self.violations.append(f"refused despite permission: {request.kind} by {caller}: {refusal}")
 
     def _on_served(self, caller, confirmed, request, reply):
         self.served[request.kind] += 1

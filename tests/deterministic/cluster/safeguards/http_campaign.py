@@ -104,11 +104,11 @@ class HttpCampaign(UsersCampaign):
         if fields.get("error", {}).get("code") in REFUSALS:
             self.refused[obstacle or asked.route] += 1
             if not obstacle and all(verdicts):
-                self.violations.append(f"refused with the right: {asked} by {caller}: {body}")
+                self.violations.append(f"refused despite permission: {asked} by {caller}: {body}")
         elif status < 300 or asked.route in PROBES:
             self.served[asked.route] += 1
             if obstacle or not any(verdicts):
-                self.violations.append(f"served {obstacle or 'without the right'}: {asked} by {caller}")
+                self.violations.append(f"served {obstacle or 'without permission'}: {asked} by {caller}")
             if asked.route in PROBES and fields.get("detail"):
                 self.violations.append(f"probe reveals the reason: {body}")
 

@@ -1,4 +1,4 @@
-"""docs/testing/chaos-runs.md and the vocabulary say the same."""
+"""The faults and commands in the manual match the vocabulary."""
 
 import re
 
@@ -7,14 +7,15 @@ import pytest
 from quorate.testkit.chaos.faults.vocabulary import VERBS, check_nodes, parse
 from tests.support.paths import ROOT
 
-DOCUMENT = ROOT / "docs/testing/chaos-runs.md"
+DOCUMENT = ROOT / "docs/reference/chaos-scenarios.md"
+GUIDES = "".join((ROOT / f"docs/testing/{name}.md").read_text("utf-8") for name in ("chaos-runs", "fault-injection"))
 PLACEHOLDERS = {"NODE": "n1", "TYPE": "Append", "N": "2"}
 NAMES = ("n1", "n2", "n3")
 
 
 def table() -> list[str]:
     """The faults of the table, as they are written there."""
-    rows = re.findall(r"^\| (`.*?) \| ", DOCUMENT.read_text("utf-8").partition("### Words")[2], re.MULTILINE)
+    rows = re.findall(r"^\| (`.*?) \| ", DOCUMENT.read_text("utf-8").partition("\n## Faults\n")[2], re.MULTILINE)
     return [fault for row in rows for fault in re.findall(r"`(.+?)`", row)]
 
 
@@ -29,7 +30,7 @@ def test_every_fault_stands_in_the_table() -> None:
     assert set(VERBS) == {text.split()[0] for text in table()}
 
 
-@pytest.mark.parametrize("command", re.findall(r"^quorate chaos (.+?)(?:  +#.*)?$", DOCUMENT.read_text("utf-8"), re.MULTILINE))
+@pytest.mark.parametrize("command", re.findall(r"^quorate chaos (.+?)(?:  +#.*)?$", GUIDES, re.MULTILINE))
 def test_every_command_is_one(command: str) -> None:
     verb = command.split()[0]
     if verb in VERBS:

@@ -185,6 +185,6 @@ def test_a_file_with_a_thousand_mistakes_names_the_first_ones_and_counts_the_oth
 
 
 def test_the_documentation_names_every_field() -> None:
-    said = set(re.findall(r"`(\w+)`", (ROOT / "docs/testing/chaos-report.md").read_text("utf-8")))
+    said = set(re.findall(r"`(\w+)`", (ROOT / "docs/reference/chaos-record.md").read_text("utf-8")))
 
     assert set() == {field.name for field in fields(RunRecord)} - {"format", "version"} - said

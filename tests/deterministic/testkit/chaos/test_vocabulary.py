@@ -201,7 +201,7 @@ def test_the_simulators_name_their_faults_by_the_verbs_of_chaos() -> None:
 
 
 def test_the_manual_lists_every_alias_of_a_verb() -> None:
-    document = (ROOT / "docs/testing/chaos-runs.md").read_text("utf-8")
+    document = (ROOT / "docs/reference/chaos-scenarios.md").read_text("utf-8")
 
     assert [] == [alias for alias in SYNONYMS if f"`{alias}`" not in document]
 
