@@ -1,5 +1,10 @@
 """Coordination, resilience and service discovery for applications. `quorate` exports the public names.
 
-The sub-packages form layers, and each imports only from later ones: discovery; balancing, coordination and gossip; resilience; ratelimit;
-backends and hashing.
+The sub-packages form layers, and a sub-package imports only from lower layers. From top to bottom, the layers are:
+
+- discovery
+- balancing, coordination and gossip
+- resilience
+- ratelimit
+- backends and hashing
 """

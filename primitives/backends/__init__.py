@@ -1,1 +1,1 @@
-"""The backends of shared primitives: the keys of a Quorate cluster, this process (memory.py), Redis and ZooKeeper."""
+"""The storage backends for locks and other shared primitives: a Quorate cluster, process memory, Redis and ZooKeeper."""

@@ -12,11 +12,13 @@ from quorate.primitives.blocks import BlockCancellation
 INACTIVITY_S = 2.0
 """A Redis or ZooKeeper server that sends no response for this long counts as unreachable."""
 CHECK_COUNT = 4
-"""The inactivity must span this many checks, so that one long stall of the event loop is not mistaken for an outage."""
+"""The number of consecutive checks that must see no response. Several checks are required so that one long stall of the event loop is not
+mistaken for an outage.
+"""
 
 
 class Watchdog(BlockCancellation):
-    """Cancels a block once `response_count()` has not changed for CHECK_COUNT steps of `step_ms`."""
+    """Cancels a block of code if `response_count()` stays unchanged for CHECK_COUNT consecutive checks, made `step_ms` apart."""
 
     def __init__(self, timing: Timing, step_ms: int, response_count: Callable[[], int]) -> None:
         # `super()` is slower, and this runs for every decision of a distributed rate limiter.
@@ -39,7 +41,7 @@ class Watchdog(BlockCancellation):
         return BlockCancellation.end(self, error)
 
     def _on_response(self) -> bool:
-        """Handles a check that finds new responses. Returns whether to cancel the block anyway."""
+        """Called when a check finds new responses. Returns True if the block should be cancelled anyway."""
         return False
 
     def _check(self) -> None:
@@ -53,7 +55,10 @@ class Watchdog(BlockCancellation):
 
 @asynccontextmanager
 async def inactivity_timeout(timing: Timing, response_count: Callable[[], int]) -> AsyncIterator[None]:
-    """Raises TimeoutError after INACTIVITY_S without a response. It is for calls that must not wait, such as `timeout=0` and a release."""
+    """Raises TimeoutError if the server sends no response for INACTIVITY_S seconds.
+
+    Use this timeout for calls that should complete promptly, such as a release or an acquisition with `timeout=0`.
+    """
     watchdog = Watchdog(timing, to_ms(INACTIVITY_S / CHECK_COUNT), response_count)
     try:
         yield

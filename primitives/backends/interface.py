@@ -1,10 +1,11 @@
 """The interface of a lock backend, which admits a limited number of holders and reports when a lock may have been lost.
 
-A backend provides these guarantees, unless its `caveat` says otherwise:
+A backend provides these guarantees, unless its `caveat` attribute says otherwise:
 
-- Each holder gets a fencing token that is larger than all earlier tokens for the same name.
-- A contender that stops waiting, for any reason, leaves nothing behind that blocks others.
-- An unreachable holder loses the lock after `ttl` seconds. It detects this by its own clock before another contender acquires the lock.
+- Each holder gets a fencing token that is larger than all earlier tokens for the same lock name.
+- A contender that stops waiting, for any reason, leaves nothing behind that blocks other contenders.
+- An unreachable holder loses the lock after `ttl` seconds. The holder detects the loss by its own clock before another contender acquires
+  the lock.
 """
 
 import asyncio
@@ -22,13 +23,15 @@ from quorate.errors import BadRequest
 PREFIX = "_quorate/"
 """The prefix of all keys that the primitives store."""
 SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE, DESCRIBE = "locks_subscribe", "locks_unsubscribe", "locks_announce", "locks_describe"
-"""The RPC methods in keys/handover/rpc_methods.py."""
+"""The names of the RPC methods that keys/handover/rpc_methods.py implements."""
 DELETED = 0
-"""Reported in place of a token when a waiter's key has left its queue."""
+"""The value that is reported instead of a fencing token when a waiter's key has been removed from the wait queue."""
 OBSERVE_S = 1.0
 """The polling interval for a backend that does not report changes."""
 COUNT_MAX = (1 << 31) - 1
-"""The largest count. It exceeds the capacity of any cluster, but is small enough for 64-bit sums and for Lua numbers in Redis."""
+"""The upper limit for count arguments such as `permits`. It exceeds the capacity of any cluster, but is small enough for 64-bit sums and
+for Lua numbers in Redis.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ class LockRequest:
     delay: float = 0
     """The lock delay: the time in seconds for which the lock stays unavailable after a holder has died without releasing it."""
     is_idle: bool = False
-    """True if the contender is only waiting for work. Its long waits are not logged, and it does not watch for a force-release."""
+    """True if the contender is an idle worker waiting for work. Such a contender does not log long waits or watch for a force-release."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
@@ -65,11 +68,11 @@ class Contender:
     token: int
     """The fencing token, which also determines the position in the wait queue."""
     task: str = ""
-    """The ID of the task. It is the same for all locks that one task holds or waits for."""
+    """The ID of the contender's asyncio task. The ID is the same for all locks that one task holds or waits for."""
     is_shared: bool = False
     """True if the contender requested a shared (read) lock."""
     asked_ms: int = 0
-    """The Unix time in milliseconds at which the contender requested the lock, by its own clock."""
+    """The Unix time in milliseconds at which the contender requested the lock, according to the contender's clock."""
     entered_ms: int = 0
     """The Unix time in milliseconds at which the contender acquired the lock, or 0 if it did not wait or has not recorded the time yet."""
     permits: int = 1
@@ -79,28 +82,28 @@ class Contender:
 
     @property
     def since_ms(self) -> int:
-        """The Unix time in milliseconds since which the contender has been holding or waiting."""
+        """The Unix time in milliseconds at which the contender started to hold the lock or, if it is a waiter, started to wait."""
         return self.entered_ms or self.asked_ms
 
 
 class QueueState(NamedTuple):
-    """A summary of one queue in a key-value service. Its size does not depend on the length of the queue."""
+    """A summary of one lock's wait queue in the key-value store. The summary's size does not depend on the length of the queue."""
 
     revision: int
     contender_count: int = 0
     exclusive_count: int = 0
-    """The number of contenders that are not readers."""
+    """The number of contenders that requested exclusive access."""
     first_key: bytes = b""
     first_description: bytes = b""
     first_token: int = 0
     token: int = 0
-    """The token of the queried contender if it has been admitted, and otherwise 0."""
+    """The fencing token of the contender named in the query, or 0 if that contender has not acquired the lock."""
 
 
 class LockHandle(RenamedMembers, ABC):
     """A backend's handle for one acquisition of a lock, valid until the lock is released or lost.
 
-    Applications normally use the `Grant` that wraps it.
+    Applications normally use the `Grant` that wraps this handle.
 
     Args:
         token: The fencing token.
@@ -131,8 +134,8 @@ class LockHandle(RenamedMembers, ABC):
     @property
     @abstractmethod
     def is_valid(self) -> bool:
-        """True if the lock is certainly still held. The clock is read on each access, because timers are late after a machine
-        is suspended.
+        """True if the lock is certainly still held. Each access reads the clock, because timers fire late after a machine has been
+        suspended.
         """
 
     @abstractmethod
@@ -156,13 +159,13 @@ class LockHandle(RenamedMembers, ABC):
 
 
 class Backend(RenamedMembers, ABC):
-    """The base class for the storage of locks, semaphores and elections: a Quorate cluster, Redis, ZooKeeper or this process's memory.
+    """The base class of the backends that store locks, semaphores and elections in a Quorate cluster, Redis, ZooKeeper or process memory.
 
-    Pass a backend as the `on` argument of a primitive. A `Client` can be passed directly, and stands for its cluster.
+    Pass a backend as the `on` argument of a primitive. To use a Quorate cluster, you can pass its `Client` directly.
     """
 
     caveat = ""
-    """A description of the guarantees that this backend lacks, shown in `repr`. It is empty if the backend provides all of them."""
+    """A description of the guarantees that this backend lacks, shown in `repr`. The string is empty if no guarantee is missing."""
 
     @abstractmethod
     async def acquire(self, wanted: LockRequest) -> LockHandle:
@@ -219,7 +222,7 @@ class Backend(RenamedMembers, ABC):
 
 
 def prefix_of(kind: str, name: str) -> bytes:
-    """Returns the prefix of the keys that hold this primitive in a cluster. Raises BadRequest if the name is empty or contains NUL."""
+    """Returns the key prefix under which a cluster stores this primitive. Raises BadRequest if the name is empty or contains NUL."""
     if not name or "\0" in name:
         raise BadRequest(f"the {kind} name must be a non-empty string without NUL characters, got {name!r:.80}")
     if len(name) > KEY_BYTES_MAX:  # The check is skipped for ordinary names, because this function runs on every acquisition.
@@ -228,7 +231,10 @@ def prefix_of(kind: str, name: str) -> bytes:
 
 
 def checked_count(argument: str, count: float, *, is_limit: bool = False) -> int:
-    """Returns the count, rounded up, or raises BadRequest. With `is_limit`, numbers above COUNT_MAX, including `inf`, are capped."""
+    """Validates a count argument and returns it rounded up to an integer. Raises BadRequest if the count is out of range.
+
+    If `is_limit` is true, a count above COUNT_MAX, including `inf`, is reduced to COUNT_MAX instead of being rejected.
+    """
     if not hasattr(count, "__float__") or not count >= 1:  # NaN is refused too.
         raise BadRequest(f"{argument} must be a number of at least 1, got {count!r:.40}")
     if count > COUNT_MAX and not is_limit:

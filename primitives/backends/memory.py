@@ -1,6 +1,6 @@
-"""`InMemoryBackend`: a backend within one process, for testing programs that use locks. Processes cannot share it.
+"""`InMemoryBackend`, a single-process backend for testing programs that use locks. It cannot be shared between processes.
 
-It runs the state machine of the key-value service without a log, so the primitives behave as they do on a cluster.
+The backend runs the key-value state machine without a replicated log, so the primitives behave as they do on a cluster.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ class MemoryLease:
         return self.end()
 
     def end(self) -> int:
-        """Deletes the keys on the lease and returns their number."""
+        """Deletes the keys that are attached to the lease, and returns how many were deleted."""
         self.lost.set()
         if self not in self._store.leases:
             return 0
@@ -56,7 +56,7 @@ class MemoryLease:
 
 
 class ExpiringLease(MemoryLease):
-    """A lease that the event loop renews, so that it expires under blocking code exactly as a lease on a cluster does."""
+    """A lease that is renewed by an event loop timer. If code blocks the event loop, the lease expires just as it would on a cluster."""
 
     def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
         super().__init__(store, id, ttl_ms)
@@ -68,7 +68,7 @@ class ExpiringLease(MemoryLease):
         return 0 if self.lost.is_set() else max(0, self._expires_ms - self._store.timing.now_ms())
 
     def expire_if_abandoned(self) -> None:
-        """Schedules the expiry in the running event loop if the loop that renewed the lease is closed."""
+        """If the event loop that was renewing the lease is closed, schedules the lease's expiry in the running event loop."""
         if self._loop.is_closed():
             self._loop = asyncio.get_running_loop()
             self._store.timing.call_later(self.left_ms, self.end)
@@ -85,7 +85,7 @@ class ExpiringLease(MemoryLease):
 
 
 class MemoryStore:
-    """A KeyStore (see keys/store.py) on a key-value machine in this process."""
+    """A `KeyStore` that is backed by a key-value state machine in this process."""
 
     group_name = DEFAULT_GROUP
 
@@ -159,7 +159,7 @@ class MemoryStore:
 
 
 class MemoryStream(Generic[T]):
-    """An asynchronous iterator over the items that a subclass enqueues. Leaving its block closes it."""
+    """An asynchronous iterator over the items that a subclass enqueues. The stream is closed when its `async with` block exits."""
 
     _close: Callable[[], None]
 
@@ -184,7 +184,7 @@ class MemoryStream(Generic[T]):
 
 
 class MemorySubscription(MemoryStream[list[object]]):
-    """A subscription to the notifications about one lease."""
+    """A subscription to lock notifications for the contenders on one lease."""
 
     def __init__(self, tracker: TurnTracker, lease: int) -> None:
         super().__init__()
@@ -242,18 +242,20 @@ class InMemoryBackend(KeyBackend, RenamedMembers):
         self._memory = MemoryStore(clock or LoopTiming())
         super().__init__(self._memory, settled_ms=0)
         self.successors: dict[bytes, object] = {}
-        """An empty dictionary that is kept for compatibility. The store notifies a waiter when it reaches the head of the queue.
+        """An unused, empty dictionary that is kept for backward compatibility.
 
         :meta private:
         """
 
     def wake_successor(self, key: bytes, *, is_in: bool = False) -> None:
-        """Does nothing, and is kept for compatibility. The store notifies a waiter when it reaches the head of the queue.
+        """Does nothing. This method is kept for backward compatibility; the store itself notifies the next waiter.
 
         :meta private:
         """
 
     def expire_leases(self) -> None:
-        """Simulates a network partition that outlasts every TTL. All locks that are held are lost, and others can acquire them."""
+        """Simulates a network partition that outlasts every TTL. All holders lose their locks, and other contenders can acquire those
+        locks.
+        """
         for lease in list(self._memory.leases):
             lease.end()

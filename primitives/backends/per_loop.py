@@ -1,4 +1,4 @@
-"""State that belongs to one event loop, for objects that are declared at import time and may be used in several."""
+"""Per-event-loop state for objects that are created at import time and may be used in several event loops."""
 
 import asyncio
 from collections.abc import Callable
@@ -15,7 +15,7 @@ class PerLoop(Generic[T]):
         self._values: dict[asyncio.AbstractEventLoop, T] = {}
 
     def get(self) -> T:
-        """Returns the value of the running loop."""
+        """Returns the value for the running event loop, and creates the value if necessary."""
         loop = asyncio.get_running_loop()
         if loop not in self._values:
             for other in list(self._values):
@@ -25,10 +25,13 @@ class PerLoop(Generic[T]):
         return self._values[loop]
 
     def pop(self) -> T | None:
-        """Removes the value of the running loop and returns it, if there is one."""
+        """Removes and returns the value for the running event loop. Returns None if there is no such value."""
         return self._values.pop(asyncio.get_running_loop(), None)
 
 
 def is_running(task: "asyncio.Task[None] | None") -> bool:
-    """Returns whether a background task still runs in this event loop. It does not after its client was closed, or in a forked child."""
+    """Returns True if a background task is still running in the current event loop.
+
+    The result is False after the task's client has been closed, and in a forked child process.
+    """
     return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()

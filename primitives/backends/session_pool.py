@@ -1,8 +1,8 @@
-"""The sessions of one process with one backend: leases on a Quorate cluster, or connections to ZooKeeper.
+"""Pools the sessions between one process and one backend. A session is a lease on a Quorate cluster or a connection to ZooKeeper.
 
-A session has one TTL, and everything with that TTL shares it. The number of sessions stays small even if a program computes its TTLs,
-because unused sessions are closed and further TTLs are rounded down. A TTL is never rounded up, so a dead holder never blocks others for
-longer than it requested.
+A session has one TTL, and all primitives with that TTL share the session. The number of sessions stays small even if a program uses many
+different TTLs, because unused sessions are closed and additional TTLs are rounded down. A TTL is never rounded up, so a dead holder never
+blocks other contenders for longer than the TTL that it requested.
 """
 
 import asyncio
@@ -18,11 +18,14 @@ from quorate.errors import QuorateError, Unavailable
 from quorate.primitives.backends.per_loop import is_running
 
 EXACT_COUNT_MAX = 8
-"""Up to this many sessions have exactly the requested TTL. Programs with constant TTLs rarely have more."""
+"""The number of sessions that get exactly the requested TTL before rounding begins. Programs with constant TTLs rarely need more."""
 STEPS = (80, 60, 50, 40, 30, 25, 20, 15, 12, 10)
-"""The leading digits of a rounded TTL. Rounding removes less than a quarter, and leaves ten TTLs per power of ten."""
+"""The allowed values for the two leading digits of a rounded TTL.
+
+Rounding shortens a TTL by less than 25%, and leaves ten distinct TTLs per power of ten.
+"""
 SWEEP_MS = 3_000
-"""The interval between sweeps. A session is closed when two consecutive sweeps find it unused."""
+"""The interval between checks for unused sessions. A session is closed when two consecutive checks find it unused."""
 
 
 class Dependent(Protocol):
@@ -35,7 +38,7 @@ class Dependent(Protocol):
 class PooledSession(Protocol):
     @property
     def dependents(self) -> Sized:
-        """The holders and waiters that rely on the session. A session without any is idle."""
+        """The holders and waiters that rely on the session. A session without dependents is idle."""
 
     @property
     def is_usable(self) -> bool:
@@ -64,7 +67,7 @@ class _Slot(Generic[S]):
 
 
 class SessionPool(ABC, Generic[S]):
-    """Opens sessions on demand and closes idle ones, except the one that was requested last."""
+    """Opens sessions on demand and closes idle sessions. The most recently requested session is always kept open."""
 
     def __init__(self, timing: Timing, background: BackgroundTasks) -> None:
         self._timing = timing
@@ -82,7 +85,10 @@ class SessionPool(ABC, Generic[S]):
         return [slot.session for slot in self._slots.values() if slot.session is not None]
 
     async def get(self, ttl: float) -> S:
-        """Returns a session with this TTL or a slightly shorter one. Concurrent callers share one attempt to open it, and its error."""
+        """Returns a session with this TTL or a slightly shorter one.
+
+        Concurrent callers share one attempt to open the session. If the attempt fails, they all get its error.
+        """
         if ttl not in self._slots and len(self._slots) >= EXACT_COUNT_MAX:
             ttl = round_down(ttl)
         slot = self._slots.get(ttl)
@@ -139,7 +145,7 @@ class SessionPool(ABC, Generic[S]):
 
 
 def round_down(ttl: float) -> float:
-    """Returns the largest TTL of the fixed scale that does not exceed this one, in seconds."""
+    """Rounds a TTL in seconds down to the nearest value whose leading digits are in STEPS."""
     leading, unit_ms = round(ttl * 1000), 1
     while leading >= 100:
         leading, unit_ms = leading // 10, unit_ms * 10

@@ -20,11 +20,14 @@ from quorate.primitives.errors import Busy, LockLost
 LONG_WAIT_MS = 30_000
 """A wait that lasts this long is logged once."""
 SETTLED_MS = 1_000
-"""After this time a holder records when it acquired the lock, and watches for a force-release. Shorter holds cost nothing more."""
+"""How long a lock must be held before the holder records its acquisition time and starts to watch for a force-release.
+
+A lock that is held for less time incurs neither cost.
+"""
 FORCE_RELEASED = "was force-released by an operator"
 
 DESCRIPTION_START = b'{"who": '
-"""Every description of a contender begins with this."""
+"""The prefix of every contender's JSON description."""
 
 quoted = json.JSONEncoder().encode
 
@@ -43,7 +46,7 @@ class Waiter(ABC):
     """A contender that is waiting to acquire a lock."""
 
     def __init__(self, wanted: LockRequest, timing: Timing, process: str) -> None:
-        """`process` distinguishes the tasks of this process from those of others."""
+        """Initializes the waiter. `process` is an ID that distinguishes this process's tasks from the tasks of other processes."""
         self.wanted = wanted
         self.note = ""
         self.entered_ms = 0
@@ -94,7 +97,7 @@ class Waiter(ABC):
 
     @abstractmethod
     def _leave(self) -> None:
-        """Removes the entry that `_join_and_wait` has written, regardless of the outcome of its last request."""
+        """Removes the queue entry that `_join_and_wait` wrote, whether or not the last request succeeded."""
 
     def on_session_lost(self) -> None:
         """Aborts the wait, because the position in the queue is lost or about to expire."""
@@ -137,7 +140,10 @@ os.register_at_fork(after_in_child=this_process.cache_clear)
 
 
 def contender_of(description: str | bytes, token: int) -> Contender:
-    """Decodes a description. Returns a placeholder if it is malformed, as that of another release or program may be."""
+    """Decodes a contender's JSON description.
+
+    Returns a placeholder if the description is malformed, for example because another Quorate version or another program wrote it.
+    """
     try:
         value = json.loads(description)
         return Contender(

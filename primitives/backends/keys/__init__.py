@@ -1,4 +1,4 @@
-"""The lock backend on the keys of a Quorate cluster. Start with recipe.py.
+"""The lock backend that uses the key-value store of a Quorate cluster. Start reading at recipe.py, which has the basic algorithm.
 
-handover/, force_release.py and lock_delay.py each extend the recipe by overriding its steps, and backend.py chooses among them.
+handover/, force_release.py and lock_delay.py extend the algorithm by overriding its steps. backend.py chooses which extensions to use.
 """

@@ -1,4 +1,4 @@
-"""The backend for locks, semaphores and elections in the keys of a key-value service. recipe.py has the algorithm."""
+"""The backend that stores locks, semaphores and elections in a key-value store. The algorithm is in recipe.py."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
@@ -19,20 +19,20 @@ from quorate.primitives.backends.waiter import SETTLED_MS
 
 
 class KeyBackend(Backend):
-    """The lock backend on a key-value store: either a cluster, through one client, or the store of an InMemoryBackend."""
+    """A lock backend that uses either a cluster's key-value store, through one client, or the store of an `InMemoryBackend`."""
 
     def __init__(self, store: KeyStore, *, settled_ms: int = SETTLED_MS) -> None:
         self.store = store
         self.settled_ms = settled_ms
         self.id = f"{store.rng.getrandbits(32):08x}"
-        """Distinguishes the tasks of this process from those of others."""
+        """A random ID that distinguishes the tasks of this process from the tasks of other processes."""
         self.sessions = LeaseSessionPool(store)
         self.kept: dict[object, object] = {}
         """Objects that other modules cache for the lifetime of this backend, each under its own key."""
         call_in_forked_child(self)
 
     def _on_forked(self) -> None:
-        """Draws a new ID. Forked workers have tasks with equal names, which deadlock detection must distinguish."""
+        """Generates a new ID after a fork. Forked workers have tasks with the same names, and deadlock detection must tell them apart."""
         self.id = token_hex(4)
 
     def __repr__(self) -> str:
@@ -75,7 +75,9 @@ class KeyBackend(Backend):
 
 
 def backend_of(on: Client | Backend) -> Backend:
-    """Returns the backend of a client. Each client has one, so that its locks share leases."""
+    """Returns `on` if it is a backend, and otherwise the client's backend. A client has only one backend, so that its locks
+    share leases.
+    """
     if isinstance(on, Backend):
         return on
     internals = internals_of(on)
@@ -87,7 +89,7 @@ def backend_of(on: Client | Backend) -> Backend:
 
 
 def key_backend(on: Client | Backend) -> KeyBackend:
-    """Like `backend_of`, but for the primitives that need a key-value service. Raises BadRequest for any other backend."""
+    """Returns the `KeyBackend` for `on`. Raises BadRequest if `on` is a backend without a key-value store, such as Redis."""
     backend = backend_of(on)
     if not isinstance(backend, KeyBackend):
         raise BadRequest(f"this primitive requires a Quorate cluster or an InMemoryBackend, got {backend!r}")

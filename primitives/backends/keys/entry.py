@@ -1,4 +1,4 @@
-"""The requests that write and delete one contender's key: `_quorate/KIND/NAME`, a NUL, and a random ID."""
+"""Writes and deletes the key of one lock contender. The key consists of `_quorate/KIND/NAME`, a NUL byte and a random ID."""
 
 from collections.abc import Awaitable
 
@@ -28,15 +28,18 @@ class QueueEntry:
         self.key = b"%s%016x" % (self.prefix, store.rng.getrandbits(64))
         self.has_session = False
         self.owner: Dependent | None = None
-        """The waiter, and later the holder, that is notified if the lease is lost."""
+        """The object to notify if the lease is lost. This is the waiter until the lock is acquired, and the lock handle afterwards."""
         self.writing: WriteBatch | None = None
-        """The latest batch that contains the write of the key."""
+        """The most recent batch in which this key was written."""
         self.is_repeated = False
-        """True if an earlier attempt may have written the key, so that the last write does not reveal its position."""
+        """True if an earlier attempt may have written the key. The revision of the last write then may not be the key's queue position."""
         self._sessions = sessions
 
     async def put_on_lease(self, waiter: Waiter) -> RangeResult:
-        """Joins the queue. Returns a sample of the queue as it was before, with the revision of the write. A retry writes the same key."""
+        """Joins the wait queue by writing the key. A retry writes the same key.
+
+        Returns the first few keys that were in the queue before the write, together with the revision of the write.
+        """
         while True:
             session = await self._sessions.get(self.wanted.ttl)
             if self.has_session and self.session is not session:
@@ -48,7 +51,8 @@ class QueueEntry:
             sample = sample_query(self.prefix)
             put = commands.put(self.key, waiter.description(), lease=session.lease.id)
             try:
-                # The read comes first because the queue is nearly always empty before the write, which makes it cheapest for each node.
+                # The read precedes the write because the queue is nearly always empty at that point, and an empty range is cheapest to
+                # read.
                 pending, self.writing = session.add_to_batch(self.prefix, (put,), (sample,))
                 result = await pending
             except LeaseNotFound:
@@ -62,7 +66,7 @@ class QueueEntry:
                 return found
 
     def attach(self, owner: Dependent) -> None:
-        """Replaces the waiter with the holder as the owner."""
+        """Makes `owner` the object to notify if the lease is lost. The lock handle calls this method to replace the waiter."""
         self.detach()
         self.owner = owner
         self.session.dependents[owner] = None
@@ -73,18 +77,18 @@ class QueueEntry:
             self.owner = None
 
     def withdraw(self) -> None:
-        """Deletes the key of a waiter in the background, regardless of the outcome of the request that wrote it."""
+        """Deletes a waiter's key in the background, whether or not the request to write the key succeeded."""
         if self.has_session:
             self.detach()
             self.session.write_later([], [commands.delete(self.key)], after=self.writing)
 
     @property
     def removal(self) -> list[Operation]:
-        """The operations that release the lock. A holder may add them to its own transaction, and then calls `KeyHandle.end`."""
+        """The operations that release the lock. A holder may add them to its own transaction, and must then call `KeyHandle.end`."""
         return [commands.delete(self.key)]
 
     async def delete(self) -> bool:
-        """Deletes the key of a holder, in the background if the first attempt fails. Returns True if the key was already gone."""
+        """Deletes a holder's key, and retries in the background if the first attempt fails. Returns True if the key was already gone."""
         try:
             deletion = (await self._send_removal()).results[0]
         except GeneratorExit:

@@ -12,7 +12,10 @@ from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS
 
 
 class WatchedHandle(KeyHandle):
-    """A handle that starts to watch its key after `settled_ms`. A holder that finishes sooner detects a force-release on release."""
+    """A lock handle that starts to watch its key for a force-release after `settled_ms`.
+
+    If the lock is held for less time than that, a force-release is detected only when the holder releases the lock.
+    """
 
     def __init__(self, waiter: KeyWaiter, token: int, settled_ms: int) -> None:
         super().__init__(waiter.entry, token)
@@ -31,7 +34,8 @@ class WatchedHandle(KeyHandle):
         timing = self.entry.store.timing
         began_ms = timing.now_ms()
         was_gone = await super()._delete()
-        # During a slow release the key can also expire with its lease, or be deleted by the next holder: see ContendedHandle.
+        # During a slow release, a missing key does not prove a force-release. The key may have expired with its lease, or the next holder
+        # may have deleted it (see ContendedHandle).
         if was_gone and self.left_ms and timing.now_ms() - began_ms < SETTLED_MS:
             self.lose(FORCE_RELEASED)
         return was_gone
@@ -43,11 +47,11 @@ class WatchedHandle(KeyHandle):
 
     @cached_property
     def _writing(self) -> asyncio.Lock:
-        """The lock that orders the writes of descriptions, because each one replaces the previous one."""
+        """A local lock that serializes writes of the holder's description, because each write overwrites the previous one."""
         return asyncio.Lock()
 
     async def _write_description(self, *, is_unchanged: bool = False) -> TxnResult:
-        """Writes the holder's description unless it is unchanged. The transaction fails if the key is gone."""
+        """Writes the holder's description, or only checks the key if `is_unchanged` is true. The transaction fails if the key is gone."""
         async with self._writing:
             key = self.entry.key
             writes = [] if is_unchanged else [commands.put(key, self._waiter.description(), keep_lease=True)]

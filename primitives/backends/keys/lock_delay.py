@@ -14,7 +14,7 @@ from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
 
 MARKER = b"mark"
-"""The suffix of the marker key, which follows the prefix of the queue in place of a contender's ID."""
+"""The suffix of the marker key. It is appended to the queue's prefix in place of a contender's ID."""
 
 
 class MarkedEntry(QueueEntry):
@@ -28,7 +28,7 @@ class MarkedEntry(QueueEntry):
 
 class DelayedWaiter(NotifiedWaiter):
     _may_have_mark = False
-    """False if the write of the key has shown that the queue had no other key, and therefore no marker."""
+    """True if a marker key may exist. It is False if the queue was found empty when this waiter's key was written."""
 
     async def _wait_for_turn(self, before: RangeResult) -> int:
         self._may_have_mark = True
@@ -39,7 +39,8 @@ class DelayedWaiter(NotifiedWaiter):
         store, key, mark = self.entry.store, self.entry.key, self.entry.prefix + MARKER
         if self._may_have_mark and (await store.range(*commands.single(mark))).items:
             await sleep(store.timing, to_ms(self.wanted.delay))
-        # The marker has no lease to keep. The flag makes this a coordination command, which is accepted above the storage quota.
+        # The marker has no lease. `keep_lease` is set only so that the write counts as a coordination command, which the store accepts even
+        # when its storage quota is exceeded.
         marking = commands.put(mark, key, keep_lease=True)
         # If an operator has deleted the key during the delay, the next waiter is about to acquire the lock.
         if not (await store.transaction([create_revision(key).equals(token)], [marking])).succeeded:

@@ -1,9 +1,12 @@
-"""The lock recipe: enqueue a key on a lease, wait for the keys ahead of it, hold the lock, and delete the key. It follows ZooKeeper's
-recipe.
+"""The basic lock algorithm, which follows ZooKeeper's lock recipe.
 
-The revision that created a key is its position in the queue and its fencing token. The oldest key holds the lock, or the oldest `permits`
-keys do. One deletion therefore both releases the lock and admits the next waiter, and a dead process loses its keys with its lease.
-Subclasses add the handover shortcuts (handover/shortcuts.py), lock delay (lock_delay.py) and force-release (force_release.py).
+A contender writes a key that is attached to a lease, waits for the keys ahead of it, holds the lock, and finally deletes its key.
+
+The revision that created a key is both the key's position in the queue and its fencing token. The oldest key holds the lock; for a
+semaphore, the oldest `permits` keys do. One deletion therefore both releases the lock and admits the next waiter. The keys of a dead
+process are deleted when its lease expires.
+
+Subclasses add faster handover (handover/shortcuts.py), lock delay (lock_delay.py) and force-release (force_release.py).
 """
 
 from collections.abc import Awaitable
@@ -20,19 +23,22 @@ class KeyWaiter(Waiter):
         super().__init__(entry.wanted, entry.store.timing, process)
         self.entry = entry
         self._older: list[KeyValue] = []
-        """The older contenders as last seen, if all of them have been read."""
+        """The contenders ahead of this waiter at the last complete read of the queue. The list is empty before such a read."""
 
     async def _join_and_wait(self) -> LockHandle:
         return self._hold(await self._acquire())
 
     async def _acquire(self) -> int:
-        """Enqueues the key, and returns its token once the lock is acquired."""
+        """Joins the wait queue, waits until the lock is acquired, and returns the fencing token."""
         before = await self.entry.put_on_lease(self)
         is_free = before.total < self.wanted.permits and not self.entry.is_repeated
         return before.revision if is_free else await self._wait_for_turn(before)
 
     async def _wait_for_turn(self, before: RangeResult) -> int:
-        """Safeguard: a contender never overtakes an older key, even if that key's owner seems to be dead."""
+        """Waits until no older key blocks this contender, and returns the fencing token.
+
+        Safeguard: a contender never overtakes an older key, even if that key's owner seems to be dead.
+        """
         store, prefix = self.entry.store, self.entry.prefix
         found = await read_since(store, prefix, before.revision)
         while (split := split_at(found, self.entry.key)) is not None:
@@ -46,7 +52,7 @@ class KeyWaiter(Waiter):
         return KeyHandle(self.entry, token)
 
     def _leave(self) -> None:
-        """Safeguard: a contender that stops waiting deletes its key."""
+        """Deletes the key of a contender that has stopped waiting. Safeguard: an abandoned key must not block other contenders."""
         self.entry.withdraw()
 
 
@@ -62,14 +68,17 @@ class KeyHandle(LockHandle):
 
     @property
     def is_valid(self) -> bool:
-        """Safeguard: a holder that cannot renew its lease stops by its own clock, before the cluster admits the next one."""
+        """True while the lease is valid according to this process's clock.
+
+        Safeguard: a holder that cannot renew its lease stops before the cluster admits the next holder.
+        """
         return self.left_ms > 0
 
     def on_session_lost(self) -> None:
         self.lose(f"was not renewed for {self.entry.wanted.ttl:g} s")
 
     def end(self) -> None:
-        """Stops holding the lock. The caller deletes the key."""
+        """Stops holding the lock locally. The caller is responsible for deleting the key."""
         self.entry.detach()
 
     async def release(self) -> None:

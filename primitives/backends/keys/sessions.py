@@ -1,4 +1,7 @@
-"""The leases of a process. Keys that must not outlive the process are attached to them, and their owners are notified of a loss."""
+"""Manages the leases of a process.
+
+Keys that must not outlive the process are attached to these leases. The owner of a key is notified if the key's lease is lost.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -20,11 +23,14 @@ RETRY_MS = 200
 BATCH_COUNT_MAX = 64
 """The maximum number of transactions in one batch. A node applies the batch without yielding, in less than a millisecond."""
 CROWDED_COUNT = LEASE_KEYS_MAX // 4
-"""A session with this many dependents takes no more jobs. A job has two keys on the lease, so half of the lease remains for locks."""
+"""The number of dependents at which a session stops accepting jobs from work queues.
+
+Each job attaches two keys to the lease, so half of the lease's key limit remains available for locks.
+"""
 
 
 class BatchEntry(NamedTuple):
-    """One transaction in a batch, with the positions of its operations."""
+    """One transaction in a batch, with the positions of its operations in the batch's lists of reads and writes."""
 
     result: "asyncio.Future[TxnResult]"
     reads: slice
@@ -49,7 +55,7 @@ class WriteBatch:
 
 
 class LeaseSession:
-    """A lease that is shared by everything that one client holds with the same TTL."""
+    """A lease that is shared by all of a client's locks and other primitives that have the same TTL."""
 
     def __init__(self, store: KeyStore, lease: StoreLease) -> None:
         self.lease = lease
@@ -78,16 +84,16 @@ class LeaseSession:
 
     def forget(self) -> None:
         """Treats the lease as lost, which stops its renewal and notifies its dependents."""
-        with suppress(RuntimeError):  # A task of a closed event loop may still be waiting for the event.
+        with suppress(RuntimeError):  # Setting the event raises RuntimeError if a task of a closed event loop is still waiting for it.
             self.lease.lost.set()
 
     def add_to_batch(
         self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()
     ) -> tuple["asyncio.Future[TxnResult]", WriteBatch]:
-        """Adds a transaction to the current batch, and returns the future of its result and the batch.
+        """Adds a transaction to the current batch. Returns a pair: a future for the transaction's result, and the batch.
 
-        A batch never contains two transactions with the same `name`, so revisions order the writes under each name. All reads of a batch
-        come before its writes. Cancelling one future does not affect the other transactions.
+        A batch never contains two transactions with the same `name`, so writes with the same name always get different revisions. All reads
+        in a batch run before its writes. Cancelling one future does not affect the other transactions.
         """
         batch = self._batch
         if not batch.names or name in batch.names or len(batch.names) >= BATCH_COUNT_MAX:
@@ -115,7 +121,7 @@ class LeaseSession:
         except (TooLarge, LimitReached, Forbidden) as error:
             if len(waiting) == 1:
                 _fail(waiting, error)
-            else:  # The error may be caused by only one transaction, so each is retried separately.
+            else:  # A single transaction may have caused the error, so each transaction is retried separately.
                 for part in waiting:
                     await self._write_all(reads[part.reads], writes[part.writes], [BatchEntry(part.result, slice(None), slice(None))])
         except QuorateError as error:
@@ -148,7 +154,7 @@ class LeaseSession:
         *,
         after: WriteBatch | None = None,
     ) -> "asyncio.Task[None]":
-        """Runs `write` in the background, once the batch `after` can no longer take effect."""
+        """Runs `write` in the background. If `after` is given, first waits until that batch has succeeded or failed."""
 
         async def write() -> None:
             if after is not None:
@@ -164,7 +170,7 @@ class LeaseSession:
 
 
 class LeaseSessionPool(SessionPool[LeaseSession]):
-    """The sessions of one client."""
+    """The pool of lease sessions that belongs to one client."""
 
     def __init__(self, store: KeyStore) -> None:
         super().__init__(store.timing, store.background)
@@ -172,7 +178,7 @@ class LeaseSessionPool(SessionPool[LeaseSession]):
         self._overflow: LeaseSessionPool | None = None
 
     async def get_with_room(self, ttl: float) -> LeaseSession:
-        """Like `get`, but opens another lease with the same TTL when the session has too many dependents."""
+        """Returns a session that has fewer than CROWDED_COUNT dependents, and opens another lease with the same TTL if necessary."""
         session = await self.get(ttl)
         if len(session.dependents) < CROWDED_COUNT:
             return session
@@ -186,5 +192,5 @@ class LeaseSessionPool(SessionPool[LeaseSession]):
         return LeaseSession(self._store, await self._store.lease(ttl=ttl))
 
     async def close(self) -> None:
-        """Revokes the leases, so that their keys are deleted immediately and not when the leases expire."""
+        """Revokes the leases, so that their keys are deleted immediately instead of when the leases expire."""
         await asyncio.gather(*(session.revoke() for session in self.drain()))

@@ -1,4 +1,6 @@
-"""The key-value interface that the primitives use, on a cluster or in memory, and the reads and waits that several of them share."""
+"""The key-value interface through which the primitives use a cluster or an in-memory store, with shared functions to read and
+watch keys.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -28,7 +30,7 @@ class StoreLease(Protocol):
 
     @property
     def left_ms(self) -> int:
-        """The time for which the lease is certain to remain valid, by this process's clock."""
+        """The remaining time in milliseconds for which the lease is certain to be valid, according to this process's clock."""
 
     async def revoke(self) -> int: ...
 
@@ -42,7 +44,7 @@ class Notifications(Protocol):
 
 
 class KeyStore(Protocol):
-    """The requests of Client that the recipes use, with the clock, random generator and background tasks of its internals."""
+    """The subset of `Client` that the primitives use, plus the client's clock, random number generator and background tasks."""
 
     group_name: str
     timing: Timing
@@ -104,7 +106,10 @@ async def read_range(
 
 
 async def wait_for_change(store: KeyStore, start: bytes, end: bytes, revision: int, is_awaited: Callable[[WatchEvent], bool]) -> bool:
-    """Waits for a matching change after `revision`. Returns False if the history was compacted, in which case it may have been missed."""
+    """Waits for a change after `revision` that satisfies `is_awaited`, and returns True.
+
+    Returns False if the history has been compacted, in which case the change may have been missed.
+    """
     with suppress(Compacted):
         async with store.watch(start=start, end=end, from_revision=revision + 1) as changes:
             async for event in changes:
@@ -114,7 +119,7 @@ async def wait_for_change(store: KeyStore, start: bytes, end: bytes, revision: i
 
 
 def final_range(result: TxnResult) -> RangeResult:
-    """Returns the result of the range read with which a transaction ends."""
+    """Returns the result of a transaction's last operation, which must be a range read."""
     found = result.results[-1]
     assert isinstance(found, RangeResult), found
     return found

@@ -1,6 +1,6 @@
 """Reads and watches the queue of one lock, and decides which keys a contender has to wait for.
 
-A key with an empty value has left its queue. Clients of older releases release a lock in that way.
+A key with an empty value is treated as having left its queue, because clients of older versions release a lock by emptying the value.
 """
 
 from collections.abc import Sequence
@@ -19,12 +19,17 @@ from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.waiter import contender_of
 
 SAMPLE_COUNT = 2
-"""The number of keys that a new contender reads together with the length of the queue. If there are more, it queries the leader."""
+"""The number of queue keys that a new contender reads along with the queue's length. If the queue is longer, the contender queries the
+leader.
+"""
 
 
 @lru_cache(maxsize=128)
 def sample_query(prefix: bytes) -> Operation:
-    """Returns the read that goes with each write of a contender's key. It is cached because building it takes 1 % of an acquisition."""
+    """Returns the range read that accompanies each write of a contender's key.
+
+    The result is cached because building it takes 1% of the time of an acquisition.
+    """
     return commands.range(prefix=prefix, limit=SAMPLE_COUNT)
 
 
@@ -33,7 +38,10 @@ async def read_queue(store: KeyStore, prefix: bytes, consistency: Consistency = 
 
 
 async def read_since(store: KeyStore, prefix: bytes, revision: int) -> RangeResult:
-    """Reads a queue as of `revision` or later. Older contenders never return, so a read without a quorum is enough to acquire."""
+    """Reads a queue as of `revision` or later.
+
+    A read without a quorum is sufficient for acquiring the lock, because an older contender that has left never reappears.
+    """
     found = await read_queue(store, prefix, Consistency.LEADER)
     return found if found.revision >= revision else await read_queue(store, prefix)
 
@@ -78,13 +86,16 @@ def queue_of(found: RangeResult) -> list[tuple[bytes, Contender]]:
 
 
 def split_at(found: RangeResult, key: bytes) -> tuple[list[KeyValue], KeyValue] | None:
-    """Returns the contenders that are older than `key`, and its own item, or None if it is not in the queue."""
+    """Returns a pair: the contenders that are older than `key`, and the item for `key`. Returns None if `key` is not in the queue."""
     queue = in_order(found)
     return next(((queue[:index], queue[index]) for index in reversed(range(len(queue))) if queue[index].key == key), None)
 
 
 def blocking_keys(older: Sequence[KeyValue], wanted: LockRequest) -> set[bytes]:
-    """Returns the older keys, one of which must leave before a contender can acquire the lock. The set is empty if nothing blocks it."""
-    if wanted.is_shared:  # Only a reader decodes the descriptions, because decoding is slow in a long queue.
+    """Returns the older keys that block a contender, or an empty set if the contender can acquire the lock.
+
+    At least one of the returned keys must leave the queue before the contender can proceed.
+    """
+    if wanted.is_shared:  # Descriptions are decoded only for shared locks, because decoding is slow in a long queue.
         return {item.key for item in older if not contender_of(item.value, item.create_revision).is_shared}
     return {item.key for item in older[-wanted.permits :]} if len(older) >= wanted.permits else set()

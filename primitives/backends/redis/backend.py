@@ -1,7 +1,7 @@
-"""Locks in Redis: the backend, its waiters and its holders. The keys and scripts are in scripts.py.
+"""The Redis lock backend, with its waiters and holders. The Redis keys and Lua scripts are defined in scripts.py.
 
-A holder or waiter renews its entry every third of its TTL. It treats the entry as lost one TTL after it sent the last successful renewal,
-which is before Redis removes the entry.
+A holder or waiter renews its queue entry three times per TTL. It treats the entry as lost one TTL after sending the last successful
+renewal, so it always gives up before Redis removes the entry.
 """
 
 import asyncio
@@ -35,14 +35,16 @@ RENEWALS_PER_TTL = 3
 RETRY_MS = 100
 """The backoff before a failed request is retried. Retries continue until the entry expires."""
 LEAVE_S = 0.2
-"""The time for which a waiter that gives up waits for its removal. The removal then continues in the background."""
+"""How long a waiter that gives up waits for its queue entry to be removed. After this time, the removal continues in the background."""
 POLL_MS = 25
-"""The polling interval if the server allows no notifications. It is multiplied by the waiter's distance from the head of the queue."""
+"""The base polling interval when the server does not allow notifications. The interval is multiplied by the waiter's distance from the head
+of the queue.
+"""
 REMOVED = "is no longer held by this process: its entry in Redis expired or was removed"
 
 
 class LoopConnections(NamedTuple):
-    """The connections of one client's backends in one event loop."""
+    """The connections that all backends on one Redis client share within one event loop."""
 
     requests: Pipeline | ClusterRouter
     notifications: Notifications
@@ -51,10 +53,10 @@ class LoopConnections(NamedTuple):
 
 
 class SharedPoolState:
-    """The state that all backends on one connection pool share, so that a program may create a RedisBackend for each request."""
+    """The state that all backends on one connection pool share. Sharing it makes it cheap to create a `RedisBackend` for each request."""
 
     def __init__(self, source: Any, server: str, *, is_cluster: bool) -> None:
-        """`source` is the connection pool, or the client of a Redis Cluster."""
+        """Initializes the state for `source`, which is either a connection pool or a Redis Cluster client."""
         self.links = PerLoop(self._new_link)
         self._source = source
         self._server = server
@@ -107,7 +109,7 @@ class RedisBackend(Backend):
     """
 
     caveat = "where a failover can admit two holders and repeat tokens"
-    """The guarantees that Redis loses in a failover."""
+    """A warning, shown in `repr`, about the guarantees that do not survive a Redis failover."""
 
     def __init__(self, redis: "Redis | RedisCluster") -> None:
         if find_spec("redis") is None:
@@ -140,7 +142,7 @@ class RedisBackend(Backend):
 
     @property
     def id(self) -> str:
-        """The ID that distinguishes the tasks of this process and event loop from all others.
+        """An ID that distinguishes the tasks of this process and event loop from all other tasks.
 
         :meta private:
         """
@@ -156,7 +158,7 @@ class RedisBackend(Backend):
 
     @property
     def _notifications(self) -> Notifications:
-        """The notifications for the waiters of the running event loop."""
+        """The object that wakes this backend's waiters in the running event loop."""
         return self._link().notifications
 
     async def __aenter__(self) -> Self:
@@ -166,7 +168,7 @@ class RedisBackend(Backend):
         await self.close()
 
     async def close(self) -> None:
-        """Closes the connections without waiting for them to become idle, unless another backend shares them.
+        """Closes the backend's connections immediately, unless another backend shares them.
 
         Using the backend again opens new connections.
         """
@@ -193,7 +195,7 @@ class RedisBackend(Backend):
         return [contender_of(described.get(id, ""), int(token)) for id, token in zip(queue[::2], queue[1::2])]
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
-        """Yields the oldest contender, or None if there is none, once a second. See `Backend.observe_first`."""
+        """Once a second, yields the oldest contender, or None if there is no contender. See `Backend.observe_first`."""
         while True:
             found = await self.run(FIRST, self._keys_of(kind, name), "", 1, 0)
             yield contender_of(found[1], int(found[0])) if found else None
@@ -229,11 +231,18 @@ class EntryStatus(NamedTuple):
     """The reply of the JOIN_OR_RENEW script."""
 
     state: str
-    """The state of the entry: "in" (it holds the lock), "waits", "busy" (it has not joined), "gone" (it was removed) or "full"."""
+    """The state of the queue entry.
+
+    - "in": the entry holds the lock.
+    - "waits": the entry is waiting.
+    - "busy": the lock is held, and the entry was not added.
+    - "gone": the entry has been removed.
+    - "full": the queue is full.
+    """
     number: int = 0
-    """The token of a holder, or the number of contenders ahead of any other entry."""
+    """The fencing token if the entry holds the lock, and otherwise the number of contenders ahead of the entry."""
     next_ms: int = 0
-    """The time until a contender ahead may expire."""
+    """The time in milliseconds until the entry of a contender ahead of this one could expire."""
     first: str | bytes = ""
     """The description of the oldest holder."""
 
@@ -259,7 +268,7 @@ class RedisEntry:
 
     @property
     def left_ms(self) -> int:
-        """How long the entry is certain to exist, by this process's clock."""
+        """The remaining time in milliseconds for which the entry is certain to exist, according to this process's clock."""
         return max(0, self._valid_until_ms - self.backend.timing.now_ms())
 
     @property
@@ -298,7 +307,7 @@ class RedisEntry:
             self._expiry.cancel()
 
     async def leave(self) -> bool:
-        """Runs the LEAVE script. Returns True if another client had removed the entry before it expired."""
+        """Runs the LEAVE script. Returns True if another client had already removed the unexpired entry."""
         arguments = self.id, self._wanted.permits, self.ttl_ms, "sure" if self._joining is None else "unsure"
         request = Request.of_script(LEAVE, self._keys, *arguments, priority=min(self._priority, Priority.WAITER))
         was_there, cannot_publish = await self.backend._call(request)
@@ -334,7 +343,8 @@ class RedisWaiter(Waiter):
             return await super().acquire()
         finally:
             if self._leaving is not None:
-                # The program may exit after this, which would cancel its background tasks. Other waiters would then wait for the TTL.
+                # The program may exit right after this call, which would cancel the background removal. Other waiters would then have to
+                # wait for the entry to expire.
                 await asyncio.wait([self._leaving], timeout=LEAVE_S)
 
     def failure_error(self) -> QuorateError:

@@ -1,7 +1,7 @@
-"""Routes the requests of locks to the primaries of a Redis Cluster, with one pipeline for each.
+"""Routes lock requests to the primaries of a Redis Cluster, using one pipeline per primary.
 
-The application's client supplies only the addresses and the connection settings, because its own connections may be used up or belong to
-another event loop. Source: the Redis Cluster specification, "Redirection and resharding".
+The application's client supplies only the addresses and the connection settings, because that client's connections may be exhausted or
+belong to another event loop. Source: the Redis Cluster specification, "Redirection and resharding".
 """
 
 import asyncio
@@ -24,7 +24,7 @@ with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py w
 RETRY_MS = 100
 """The backoff before a request is retried during a failover or a slot migration."""
 RETRY_MS_MAX = 30_000
-"""The total time for retries. It is twice the default `cluster-node-timeout`, which covers a failover."""
+"""The maximum total time spent on retries. It is twice the default `cluster-node-timeout`, which is long enough for a failover."""
 
 Address = tuple[str, int]
 
@@ -51,13 +51,15 @@ class ClusterRouter:
         self.response_count = 0
 
     def new_connection(self) -> "AbstractConnection":
-        """Returns a connection for a subscription, each time to the next node. The cluster forwards publications to all nodes."""
+        """Returns a new connection for a subscription. Nodes are chosen round-robin, because the cluster forwards messages to all nodes."""
         self._subscription_count += 1
         nodes = sorted(self._nodes)
         return self._connection_to(nodes[self._subscription_count % len(nodes)])
 
     async def call(self, request: Request) -> Any:
-        """Returns the reply, or raises the error of redis-py. Follows redirections, and waits out a failover or a migration."""
+        """Sends a request and returns the reply, or raises the redis-py error. Follows redirections and retries during a failover or
+        migration.
+        """
         slot = self._cluster.keyslot(request.key)
         deadline_ms = self._timing.now_ms() + RETRY_MS_MAX
         if not self._ranges:
@@ -87,7 +89,7 @@ class ClusterRouter:
         await asyncio.gather(*(pipeline.close() for pipeline in self._pipelines.values()))
 
     async def _refresh(self) -> None:
-        """Reads the slot map, once for all concurrent callers. Raises if no node returns it."""
+        """Reloads the slot map. Concurrent callers share one reload. Raises the last error if no node returns the map."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = self._background.start(self._read_slots())
         await asyncio.wait([self._refreshing])
@@ -95,7 +97,7 @@ class ClusterRouter:
             raise self._refresh_error
 
     async def _read_slots(self) -> None:
-        self._refresh_error = exceptions.ClusterDownError("no node has reported the slots of the cluster")
+        self._refresh_error = exceptions.ClusterDownError("no Redis Cluster node returned a slot map")
         seeds = [(node.host, int(node.port)) for node in self._cluster.nodes_manager.startup_nodes.values()]
         for address in dict.fromkeys(self._nodes + seeds):
             try:
@@ -125,7 +127,7 @@ class ClusterRouter:
     def _connection_to(self, address: Address) -> "AbstractConnection":
         settings: dict[str, Any] = self._cluster.get_connection_kwargs()
         node = ClusterNode(*address, **settings)
-        # The retry policy of a cluster's client is meant for whole commands, and would delay the switch to another node.
+        # The retry policy of a Redis Cluster client is meant for whole commands, and would delay the switch to another node.
         settings = {**node.connection_kwargs, "retry": None, "retry_on_error": []}
         return node.connection_class(**settings)
 

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 RECONNECT_MS = 100
 IDLE_MS = 500
-"""The connection outlives the last waiter by this time, so that a contended lock does not reconnect for each handover."""
+"""How long the connection stays open after the last waiter leaves, so that a contended lock does not reconnect for each handover."""
 PING_INTERVAL_S = 5
-"""A connection that is idle for this long is pinged, and is replaced if no reply arrives within the same time."""
+"""A connection that is idle for this long is pinged. The connection is replaced if no reply arrives within another such interval."""
 
 
 class Notifications:
-    """Listens for notifications while a waiter is queued. It belongs to one event loop."""
+    """Listens for lock notifications from Redis while any waiter is queued. Each instance belongs to one event loop."""
 
     def __init__(
         self,
@@ -41,9 +41,9 @@ class Notifications:
     ) -> None:
         """`on_refused` is called with the server's reason when SUBSCRIBE is refused. `has_list` is False on Redis Cluster."""
         self.id = f"{SystemRandom().getrandbits(64):016x}"
-        """The first part of the IDs of this process's entries, and the last part of the name of its channel."""
+        """A random ID that is used as the prefix of this process's queue entry IDs and as the suffix of its channel name."""
         self.is_refused = False
-        """True if the server allows no way of listening, so that waiters have to poll."""
+        """True if the server refuses every notification mechanism, in which case waiters must poll."""
         self._new_connection = new_connection
         self._timing = timing
         self._background = background
@@ -55,7 +55,10 @@ class Notifications:
         self._idle: Cancellable | None = None
 
     def register(self, id: str, wanted: LockRequest) -> asyncio.Event:
-        """Returns an event that is set whenever this entry may have acquired the lock, provided that `listen` is called."""
+        """Registers a queue entry, and returns an event that is set whenever the entry may have acquired the lock.
+
+        The caller must also call `listen` to receive notifications.
+        """
         self._wanted[id] = wanted
         woken = self._waiting[id] = asyncio.Event()
         return woken
@@ -133,7 +136,7 @@ class Notifications:
             woken.set()
 
     def _wake_oldest(self) -> None:
-        """Wakes the first `permits` waiters of each queue, because the others cannot have acquired the lock."""
+        """Wakes the first `permits` waiters of each queue. Later waiters cannot have acquired the lock yet."""
         counts = Counter[tuple[str, str]]()
         for id, wanted in self._wanted.items():
             counts[wanted.kind, wanted.name] += 1

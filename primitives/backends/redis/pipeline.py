@@ -1,7 +1,7 @@
-"""One connection to a Redis server, which carries the requests of all locks in batches.
+"""A single connection to a Redis server that sends the requests of all locks in batches.
 
-The connection is made with the settings of the application's client but outside its pool, so that locks and the application cannot starve
-each other. Every request may be sent more than once.
+The connection uses the settings of the application's client but is not part of that client's pool, so locks and the application cannot
+starve each other. Any request can be sent more than once, so requests must be idempotent.
 """
 
 import asyncio
@@ -26,13 +26,18 @@ with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py w
     from redis.backoff import NoBackoff
 
 BATCH_COUNT_MAX = 128
-"""The maximum size of a batch. Redis runs this many scripts in a few milliseconds, which bounds the delay of a renewal in a burst."""
+"""The maximum number of requests in a batch. Redis runs this many scripts in a few milliseconds, so a burst of requests cannot delay a
+renewal for long.
+"""
 SOCKET_TIMEOUT_S = 5.0
-"""The socket timeout if the application's client has none. Without one, a dead connection would never be replaced."""
+"""The socket timeout to use if the application's client sets none. Without a timeout, a dead connection would never be replaced."""
 IDLE_MS_MIN = 50
 IDLE_MS_MAX = 10_000
-"""An unused connection stays open for as long as its pipeline has existed, within these bounds. A program that creates a client for each
-request therefore does not pile up connections."""
+"""The bounds on how long an idle connection stays open.
+
+Within these bounds, the idle timeout equals the age of the pipeline. A program that creates a client for each request therefore does not
+accumulate connections.
+"""
 
 
 class Priority(IntEnum):
@@ -50,13 +55,13 @@ class Request:
     script: str = ""
     """The source of the script, if the command is EVALSHA."""
     key: str = ""
-    """One of the command's keys, by which Redis Cluster routes it."""
+    """The key that determines which Redis Cluster node receives the command."""
     is_asking: bool = False
-    """Whether the command follows an ASK redirection of Redis Cluster."""
+    """True if the command is being resent after an ASK redirection from Redis Cluster."""
     sent_ms: int | None = None
     """The time at which the request was first sent, or None if it has not been sent."""
     run_count: int = 0
-    """The server has run the command at most this many times."""
+    """An upper bound on the number of times that the server has run the command."""
 
     @classmethod
     def of_script(cls, script: str, keys: list[str], *arguments: str | int, priority: Priority = Priority.NEWCOMER) -> "Request":
@@ -70,7 +75,10 @@ class OpenConnection(NamedTuple):
 
 
 class Pipeline:
-    """Sends requests in batches over a connection that it opens on demand. It belongs to one event loop, and runs a task only when busy."""
+    """Sends requests in batches over a connection that is opened on demand.
+
+    A pipeline belongs to one event loop, and runs a background task only while it has work to do.
+    """
 
     def __init__(self, new_connection: "Callable[[], AbstractConnection]", timing: Timing, background: BackgroundTasks) -> None:
         self.new_connection = new_connection
@@ -84,7 +92,7 @@ class Pipeline:
         self._idle: Cancellable | None = None
 
     async def call(self, request: Request) -> Any:
-        """Returns the reply, or raises the error of redis-py. A request that is cancelled while it is queued is not sent."""
+        """Sends a request and returns the reply, or raises the redis-py error. A request that is cancelled while queued is not sent."""
         reply = self._backlog[request.priority][request] = asyncio.get_running_loop().create_future()
         if self._sending is None:
             self._start(self._send())
@@ -136,7 +144,8 @@ class Pipeline:
 
     async def _send_batch(self, connection: "AbstractConnection") -> None:
         if connection.is_connected:
-            with suppress(exceptions.ConnectionError, exceptions.TimeoutError):  # The connection may only have been stale.
+            # An error here may mean only that the connection was stale.
+            with suppress(exceptions.ConnectionError, exceptions.TimeoutError):
                 if not await _has_input(connection):
                     return await self._exchange(connection)
             await connection.disconnect(nowait=True)
@@ -194,7 +203,10 @@ class Pipeline:
 
 
 async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None, None]:
-    """Disconnects when the generator is closed. `asyncio.run` closes it at the latest, so an idle connection needs no task."""
+    """Closes the connection when this generator is closed.
+
+    `asyncio.run` closes all remaining generators on exit, so no background task is needed to clean up an idle connection.
+    """
     try:
         yield
     finally:
@@ -202,12 +214,15 @@ async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None, Non
 
 
 async def _has_input(connection: "AbstractConnection") -> bool:
-    """Returns True or raises ConnectionError if the server has closed the connection. redis-py 8 has renamed the method."""
+    """Checks an idle connection. If the server has closed it, returns True or raises ConnectionError.
+
+    Both names of the underlying method are supported, because redis-py 8 renamed it.
+    """
     return bool(await getattr(connection, "can_read" if hasattr(connection, "can_read") else "can_read_destructive")())
 
 
 def prepare_connection(connection: "AbstractConnection") -> "Retry":
-    """Sets timeouts on the connection, disables its own retries, and returns its original retry policy."""
+    """Sets timeouts on the connection, disables the connection's built-in retries, and returns its original retry policy."""
     connection.socket_timeout = connection.socket_timeout or SOCKET_TIMEOUT_S
     connection.socket_connect_timeout = connection.socket_connect_timeout or SOCKET_TIMEOUT_S
     policy: Retry = connection.retry
@@ -230,7 +245,7 @@ def is_cancelled() -> bool:
 
 
 def translate_error(server: str, error: Exception) -> QuorateError:
-    """Translates an error of redis-py into one that distinguishes a rejection from an outage and suggests a remedy."""
+    """Translates a redis-py error into a `QuorateError` that distinguishes a rejection from an outage and suggests a remedy."""
     message = str(error).partition(" script: ")[0]
     if isinstance(error, exceptions.AuthenticationError):
         return Forbidden(f"{server} rejected the user name or password: {message}")
@@ -238,11 +253,11 @@ def translate_error(server: str, error: Exception) -> QuorateError:
     if isinstance(error, exceptions.NoPermissionError) or "user executing the script" in message or "ACL failure" in message:
         return Forbidden(f"{server} denied a permission that locks need: {message}; see the ACL rules in docs/guides/lock-backends.md")
     if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in message:
-        return Refused(f"{server} is a read-only replica (READONLY), and locks need the primary: {message}")
+        return Refused(f"{server} is a read-only replica (READONLY); connect to the primary to use locks: {message}")
     if isinstance(error, exceptions.OutOfMemoryError) or "OOM" in message:
         return Refused(f"{server} is out of memory (OOM): {message}")
     if "unknown command" in message.lower():
-        return Forbidden(f"{server} lacks a command that locks need, such as EVALSHA and SCRIPT LOAD for Lua scripting: {message:.100}")
+        return Forbidden(f"{server} does not support a command that locks require (for example, EVALSHA or SCRIPT LOAD): {message:.100}")
     if isinstance(error, exceptions.ClusterCrossSlotError | exceptions.AskError):
         return Refused(f"{server} is a node of a Redis Cluster; pass a redis.asyncio.RedisCluster to RedisBackend: {message}")
     if isinstance(error, exceptions.ClusterDownError | exceptions.TryAgainError | exceptions.BusyLoadingError):

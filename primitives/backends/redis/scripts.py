@@ -1,11 +1,11 @@
 """The keys of a lock in Redis, and the Lua scripts that change them.
 
-Each contender has an ID in a sorted set. Its score is its token, from a counter that only grows, and the oldest `permits` IDs hold the
-lock. Each ID has a deadline by the server's clock, and every script first removes the expired ones. A script finds an entry by its ID only,
-so a late renewal or release never touches a later grant. Apart from LIST, a script runs a fixed number of commands for each entry that it
-changes.
+Each contender has an ID in a sorted set. The ID's score is the contender's fencing token, which comes from a counter that only grows. The
+oldest `permits` IDs hold the lock. Each ID has a deadline on the server's clock, and every script first removes the expired IDs. A script
+looks up an entry only by its ID, so a late renewal or release never affects a later acquisition. Apart from LIST, a script runs a fixed
+number of commands for each entry that it changes.
 
-Clients of other releases share these keys and channels, so their names and contents must not change.
+Clients of other Quorate versions share these keys and channels, so the names and contents must not change.
 """
 
 from quorate.errors import BadRequest
@@ -13,7 +13,7 @@ from quorate.errors import BadRequest
 PREFIX = "quorate"
 """The prefix of all keys and channels."""
 CONTENDERS_MAX = 100_000
-"""The maximum length of a queue. A further contender gets Overloaded. Each entry takes a few hundred bytes in Redis."""
+"""The maximum length of a wait queue. Joining a full queue raises Overloaded. Each entry takes a few hundred bytes in Redis."""
 WAKE_LIST_MS = 10_000
 """A list of notifications that no process reads expires after this time."""
 
@@ -65,8 +65,10 @@ end
 
 for _, dead in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', now)) do remove(dead) end
 """
-"""The prologue of all scripts. The keys are the queue (ID, token), the deadlines (ID, Unix ms), the descriptions (ID, JSON), and the token
-counter, which never expires.
+"""The prologue of all scripts.
+
+The four keys are the queue (ID to token), the deadlines (ID to Unix time in milliseconds), the descriptions (ID to JSON) and the token
+counter. The counter never expires.
 """
 
 JOIN_OR_RENEW = f"""{COMMON}
@@ -92,7 +94,10 @@ if rank < permits then return {{'in', tonumber(token)}} end
 local next = rank == permits and earliest_deadline() or deadline_of(at(rank - 1))
 return {{'waits', rank, next - now, redis.call('HGET', descriptions, at(0))}}
 """
-"""Joins the queue (mode "join", or "try" to join only if the lock is free) or renews the entry ("stay"). Returns an EntryStatus."""
+"""The script that joins the queue or renews an entry, and returns the fields of an `EntryStatus`.
+
+Mode "join" joins the queue, mode "try" joins only if the lock is free, and mode "stay" renews an existing entry.
+"""
 
 LEAVE = f"""{COMMON}
 local was_there = remove(id) and 1 or 0
@@ -103,10 +108,10 @@ if ARGV[4] == 'unsure' then
 end
 return {{was_there, cannot_publish}}
 """
-"""Leaves the queue. Returns whether the entry existed and whether PUBLISH was refused, each as 1 or 0.
+"""The script that removes an entry from the queue.
 
-The argument "unsure" means that a request to join may still be in flight. The script then leaves a deadline behind, which makes
-JOIN_OR_RENEW reject that request.
+It returns two flags, each 1 or 0: whether the entry existed, and whether PUBLISH was refused. The argument "unsure" means that a request to
+join may still be in flight. The script then leaves a deadline behind, which makes JOIN_OR_RENEW reject that request.
 """
 
 LIST = COMMON + "return {redis.call('ZRANGE', queue, 0, -1, 'WITHSCORES'), redis.call('HGETALL', descriptions)}"
@@ -115,13 +120,14 @@ FIRST = f"""{COMMON}
 local first = redis.call('ZRANGE', queue, 0, 0, 'WITHSCORES')
 return first[1] and {{first[2], redis.call('HGET', descriptions, first[1])}} or {{}}
 """
-"""Returns the token and the description of the oldest contender, or an empty list."""
+"""The script that returns the token and description of the oldest contender, or an empty list if the queue is empty."""
 
 
 def keys_of(kind: str, name: str, *, is_tagged: bool = False) -> list[str]:
-    """Returns the keys of a lock. `is_tagged` puts them into one slot of a Redis Cluster.
+    """Returns the Redis keys of a lock. If `is_tagged` is true, the keys have a hash tag that puts them into one Redis Cluster slot.
 
-    The hash tag ends at the first "}", which may be part of the name. It begins with the kind, so it is never empty."""
+    The hash tag ends at the first "}", which may be part of the lock's name. The tag begins with `kind`, so it is never empty.
+    """
     if not name:
         raise BadRequest(f"the {kind} name must not be empty")
     suffix = f"{{{kind}/{name}}}" if is_tagged else f"{kind}/{name}"

@@ -1,8 +1,11 @@
-"""Locks in ZooKeeper: the backend, its waiters and its holders. It follows ZooKeeper's lock recipe, with ephemeral sequential nodes.
+"""The ZooKeeper lock backend, with its waiters and holders. It follows ZooKeeper's lock recipe, with ephemeral sequential nodes.
 
-Each contender has a node `/quorate/KIND/NAME/PREFIX-0000000042`, which is deleted when its session ends. The oldest `permits` nodes hold
-the lock (queue.py finds them). A token is the node's czxid, the position in ZooKeeper's log that created it, which grows even when the
-sequence numbers restart. An ID in the node's data identifies a node whose creation was not acknowledged, so none is left behind.
+Each contender has a node `/quorate/KIND/NAME/PREFIX-0000000042`, which is deleted when the contender's session ends. The oldest `permits`
+nodes hold the lock (see queue.py). The fencing token is the node's czxid, the ID of the ZooKeeper transaction that created the node. The
+czxid keeps growing even when the sequence numbers restart.
+
+Each node's data contains a unique ID. If the creation of a node is not acknowledged, the contender finds the node by this ID, so no node is
+left behind.
 """
 
 import asyncio
@@ -30,15 +33,15 @@ with suppress(ModuleNotFoundError):  # `from quorate import *` must work without
     from kazoo import exceptions
 
 SESSION_COUNT_MAX = 3
-"""The maximum number of sessions that a contender tries if they expire before it has joined the queue."""
+"""The maximum number of sessions that a contender opens when its sessions keep expiring before it has joined the queue."""
 
 
 class ZooKeeperBackend(Backend):
     """A backend that stores locks, semaphores and elections in ZooKeeper.
 
-    The backend can be created without a running event loop, and connects when it is first used in one. The sessions of an event loop end
-    when that loop ends, when `close` is called, or when the backend's `async with` block exits. It does not support read-write locks or
-    lock delay.
+    The backend can be created without a running event loop, and connects when it is first used in an event loop. The sessions of an event
+    loop end when that loop ends, when `close` is called, or when the backend's `async with` block exits. The backend does not support
+    read-write locks or lock delay.
 
     Args:
         hosts: The servers of the ensemble, in the form "zk1:2181,zk2:2181".
@@ -70,7 +73,7 @@ class ZooKeeperBackend(Backend):
 
     @property
     def id(self) -> str:
-        """The ID that distinguishes the tasks of this process and event loop from all others.
+        """An ID that distinguishes the tasks of this process and event loop from all other tasks.
 
         :meta private:
         """
@@ -96,7 +99,9 @@ class ZooKeeperBackend(Backend):
         await self.close()
 
     async def close(self) -> None:
-        """Ends the sessions of the running event loop. Locks that are still held are lost, and others can acquire them immediately."""
+        """Ends the sessions of the running event loop. Locks that are still held are lost, and other contenders can acquire
+        them at once.
+        """
         await self._pool.close()
 
     async def acquire(self, wanted: LockRequest) -> LockHandle:
@@ -117,7 +122,7 @@ class ZooKeeperBackend(Backend):
         return sorted((contender for contender in found if contender is not None), key=lambda contender: contender.token)
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
-        """Yields the oldest contender, or None if there is none, once a second. See `Backend.observe_first`."""
+        """Once a second, yields the oldest contender, or None if there is no contender. See `Backend.observe_first`."""
         path = folder_of(kind, name)
         while True:
             with self._translating_errors(), (await self._pool.any()).reading() as session:
@@ -128,7 +133,7 @@ class ZooKeeperBackend(Backend):
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
-        """Translates the errors of kazoo."""
+        """Translates kazoo errors that are raised inside the block into Quorate errors."""
         try:
             yield
         except exceptions.SessionExpiredError as error:
@@ -144,7 +149,7 @@ class Creation(NamedTuple):
     call: Call
     prefix: str
     folder: Node
-    """The folder before the request, with the data that the request writes."""
+    """The lock's parent node, with its stat from before the request and the data that the request writes."""
     lowest_number: int
 
 
@@ -197,7 +202,7 @@ class ZooKeeperWaiter(Waiter):
         raise self.failure_error()
 
     async def _join(self, session: ZooKeeperSession) -> Position:
-        """Creates exactly one node, however often the request has to be retried."""
+        """Joins the wait queue. Exactly one node is created, even if the request has to be retried."""
         may_write_folder = True
         while True:
             folder = await self._open_folder(session)
@@ -218,7 +223,7 @@ class ZooKeeperWaiter(Waiter):
             if not self.path:
                 continue
             if is_regular and (written or await self._open_folder(session)).stat.czxid != folder.stat.czxid:
-                await self.remove(session)  # The folder was replaced, so other waiters would not find this name.
+                await self.remove(session)  # The parent node was recreated, so other waiters would not find this node's name.
                 self.path, self._creation = "", None
                 continue
             return Position(session, self.folder, written or folder, self.wanted.permits, self.path.rpartition("/")[2])
@@ -252,7 +257,10 @@ class ZooKeeperWaiter(Waiter):
         return Creation(session.submit(create), prefix, Node(folder_data, folder.stat), view.end if is_regular else -(2**31))
 
     async def _await_creation(self, session: ZooKeeperSession, creation: Creation) -> Node | None:
-        """Sets `path` and `token` if the node was created. Returns the folder if the reply describes it."""
+        """Waits for the create request, and sets `path` and `token` if the node was created.
+
+        Returns the updated parent node if the reply includes its stat, and otherwise None.
+        """
         try:
             results = await creation.call.result()
         except (exceptions.ConnectionLoss, exceptions.OperationTimeoutError, exceptions.SessionMovedError):
@@ -306,7 +314,10 @@ class ZooKeeperWaiter(Waiter):
                 session.background.start(self.remove(session))
 
     async def remove(self, session: ZooKeeperSession) -> None:
-        """Deletes the node, regardless of the outcome of the request that creates it. The end of the session deletes it in any case."""
+        """Deletes the contender's node, even if the outcome of the create request is not yet known.
+
+        If the deletion fails, ZooKeeper deletes the node when the session ends.
+        """
         with suppress(exceptions.KazooException):
             if not self.path and self._creation is not None:
                 await self._await_creation(session, self._creation)
@@ -340,7 +351,7 @@ class ZooKeeperHandle(LockHandle):
         self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s")
 
     async def _watch_node(self) -> None:
-        """Watches the node, which only the end of the session or an operator can delete."""
+        """Watches the holder's node for a force-release. The node disappears only if the session ends or an operator deletes it."""
         await sleep(self._session.timing, SETTLED_MS)
         path, changed = self._waiter.path, asyncio.Event()
         try:
@@ -352,7 +363,7 @@ class ZooKeeperHandle(LockHandle):
         except exceptions.NoNodeError:
             pass
         except exceptions.KazooException:
-            return  # The session reports its own end.
+            return  # If the session has ended, `on_session_lost` reports the loss.
         finally:
             self._session.forget(path, changed)
         self.lose(FORCE_RELEASED)

@@ -1,8 +1,8 @@
-"""Runs a kazoo client in a thread of its own, and reports to an event loop.
+"""Runs a kazoo client in a dedicated thread, and delivers its results and events to an event loop.
 
-No kazoo call runs on the event loop, because even the asynchronous ones can block. Only kazoo's public interface is used. kazoo does not
-report the session timeout that the server has granted, so it is read from the server's first message, through the socket that kazoo's
-handler creates.
+No kazoo call runs on the event loop, because even kazoo's asynchronous calls can block. Only kazoo's public interface is used. kazoo does
+not expose the session timeout that the server has granted. This module therefore reads the timeout from the server's first message, by
+wrapping the socket that kazoo's handler creates.
 """
 
 import asyncio
@@ -27,11 +27,11 @@ with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo 
 CONNECT_S_MAX = 10.0
 """An ensemble that does not respond for this long counts as unreachable."""
 CLOSE_S_MAX = 1.0
-"""The server has this long to confirm the end of a session. Then the socket is shut down, which ends kazoo's threads."""
+"""How long to wait for the server to confirm that a session is closed. The socket is then shut down, which stops kazoo's threads."""
 LOOP_CHECK_S = 5.0
-"""An idle thread checks this often whether its event loop has been closed."""
+"""The interval at which an idle client thread checks whether its event loop has been closed."""
 RECONNECT = {"max_tries": -1, "delay": 0.1, "max_delay": 1.0}
-"""The default `connection_retry`. kazoo's own backoff grows to an hour, which no session survives."""
+"""The default `connection_retry` option. kazoo's default backoff grows to an hour, which is longer than any session timeout."""
 CONNECT_RESPONSE = struct.Struct("!iii")
 """The beginning of the server's first message: its length, the protocol version, and the session timeout in milliseconds."""
 
@@ -43,17 +43,19 @@ class Listener(Protocol):
     """Receives the events of a ThreadedClient. Its methods are called on the event loop."""
 
     def on_granted(self, asked_ms: int, granted_ms: int) -> None:
-        """The server has accepted a connection that was opened at `asked_ms`, with this session timeout."""
+        """Called when the server accepts a connection. `asked_ms` is when the connection was opened, and `granted_ms` is the session
+        timeout.
+        """
 
     def on_connected(self) -> None: ...
 
     def on_disconnected(self) -> None:
-        """The connection and all its watches are lost. The session may survive."""
+        """Called when the connection and all its watches are lost. The session may still be alive."""
 
     def on_changed(self, path: str, is_deleted: bool) -> None: ...
 
     def end(self, error: Exception) -> None:
-        """The session has ended, or the client cannot be started."""
+        """Called when the session has ended or the client cannot be started."""
 
 
 class ThreadedClient:
@@ -130,7 +132,7 @@ class ThreadedClient:
 
 
 class TappedHandler:
-    """A kazoo handler that delegates to another one, and observes the connections that it creates."""
+    """A kazoo handler that delegates to another handler and wraps each new socket in a `TappedSocket`."""
 
     def __init__(self, handler: Any, now_ms: Callable[[], int], on_granted: Callable[[int, int], None]) -> None:
         self._handler = handler
@@ -150,15 +152,17 @@ class TappedHandler:
         return TappedSocket(made, partial(self._on_granted, asked_ms))
 
     def abort(self) -> None:
-        """Makes this connection and all later ones fail. kazoo would wait for a silent server for as long as the session timeout."""
+        """Makes the current connection and all later ones fail. Otherwise kazoo would wait a full session timeout for an unresponsive
+        server.
+        """
         self._is_aborted = True
         if self._socket is not None:
             with suppress(OSError):
-                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # The method of a TLS socket is not thread-safe.
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # The `shutdown` method of a TLS socket is not thread-safe.
 
 
 class TappedSocket:
-    """A socket that reports the session timeout in the first message that it receives."""
+    """A socket wrapper that extracts the session timeout from the server's first message and passes it to `on_granted`."""
 
     def __init__(self, connected: socket.socket, on_granted: Callable[[int], None]) -> None:
         self._socket = connected

@@ -1,6 +1,7 @@
 """Records which sequence numbers of one ZooKeeper queue belong to deleted nodes.
 
-A deleted node never returns, so the information in a Gaps stays true. It can be stored, lost, truncated and merged in any order.
+A deleted node never reappears, so the information in a `Gaps` object stays true. The information can safely be stored, lost, truncated and
+merged in any order.
 """
 
 import json
@@ -14,15 +15,15 @@ from typing import NamedTuple
 class Gap(NamedTuple):
     start: int
     end: int
-    """The first number after the gap."""
+    """The first sequence number after the gap."""
 
 
 @dataclass(slots=True)
 class Gaps:
     folder_id: int
-    """The czxid of the folder. If a folder is deleted and created again, its sequence numbers restart."""
+    """The czxid of the queue's parent node. If the parent is deleted and created again, the sequence numbers restart."""
     foreign_count: int = 0
-    """The number of the oldest foreign nodes that are known to be deleted (see queue.py)."""
+    """How many of the oldest foreign nodes are known to be deleted. A foreign node is one whose name cannot be computed (see queue.py)."""
     ranges: list[Gap] = field(default_factory=list)
     """The gaps in ascending order. They are never adjacent."""
 
@@ -36,24 +37,24 @@ class Gaps:
             self.ranges[low:high] = [Gap(start, end)]
 
     def descending(self, below: int) -> Iterator[int]:
-        """Yields the numbers under `below` that may still exist, the largest first."""
+        """Yields, in descending order, the sequence numbers less than `below` whose nodes may still exist."""
         for gap in reversed([Gap(0, 0), *self.ranges]):
             yield from range(below - 1, gap.end - 1, -1)
             below = min(below, gap.start)
 
     @property
     def lowest(self) -> int:
-        """The smallest number that may still exist."""
+        """The smallest sequence number whose node may still exist."""
         return self.ranges[0].end if self.ranges and self.ranges[0].start == 0 else 0
 
     def encode(self, count_max: int) -> bytes:
-        """Serializes the first range and the `count_max` longest of the others."""
+        """Serializes the first gap and the `count_max` longest of the remaining gaps."""
         longest = sorted(self.ranges[1:], key=lambda gap: gap.start - gap.end)[:count_max]
         stored = {"folder": self.folder_id, "foreign": self.foreign_count, "gone": self.ranges[:1] + sorted(longest)}
         return json.dumps(stored, separators=(",", ":")).encode()
 
     def merge(self, data: bytes | None) -> None:
-        """Adds the gaps in a result of `encode`. Data that is malformed or describes another folder is ignored."""
+        """Adds the gaps from `data`, which `encode` produced. Data that is malformed or describes another queue is ignored."""
         try:
             stored = json.loads(data or b"{}")
             folder_id, foreign_count = stored["folder"], int(stored["foreign"])

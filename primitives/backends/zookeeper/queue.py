@@ -1,14 +1,17 @@
-"""Reads a ZooKeeper queue at a cost that does not depend on its length.
+"""Reads a ZooKeeper wait queue at a cost that does not depend on the queue's length.
 
-ZooKeeper's lock recipe lists all children of the folder to find a predecessor. That is done here only while the queue is short. In a long
-queue, a waiter computes the names of its predecessors from its own sequence number, and probes them:
+A queue consists of the children of one parent node, called the folder. ZooKeeper's lock recipe lists all children to find a waiter's
+predecessor. This module does so only while the queue is short. In a long queue, a waiter computes the names of its predecessors from its
+own sequence number, and probes whether those nodes exist:
 
-- A *regular* node is named FOLDER_ID-NUMBER, where FOLDER_ID is the czxid of the folder. The transaction that creates it also writes the
-  folder, so the folder's data version counts the regular nodes that were ever created, while its child version counts all nodes.
-- The difference is the number of *foreign* nodes, such as those of older releases, whose names cannot be computed. A missing name proves
-  that a number is gone only if all older foreign nodes are gone. Until a listing has shown that, the waiter lists the folder.
-- A waiter that finds that numbers are gone records them in the node `FOLDER.gaps`, so that others do not probe them again. That node is
-  only a cache. Without it, a waiter probes a few numbers and then lists the folder.
+- A *regular* node is named FOLDER_ID-NUMBER, where FOLDER_ID is the czxid of the folder. The transaction that creates a regular node also
+  writes to the folder. The folder's data version therefore counts the regular nodes that were ever created, while its child version counts
+  all nodes.
+- The difference between the two counts is the number of *foreign* nodes, whose names cannot be computed. For example, older Quorate
+  versions create foreign nodes. A failed probe proves that a node is deleted only if all older foreign nodes are deleted. The waiter keeps
+  listing the folder until a listing shows that no such foreign node remains.
+- A waiter records the sequence numbers of deleted nodes in the node `FOLDER.gaps`, so that other waiters do not probe them again. That node
+  is only a cache. Without the cache, a waiter probes a few numbers and then lists the folder.
 """
 
 import asyncio
@@ -33,15 +36,21 @@ IS_CONTENDER = re.compile(rf"[0-9a-f]{{{PREFIX_CHARS}}}--?[0-9]+")
 NUMBERS = 2**32
 """Sequence numbers are signed 32-bit integers."""
 REGULAR_NUMBER_MAX = 2**31 - 2**20
-"""Near the overflow of the sequence numbers, all nodes are foreign."""
+"""The sequence number at which name computation stops, shortly before the counter overflows. Later nodes are found by listing."""
 SHORT_COUNT = 16
-"""A queue with up to this many waiters is listed, which takes one small request."""
+"""A queue with up to this many waiters is read by listing its nodes, which takes one small request."""
 MISS_COUNT_MIN = 4
-"""A search probes at least this many missing numbers for each permit before it lists the queue."""
+"""The minimum number of failed probes per permit before a search falls back to listing the queue."""
 NAMES_PER_PROBE = 16
-"""A probe costs about as much as this many names in a listing. A search switches to a listing once its probes have cost as much."""
+"""The cost of one probe, expressed as a number of names in a listing.
+
+A search switches to listing the queue once its probes have cost as much as a listing would.
+"""
 SPARE_GAP_COUNT = 8
-"""The cache holds one gap for each permit, because holders leave in any order, and this many for waiters that gave up."""
+"""The number of gaps that are cached for waiters that gave up.
+
+The cache also holds one gap per permit, because holders can release in any order.
+"""
 GAP_COUNT_MAX = 256
 """The maximum number of cached gaps, which keeps the cache within a few kilobytes."""
 
@@ -51,7 +60,7 @@ class NodeRemoved(Exception):
 
 
 class QueueView:
-    """The nodes that had been created in a folder when it was read or written."""
+    """A view of one wait queue, covering the nodes that had been created when the parent node was read or written."""
 
     def __init__(self, session: ZooKeeperSession, path: str, folder: Node, permits: int = 1) -> None:
         stat = folder.stat
@@ -77,7 +86,9 @@ class QueueView:
         return self.count <= self._permits + SHORT_COUNT
 
     def folder_data(self) -> bytes:
-        """Returns the data that a new contender writes to the folder: the gaps as of the last time that the queue was empty."""
+        """Returns the data that a new contender writes to the parent node. The data lists the gaps as of the last time the
+        queue was empty.
+        """
         if self.count:
             return self._data
         self._gaps.add(0, self.end)
@@ -85,7 +96,10 @@ class QueueView:
         return self._gaps.encode(0)
 
     async def first(self, *, may_list: bool = True) -> Contender | None:
-        """Returns the oldest contender. Without `may_list`, the result is also None if a few probes do not find it in a long queue."""
+        """Returns the oldest contender, or None if the queue is empty.
+
+        If `may_list` is false, a long queue is never listed, and the result is None if a few probes do not find the oldest contender.
+        """
         if not self.is_short and self.is_regular:
             await self._read_cache()
             for miss_count in range(0 if self._has_foreign_nodes else MISS_COUNT_MIN):
@@ -125,7 +139,8 @@ class QueueView:
 
     def _learn(self, data: bytes | None) -> None:
         self._gaps.merge(data)
-        # A larger count would also suffice, unless another program has written the folder. In that case only a listing is safe.
+        # A count larger than expected may mean that another program has written to the folder, and then only a listing is safe. The counts
+        # must therefore be equal.
         self._has_foreign_nodes &= self._gaps.foreign_count != self._foreign_count
 
     async def _read_cache(self) -> None:
@@ -145,16 +160,19 @@ class QueueView:
 
 
 class Position(QueueView):
-    """The queue as one waiter sees it. The waiter watches its nearest `permits` predecessors, because one of them must go first."""
+    """One waiter's view of the queue.
+
+    The waiter watches its nearest `permits` predecessors, because one of them must leave before the waiter can acquire the lock.
+    """
 
     def __init__(self, session: ZooKeeperSession, path: str, folder: Node, permits: int, node: str) -> None:
-        """`folder` is the result of the write that came with the node, or else an earlier read."""
+        """Initializes the view. `folder` is the parent node as of the transaction that created `node`, or as of an earlier read."""
         super().__init__(session, path, folder, permits)
         self.changed = asyncio.Event()
         """Set when the waiter may have acquired the lock."""
         self.ahead_count = max(0, self.count - 1)
         self.first_path = ""
-        """The oldest node, if the queue has been listed."""
+        """The path of the oldest node, or an empty string if the queue has not been listed."""
         self._node = node
         self._number = number_of(node)
         self.is_regular &= self.end == self._number + 1
@@ -164,8 +182,9 @@ class Position(QueueView):
         """The predecessors that the latest probes have found."""
 
     async def has_turn(self) -> bool:
-        """Returns whether the waiter holds the lock. If not, `changed` will be set before it does. Raises NodeRemoved if its
-        node is gone.
+        """Returns True if the waiter holds the lock. Otherwise, `changed` will be set when the waiter should check again.
+
+        Raises NodeRemoved if the waiter's node has been deleted.
         """
         self.changed.clear()
         is_first_check, self._is_first_check = self._is_first_check, False
@@ -257,7 +276,10 @@ def number_of(node: str) -> int:
 
 
 def in_order(found: Sequence[str], own: int | None = None) -> list[str]:
-    """Sorts node names, the oldest first. The numbers wrap around, so an older one is less than half of their range behind."""
+    """Sorts node names, oldest first.
+
+    Sequence numbers wrap around, so a number counts as older than another if it is behind by less than half of the 32-bit range.
+    """
     numbers = {node: number_of(node) for node in found}
     start = next(iter(numbers.values()), 0) if own is None else own
     return sorted(found, key=lambda node: (numbers[node] - start + NUMBERS // 2) % NUMBERS)

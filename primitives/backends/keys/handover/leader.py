@@ -1,9 +1,10 @@
-"""Tracks the wait queues of locks, semaphores and elections in a key-value machine, and reports when a contender is admitted.
+"""Tracks the wait queues of locks, semaphores and elections in a key-value state machine, and reports when a contender is admitted.
 
-A contender is admitted when its key is committed and enough older keys have been deleted or announced as released. Neither is ever undone,
-so a notification is correct even if this node is no longer the leader. Nothing here is replicated. The next leader rebuilds the queues from
-the keys, and a lost announcement only delays the next holder until the release is committed. The work per change does not depend on the
-queue's length.
+A contender is admitted (acquires the lock) when its key is committed and enough older keys have been deleted or announced as released.
+These events are never undone, so a notification is correct even if this node is no longer the leader.
+
+The tracker's state is not replicated. The next leader rebuilds the queues from the keys, and a lost announcement only delays the next
+holder until the release is committed. The work per change does not depend on the queue's length.
 """
 
 from collections import OrderedDict
@@ -21,8 +22,11 @@ from quorate.primitives.backends.waiter import DESCRIPTION_START, contender_of
 _PREFIX = PREFIX.encode()
 
 Notify = Callable[..., None]
-"""A subscriber's callback. `notify(key, token)` reports that the key is admitted, `notify(key, DELETED)` that it has left the queue, and
-`notify()` that the subscription has ended.
+"""A subscriber's callback, which is called in one of three ways.
+
+- `notify(key, token)` reports that the key's contender has acquired the lock.
+- `notify(key, DELETED)` reports that the key has left the queue.
+- `notify()` reports that the subscription has ended.
 """
 
 
@@ -35,7 +39,7 @@ class _Member:
 
 
 class LockQueue:
-    """The contenders for one name, oldest first."""
+    """The holders and waiters of one lock, oldest first."""
 
     def __init__(self) -> None:
         self.admitted: OrderedDict[bytes, _Member] = OrderedDict()
@@ -57,7 +61,7 @@ class LockQueue:
         self._exclusive_count += not contender.is_shared
 
     def release(self, key: bytes) -> None:
-        """Stops counting a contender as a holder. It remains a member until its key is deleted."""
+        """Stops counting a contender as a holder. The contender stays in the queue until its key is deleted."""
         member = self.admitted.get(key) or self.waiting.get(key)
         if member is not None and not member.is_released:
             member.is_released = True
@@ -104,24 +108,33 @@ def state_of(items: Iterable[KeyValue], revision: int, key: bytes) -> QueueState
 
 
 class TurnTracker:
-    """Tracks each queue from the time a client is interested in it until it is empty. It does no work while no queue is tracked."""
+    """Tracks the wait queues of locks and notifies waiters when they acquire a lock.
+
+    A queue is tracked from the time a client subscribes to it or queries it until the queue is empty. The tracker does no work while no
+    queue is tracked.
+    """
 
     def __init__(self, machine: KeyValueMachine) -> None:
         self._machine = machine
         self._subscribers: dict[int, Notify] = {}
-        """The subscriber of each lease."""
+        """The subscriber callbacks, keyed by lease ID."""
         self._queues: dict[bytes, LockQueue] = {}
         self._revision = 0
         """The revision up to which changes have been processed."""
 
     def subscribe(self, lease: int, notify: Notify) -> tuple[int, list[bytes]]:
-        """Subscribes to all present and future contenders on a lease. Returns the current revision and the keys of the present ones."""
+        """Subscribes to notifications about all current and future contenders whose keys are attached to a lease.
+
+        Returns a pair: the current revision and the keys of the current contenders.
+        """
         found = self._machine.leases.get(lease)
         if found is None:
             raise LeaseNotFound(f"lease {lease} has expired, was revoked, or was never granted")
         self.advance()
         if (replaced := self._subscribers.pop(lease, None)) is not None:
-            replaced()  # The client may still use the replaced subscription, if this is a late duplicate from an abandoned connection.
+            # If this request is a late duplicate from an abandoned connection, the client still uses the replaced subscription and must be
+            # notified that it has ended.
+            replaced()
         keys = sorted(key for key in found.keys if _is_contender(key, self._description(key)))
         for key in keys:
             member = self._queue(_prefix_of(key)).admitted.get(key)
@@ -131,7 +144,7 @@ class TurnTracker:
         return self._revision, keys
 
     def unsubscribe(self, lease: int, notify: Notify) -> None:
-        """Ends a subscription, unless a later one has replaced it."""
+        """Ends a subscription, unless a newer subscription has already replaced it."""
         if self._subscribers.get(lease) is notify:
             del self._subscribers[lease]
 
@@ -146,12 +159,12 @@ class TurnTracker:
     def describe(self, prefix: bytes, key: bytes) -> QueueState:
         """Returns the state of the queue with this prefix, as the contender with this key sees it."""
         if not prefix.startswith(_PREFIX) or _prefix_of(prefix) != prefix:
-            raise BadRequest(f"the prefix of a queue must start with {PREFIX} and end with its only NUL, got {prefix!r:.100}")
+            raise BadRequest(f"prefix must start with {PREFIX!r} and contain exactly one NUL byte, at the end, got {prefix!r:.100}")
         self.advance()
         return self._queue(prefix).state(self._revision, key, self._description)
 
     def advance(self) -> None:
-        """Processes the changes of newly applied entries."""
+        """Updates the tracked queues with the key changes that have been applied since the last call."""
         history = self._machine.history
         seen, self._revision = self._revision, self._machine.revision
         if seen == self._revision or not (self._subscribers or self._queues):
@@ -170,14 +183,14 @@ class TurnTracker:
                 self._queues.pop(prefix, None)
 
     def end(self) -> None:
-        """Ends all subscriptions. Their clients subscribe again."""
+        """Ends all subscriptions, which causes the clients to subscribe again."""
         for notify in self._subscribers.values():
             notify()
         self._subscribers.clear()
         self._queues.clear()
 
     def _on_change(self, revision: int, key: bytes, record: bytes | None, previous: bytes | None) -> bool:
-        """Returns whether the key's queue has to be checked for waiters to admit."""
+        """Processes one key change. Returns True if the key's queue must be checked for waiters that can now acquire the lock."""
         queue = self._queues.get(_prefix_of(key))
         description, created, _, _, lease = fields(record) if record is not None else (b"", 0, 0, 0, 0)
         if not description or not lease:
@@ -195,7 +208,8 @@ class TurnTracker:
         if created == revision:
             queue.append(key, description, created)
         else:
-            del self._queues[_prefix_of(key)]  # An emptied key was written again, and belongs somewhere in the middle of the queue.
+            # A key with an empty value was overwritten. It belongs in the middle of the queue, so the queue must be rebuilt.
+            del self._queues[_prefix_of(key)]
         return True
 
     def _queue(self, prefix: bytes) -> LockQueue:
@@ -230,10 +244,10 @@ class TurnTracker:
 
 
 def _is_contender(key: bytes, value: bytes) -> bool:
-    """Returns whether the key belongs to a contender. Other primitives attach keys to the same leases."""
+    """Returns True if the key belongs to a lock contender. The check is needed because other primitives attach keys to the same leases."""
     return key.startswith(_PREFIX) and value.startswith(DESCRIPTION_START) and b"\0" in key
 
 
 def _prefix_of(key: bytes) -> bytes:
-    """Returns the prefix that all keys of this key's queue share."""
+    """Returns the prefix of the wait queue that contains `key`."""
     return key[: key.find(b"\0") + 1]

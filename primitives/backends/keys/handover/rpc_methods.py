@@ -15,7 +15,10 @@ from quorate.primitives.backends.interface import ANNOUNCE, DESCRIBE, SUBSCRIBE,
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 
 SUBSCRIPTIONS_MAX = 1_000
-"""The limit for one connection. A client needs one subscription for each group and TTL; beyond the limit its waiters use watches."""
+"""The maximum number of subscriptions per connection.
+
+A client needs one subscription for each combination of group and TTL. Beyond this limit, the client's waiters fall back to watches.
+"""
 
 
 class LockMethods:
@@ -25,7 +28,7 @@ class LockMethods:
         self._node = node
         self._trackers: dict[str, TurnTracker] = {}
         self._subscriptions: dict[ServerConnection, dict[int, Callable[[], None]]] = {}
-        """For each connection, the function that ends each subscription, by subscription number."""
+        """The functions that end subscriptions, keyed by connection and then by subscription number."""
 
     def methods(self) -> Mapping[str, Method]:
         return {
@@ -46,12 +49,12 @@ class LockMethods:
             connection.at_end.append(partial(self._on_closed, connection))
         subscriptions = self._subscriptions[connection]
         if number in subscriptions:
-            raise BadRequest(f"subscription {number} is in use on this connection")
+            raise BadRequest(f"subscription number {number} is already in use on this connection")
         if len(subscriptions) >= SUBSCRIPTIONS_MAX:
             raise LimitReached(f"this connection has reached the limit of {SUBSCRIPTIONS_MAX} lock subscriptions")
 
         def may_read(key: object) -> bool:
-            """Checks the read permission for each key, because other users can attach keys to the lease too."""
+            """Returns True if the caller may read `key`. Each key is checked because other users can also attach keys to the lease."""
             return connection.caller is None or (isinstance(key, bytes) and connection.caller.may_read(group, key))
 
         def notify(*what: object) -> None:
@@ -94,5 +97,9 @@ class LockMethods:
 
 
 def would_overtake(connection: ServerConnection) -> bool:
-    """Returns whether an earlier request is still in flight. If it is a write, the next holder could acquire the lock without seeing it."""
+    """Returns True if an earlier request on the connection is still in flight.
+
+    A release announcement must not overtake such a request. If the request is a write, the next holder could acquire the lock without
+    seeing that write.
+    """
     return connection.in_flight > 1

@@ -1,11 +1,12 @@
-"""The shortcuts that let a contender acquire a lock without the reads and watches of recipe.py.
+"""Optimizations that let a contender acquire a lock without the reads and watches of the basic algorithm in recipe.py.
 
 - A contender with `timeout=0` reads first, and writes no key if the lock is held.
-- The reply to a contender's write contains a sample of the queue, which may show that the lock is free.
-- The leader notifies a waiter when it is admitted. Nodes of older releases do not, and the waiter then follows the recipe.
-- The holder of a plain lock that had to wait announces its release, and the next waiter acquires the lock without waiting for the commit.
-  This is safe because that waiter's key is committed and the previous holder never resumes. Until the released key is deleted, it can only
-  delay other waiters.
+- The reply to a contender's write contains the first few keys of the queue, which may show that the lock is free.
+- The leader notifies a waiter when the waiter acquires the lock. Nodes that run older versions send no notifications, and the waiter then
+  falls back to the basic algorithm.
+- If the holder of an exclusive lock had to wait, it announces its release to the leader. The next waiter then acquires the lock before the
+  release is committed. This is safe because that waiter's key is committed and the previous holder never resumes. At worst, the released
+  key delays other waiters until it is deleted.
 """
 
 from collections.abc import Coroutine
@@ -23,7 +24,7 @@ from quorate.primitives.backends.waiter import LONG_WAIT_MS, contender_of
 
 
 class NotifiedWaiter(KeyWaiter):
-    """A waiter that takes the shortcuts."""
+    """A waiter that avoids reads and watches where it can, mainly by waiting for a notification from the leader."""
 
     _has_waited = False
 
@@ -65,13 +66,13 @@ class NotifiedWaiter(KeyWaiter):
     def _hold(self, token: int) -> KeyHandle:
         if self._has_waited:
             self.entered_ms = unix_ms()
-            # The release of an election is not announced, because its observers must see the current leader.
+            # A release of leadership is not announced, because the election's observers must see the current leader.
             if self.wanted.kind == "lock" and not self.wanted.is_shared and not self.wanted.delay:
                 return ContendedHandle(self, token, self._settled_ms)
         return WatchedHandle(self, token, self._settled_ms)
 
     async def _notification(self, revision: int) -> int | None:
-        """Waits for the leader's notification. Halfway to the timeout, looks up the holder so that the error can name it."""
+        """Waits for the leader's notification. Halfway to the timeout, looks up the current holder for use in the error message."""
         store = self.entry.store
 
         async def find_holder() -> None:
@@ -99,7 +100,11 @@ class NotifiedWaiter(KeyWaiter):
 
 
 class ContendedHandle(WatchedHandle):
-    """The handle of a plain lock that was contended. It announces its release, and the previous holder may have done the same."""
+    """The handle of an exclusive lock that was acquired after a wait.
+
+    The handle announces its release to the leader. It also deletes the key of any previous holder whose announced release was never
+    committed.
+    """
 
     def _delete(self) -> Coroutine[object, object, bool]:
         self.entry.session.turns.announce(self.entry.key)

@@ -1,4 +1,4 @@
-"""The client side of leader.py: one subscription for all contenders on a lease, open while any of them has to wait.
+"""The client side of leader.py. All contenders on a lease share one subscription, which stays open while any of them is waiting.
 
 Every waiter gets a result. None is always a safe result, because the waiter then reads and watches the queue itself.
 """
@@ -24,18 +24,21 @@ class TurnSubscription:
         self._loop = asyncio.get_running_loop()
         self._expected: dict[bytes, asyncio.Future[int | None]] = {}
         self._waiting: dict[bytes, int] = {}
-        """The expected keys that are committed, each with the revision of its write."""
+        """The revision at which each waiting key was written. Only keys whose write is committed are included."""
         self._revision = 0
         """The revision at which the latest subscription began."""
         self._present: set[bytes] = set()
-        """The contenders on the lease at that revision."""
+        """The keys of the contenders that were attached to the lease when the latest subscription began."""
         self._has_waited = False
         """Whether a task has waited since the last check for idleness."""
         self._reading: asyncio.Task[None] | None = None
         self._timer: Cancellable | None = None
 
     def expect(self, key: bytes) -> None:
-        """Registers a key before it is written, since its notification may arrive with the write's reply. Call `forget` afterwards."""
+        """Registers a key before it is written, because the key's notification may arrive together with the reply to the write.
+
+        The caller must call `forget` when it has finished waiting.
+        """
         if key not in self._expected:
             self._expected[key] = self._loop.create_future()
 
@@ -44,9 +47,10 @@ class TurnSubscription:
         self._waiting.pop(key, None)
 
     async def wait_for_turn(self, key: bytes, revision: int) -> int | None:
-        """Waits until a key that was written at `revision` is admitted, and returns its token.
+        """Waits until the contender whose key was written at `revision` acquires the lock, and returns its fencing token.
 
-        Returns DELETED if the key has left the queue, and None if the subscription was refused, as it is by older nodes.
+        Returns DELETED if the key has left the queue. Returns None if the node refused the subscription, as nodes that run older versions
+        do.
         """
         self._has_waited = True
         self._waiting[key] = revision
@@ -57,7 +61,10 @@ class TurnSubscription:
         return await self._expected[key]
 
     def announce(self, key: bytes) -> None:
-        """Announces to the leader that the key's holder has released the lock. The message follows the writes that the holder started."""
+        """Announces to the leader that the key's holder has released the lock.
+
+        The announcement is sent after any writes that the holder has already started.
+        """
         self._loop.call_soon(self._store.notify, ANNOUNCE, self._store.group_name, key)
 
     def _check_presence(self, key: bytes) -> None:
