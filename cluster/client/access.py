@@ -10,6 +10,7 @@ from quorate.cluster.client.client import Client
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.changes import Change, grant_of
 from quorate.cluster.security.access.grants import Grant
+from quorate.cluster.wire.stored_messages import reword
 from quorate.errors import BadRequest, ProtocolError, QuorateError
 
 
@@ -110,5 +111,5 @@ class AccessAdministration:
         # List the members first, because the change may revoke this client's own permissions.
         nodes = [member.name for member in await self._client.members()]
         if refusal := await self._group.propose(packb((change, name, *arguments)), timeout=self._timeout):
-            raise BadRequest(refusal.decode())
+            raise BadRequest(reword(refusal.decode()))
         return list((await call_all_nodes(self._client, "access_catch_up", nodes)).errors)

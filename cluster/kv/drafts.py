@@ -25,6 +25,7 @@ from quorate.cluster.kv_api.limits import (
     checked_number,
     checked_value,
 )
+from quorate.cluster.wire.stored_messages import StoredMessage
 
 _DELETED: list[PartialResult] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
 """The partial result of a plain delete, indexed by the number of deleted keys."""
@@ -66,7 +67,7 @@ class Draft:
         self._store.locks.check_write(key)
         self._deleted += 1
         if self._deleted > DELETED_KEYS_MAX:
-            message = f"more than {DELETED_KEYS_MAX} keys to delete at once; delete them in pieces, with a limit"
+            message = StoredMessage.TOO_MANY_DELETIONS.format(limit=DELETED_KEYS_MAX)
             raise Refusal(TOO_LARGE, message, DELETED_KEYS_MAX)
         self.changes[key] = None
         return True
@@ -131,19 +132,19 @@ class Draft:
     def _attach(self, key: bytes, id: int) -> None:
         lease = self._store.leases.get(id)
         if lease is None:
-            raise Refusal(LEASE_NOT_FOUND, f"lease {id} has expired, was revoked, or was never granted", id)
+            raise Refusal(LEASE_NOT_FOUND, StoredMessage.LEASE_NOT_FOUND.format(id=id), id)
         if key in lease.keys:
             return
         attached = self._attached.setdefault(id, set())
         attached.add(key)
         if len(lease.keys) + len(attached) > LEASE_KEYS_MAX:
-            raise Refusal(LIMIT_REACHED, f"lease {id} has {LEASE_KEYS_MAX} keys, the most there may be", LEASE_KEYS_MAX)
+            raise Refusal(LIMIT_REACHED, StoredMessage.LEASE_FULL.format(id=id, limit=LEASE_KEYS_MAX), LEASE_KEYS_MAX)
 
     def _count_result(self, partial: PartialResult) -> PartialResult:
         """Checks that the results of a transaction still fit in one response. The first result is always accepted."""
         size = len(partial[1])
         if self._result_bytes and self._result_bytes + size > RANGE_BYTES_MAX:
-            raise Refusal(TOO_LARGE, f"the answers are over {RANGE_BYTES_MAX} bytes; ask for less at once", RANGE_BYTES_MAX)
+            raise Refusal(TOO_LARGE, StoredMessage.RESULTS_TOO_LARGE.format(limit=RANGE_BYTES_MAX), RANGE_BYTES_MAX)
         self._result_bytes += size
         return partial
 
@@ -161,16 +162,16 @@ _STEPS: dict[tuple[object, int], Callable[..., PartialResult]] = {
 
 
 def _invalid_operation() -> Refusal:
-    return bad_request("an operation is a put, delete, delete_range, or a get or range without a revision")
+    return bad_request(StoredMessage.INVALID_OPERATION.format())
 
 
 def transact(store: Store, queues: Queues | None, comparisons: object, then: object, otherwise: object) -> bytes:
     """Executes a transaction and returns the encoded TxnResult. `queues` is None while an older release may still replay the log."""
     if type(comparisons) is not list or type(then) is not list or type(otherwise) is not list:
-        raise bad_request("a transaction is three lists: comparisons, operations, and operations otherwise")
+        raise bad_request(StoredMessage.INVALID_TRANSACTION.format())
     count = len(comparisons) + len(then) + len(otherwise)
     if count > TXN_OPERATIONS_MAX:
-        raise Refusal(TOO_LARGE, f"a transaction of {count} operations; at most {TXN_OPERATIONS_MAX}", TXN_OPERATIONS_MAX)
+        raise Refusal(TOO_LARGE, StoredMessage.TOO_MANY_OPERATIONS.format(count=count, limit=TXN_OPERATIONS_MAX), TXN_OPERATIONS_MAX)
     # Evaluate every comparison, so that a malformed one is an error regardless of the results of the others.
     outcomes = [_evaluate(store, comparison) for comparison in comparisons]
     succeeded = all(outcomes)
@@ -195,7 +196,7 @@ def swap(store: Store, key: bytes, expected: object, value: object, lease: int) 
         case bytes():
             succeeded = current is not None and fields(current)[0] == expected
         case _:
-            raise bad_request("what a swap expects is a value, a mod revision, or nil for absent")
+            raise bad_request(StoredMessage.INVALID_EXPECTATION.format())
     if succeeded and value is None:
         draft.delete(key)
     elif succeeded:
@@ -209,7 +210,7 @@ def swap(store: Store, key: bytes, expected: object, value: object, lease: int) 
 
 def _is_operation(operation: object) -> bool:
     if type(operation) is not list or not operation or type(operation[0]) is not int:
-        raise bad_request("an operation is an array that begins with its number")
+        raise bad_request(StoredMessage.OPERATION_NOT_AN_ARRAY.format())
     return True
 
 
@@ -218,9 +219,9 @@ def _evaluate(store: Store, comparison: object) -> bool:
         case [int(target), key, int(relation), (bytes() | int()) as operand] if target in _TARGETS and relation in _RELATIONS:
             record = store.records.get(checked_key(key))
         case _:
-            raise bad_request("a comparison is (target, key, relation, operand)")
+            raise bad_request(StoredMessage.INVALID_COMPARISON.format())
     if (target == Target.VALUE) != isinstance(operand, bytes):
-        raise bad_request("a value is compared with bytes, everything else with an integer")
+        raise bad_request(StoredMessage.INVALID_OPERAND.format())
     if target == Target.VALUE and record is None:
         return relation == Relation.NOT_EQUAL
     held = _target(record, target)

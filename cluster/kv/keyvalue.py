@@ -2,7 +2,7 @@
 
 The state depends only on the log. An invalid command produces an error result and changes nothing. Any unexpected exception propagates from
 `apply`, so that the replica stops instead of diverging from the others. Sessions store error results in snapshots, so the error messages of
-commands must stay the same across releases.
+commands must stay the same across releases (see wire/stored_messages.py).
 
 `apply` and `query` handle plain puts and gets inline, because they make up nearly all requests. Except for plain deletes, all other writes
 to keys are staged first (see drafts.py).
@@ -43,14 +43,13 @@ from quorate.cluster.kv_api.limits import (
 )
 from quorate.cluster.replica.group_machine import UnknownCommands
 from quorate.cluster.replicated_log import OLDER_COMMANDS_VERSION
+from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.protocols.core import Entry, MemoryUse
 
 _PUT, _DELETE, _GET = codes.PUT, codes.DELETE, codes.GET
 
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
 """The memory overhead of a key beyond its name and record, the overhead of a lease, and the extra overhead of a key that has a lease."""
-
-INVALID_COMMAND = "not a command: unknown operation, or the wrong number or types of arguments"
 
 
 class KeyValueMachine:
@@ -87,7 +86,7 @@ class KeyValueMachine:
             try:
                 command = unpackb(entry.data)
             except MALFORMED:
-                raise bad_request("not a msgpack value") from None
+                raise bad_request(StoredMessage.NOT_MSGPACK.format()) from None
             if type(command) is list and len(command) == 3 and command[0] == _PUT:
                 _, key, value = command
                 if type(key) is bytes and 0 < len(key) <= KEY_BYTES_MAX and type(value) is bytes and len(value) <= VALUE_BYTES_MAX:
@@ -176,7 +175,7 @@ class KeyValueMachine:
                 raise UnknownCommands(
                     f"the log contains an operation that does not exist in command version {active_version}: {entry.data[:2]!r}"
                 )
-            raise bad_request(INVALID_COMMAND)
+            raise bad_request(StoredMessage.INVALID_COMMAND.format())
         match command:
             case [codes.TXN, comparisons, then, otherwise]:
                 has_queues = active_version is None or active_version >= queues.VERSION
@@ -206,12 +205,12 @@ class KeyValueMachine:
                 lease = self._lease(id)
                 # The expiry is valid only for this grant of the lease, and only in the term of the leader that proposed it.
                 if lease.granted != granted or entry.term != term:
-                    raise Refusal(LEASE_NOT_FOUND, f"the expiry is of another lease {id}, or another term's", lease.id)
+                    raise Refusal(LEASE_NOT_FOUND, StoredMessage.STALE_EXPIRY.format(id=id), lease.id)
                 return self._end(lease)
             case [codes.COMPACT, revision]:
                 return self._compact(checked_number(revision, "a revision"))
             case _:
-                raise bad_request(INVALID_COMMAND)
+                raise bad_request(StoredMessage.INVALID_COMMAND.format())
 
     def _read(self, query: list[object]) -> bytes:
         store = self.store
@@ -244,13 +243,13 @@ class KeyValueMachine:
     def _grant(self, index: int, ttl_ms: int, id: int, owner: bytes = b"") -> bytes:
         leases = self.store.leases
         if not LEASE_TTL_MS_MIN <= ttl_ms <= LEASE_TTL_MS_MAX:
-            raise bad_request(f"a TTL is {LEASE_TTL_MS_MIN} to {LEASE_TTL_MS_MAX} ms")
+            raise bad_request(StoredMessage.INVALID_TTL.format(low=LEASE_TTL_MS_MIN, high=LEASE_TTL_MS_MAX))
         if id and not CHOSEN_LEASE_ID_MIN <= id <= CHOSEN_LEASE_ID_MAX:
-            raise bad_request(f"a lease id of your own is at least {CHOSEN_LEASE_ID_MIN}; smaller ones are the log's")
+            raise bad_request(StoredMessage.INVALID_LEASE_ID.format(low=CHOSEN_LEASE_ID_MIN))
         if leases.get(id) is not None:
-            raise Refusal(LEASE_EXISTS, f"lease {id} is alive; choose another id, or 0", id)
+            raise Refusal(LEASE_EXISTS, StoredMessage.LEASE_EXISTS.format(id=id), id)
         if len(leases) >= LEASES_MAX:
-            raise Refusal(LIMIT_REACHED, f"there are {LEASES_MAX} leases, the most there may be", LEASES_MAX)
+            raise Refusal(LIMIT_REACHED, StoredMessage.LIMIT_REACHED.format(limit=LEASES_MAX, kind="lease"), LEASES_MAX)
         assert id or index < CHOSEN_LEASE_ID_MIN, index
         lease = Lease(id or index, ttl_ms, index, owner)
         leases.add(lease)
@@ -273,7 +272,7 @@ class KeyValueMachine:
     def _lease(self, id: object) -> Lease:
         lease = self.store.leases.get(checked_number(id, "a lease id"))
         if lease is None:
-            raise Refusal(LEASE_NOT_FOUND, f"lease {id} has expired, was revoked, or was never granted")
+            raise Refusal(LEASE_NOT_FOUND, StoredMessage.LEASE_NOT_FOUND.format(id=id))
         return lease
 
     def _readable_revision(self, revision: object) -> int:
@@ -281,10 +280,10 @@ class KeyValueMachine:
         revision = checked_number(revision, "a revision")
         store = self.store
         if revision > store.revision:
-            raise Refusal(FUTURE_REVISION, f"revision {revision} does not exist yet; the last is {store.revision}", store.revision)
+            raise Refusal(FUTURE_REVISION, StoredMessage.FUTURE_REVISION.format(revision=revision, current=store.revision), store.revision)
         if 0 < revision < store.history.compacted:
             oldest = store.history.compacted
-            raise Refusal(COMPACTED, f"revision {revision} is no longer kept; the oldest is {oldest}", oldest)
+            raise Refusal(COMPACTED, StoredMessage.COMPACTED.format(revision=revision, oldest=oldest), oldest)
         return revision
 
 

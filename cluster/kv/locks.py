@@ -18,6 +18,7 @@ from typing import NamedTuple, TypeVar
 from quorate.cluster.kv_api.codes import LOCKED
 from quorate.cluster.kv_api.commands import KeyRead, RangeRead, Write
 from quorate.cluster.kv_api.limits import Refusal
+from quorate.cluster.wire.stored_messages import StoredMessage
 
 ENDED_MAX = 20_000
 """The maximum number of remembered outcomes of prepared branches (about 4 MB). They serve retried FINISH commands. A PREPARE is applied
@@ -132,25 +133,25 @@ class Locks:
         if holder is None and (self._readers or self._range_readers):
             holder = next(iter(self._readers.get(key, ())), None) or self._range_reader(key)
         if holder is not None:
-            raise self._locked(f"the key {key!r:.80} is", holder)
+            raise self._locked(f"the key {key!r:.80}", holder)
 
     def check_read(self, key: bytes) -> None:
         """Rejects a branch that has read a key that another branch will write."""
         if (holder := self._writers.get(key)) is not None:
-            raise self._locked(f"the key {key!r:.80} is", holder)
+            raise self._locked(f"the key {key!r:.80}", holder)
 
     def check_range(self, start: bytes, end: bytes) -> None:
         """Rejects a branch that has read a range in which another branch will write, even if the key does not exist yet."""
         for key, holder in self._writers.items():
             if _is_within(key, start, end):
-                raise self._locked(f"the key {key!r:.80} is", holder)
+                raise self._locked(f"the key {key!r:.80}", holder)
 
     def check_lease(self, id: int, keys: Iterable[bytes]) -> None:
         """Rejects ending a lease while a branch has locked one of its keys or will attach another key to it."""
         if not self.branches:
             return
         if id in self._leases:
-            raise self._locked(f"lease {id} is", next(iter(self._leases[id])))
+            raise self._locked(f"lease {id}", next(iter(self._leases[id])))
         for key in keys:
             self.check_write(key)
 
@@ -160,8 +161,9 @@ class Locks:
                 return id
         return None
 
-    def _locked(self, what: str, holder: str) -> Refusal:
-        message = f"{what} locked by {holder}, a branch of a transaction that has not ended yet; nothing was written, try again"
+    def _locked(self, subject: str, holder: str) -> Refusal:
+        # The subject becomes part of a stored message, and `redacted` in permissions.py parses it.
+        message = StoredMessage.LOCKED.format(subject=subject, branch=holder)
         return Refusal(LOCKED, message, self.branches[holder].began)
 
 

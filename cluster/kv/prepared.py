@@ -21,6 +21,7 @@ from quorate.cluster.kv_api.limits import (
     checked_value,
 )
 from quorate.cluster.kv_api.results import BranchOutcome, FinishResult
+from quorate.cluster.wire.stored_messages import StoredMessage
 
 _DONE: bytes = pack((OK,))
 
@@ -33,12 +34,12 @@ def prepare(store: Store, id: object, began: object, reads: object, ranges: obje
     if id in locks.branches or (outcome is not None and outcome != Outcomes.ROLLED_BACK):
         return _DONE
     if outcome is not None:
-        raise Refusal(ROLLED_BACK, f"{id} was rolled back; begin the transaction again")
+        raise Refusal(ROLLED_BACK, StoredMessage.ROLLED_BACK.format(branch=id))
     if began <= locks.outcomes.forgotten_rolled_back:
-        raise Refusal(ROLLED_BACK, f"the transaction of {id} began so long ago that it may have been rolled back; begin it again")
+        raise Refusal(ROLLED_BACK, StoredMessage.BRANCH_TOO_OLD.format(branch=id))
     branch = _checked(began, reads, ranges, writes)
     if locks.byte_count + branch.size > PREPARED_BYTES_MAX:
-        message = f"{len(locks.branches)} branches of transactions are prepared and not decided, the most that may be; finish them first"
+        message = StoredMessage.TOO_MANY_BRANCHES.format(count=len(locks.branches))
         raise Refusal(LIMIT_REACHED, message, PREPARED_BYTES_MAX)
     if locks.rules.validates_reads():
         _validate(store, branch)
@@ -57,7 +58,7 @@ def finish(store: Store, id: object, began: object, commit: object) -> bytes:
     """Executes FINISH and returns the encoded FinishResult."""
     id, began = _checked_id(id), checked_number(began, "the time at which a transaction began")
     if type(commit) is not bool:
-        raise bad_request("a branch is committed or not: true or false")
+        raise bad_request(StoredMessage.INVALID_DECISION.format())
     locks = store.locks
     branch = locks.remove(id)
     if branch is not None:
@@ -115,7 +116,7 @@ def _validate(store: Store, branch: Branch) -> None:
     for start, end, revision, count in branch.ranges:
         scanned_count += count
         if scanned_count > PREPARED_KEYS_MAX:
-            message = f"a transaction has read ranges of more than {PREPARED_KEYS_MAX} keys; read less, or with a limit"
+            message = StoredMessage.RANGES_TOO_LARGE.format(limit=PREPARED_KEYS_MAX)
             raise Refusal(TOO_LARGE, message, PREPARED_KEYS_MAX)
         # If the number of keys is the same and no key has been modified since the read, the range is unchanged.
         if store.index.count(start, end) != count:
@@ -126,7 +127,7 @@ def _validate(store: Store, branch: Branch) -> None:
 
 
 def _changed(key: bytes) -> Refusal:
-    return Refusal(CHANGED, f"others have changed {key!r:.80}, or keys from there on, since this transaction read it; begin it again")
+    return Refusal(CHANGED, StoredMessage.CHANGED.format(key=key))
 
 
 def _check_lease(store: Store, id: int) -> None:
@@ -135,27 +136,27 @@ def _check_lease(store: Store, id: int) -> None:
         return
     lease = store.leases.get(id)
     if lease is None:
-        raise Refusal(LEASE_NOT_FOUND, f"lease {id} has expired, was revoked, or was never granted", id)
+        raise Refusal(LEASE_NOT_FOUND, StoredMessage.LEASE_NOT_FOUND.format(id=id), id)
     if len(lease.keys) >= LEASE_KEYS_MAX:
-        raise Refusal(LIMIT_REACHED, f"lease {id} has {LEASE_KEYS_MAX} keys, the most there may be", LEASE_KEYS_MAX)
+        raise Refusal(LIMIT_REACHED, StoredMessage.LEASE_FULL.format(id=id, limit=LEASE_KEYS_MAX), LEASE_KEYS_MAX)
 
 
 def _checked_id(id: object) -> str:
     if type(id) is not str or not 0 < len(id) <= BRANCH_ID_LENGTH_MAX:
-        raise bad_request(f"the id of a branch is text of 1 to {BRANCH_ID_LENGTH_MAX} characters")
+        raise bad_request(StoredMessage.INVALID_BRANCH_ID.format(limit=BRANCH_ID_LENGTH_MAX))
     return id
 
 
 def _checked(began: int, reads: object, ranges: object, writes: object) -> Branch:
     if type(reads) is not list or type(ranges) is not list or type(writes) is not list:
-        raise bad_request("a branch is three lists: keys read, ranges read, and writes")
+        raise bad_request(StoredMessage.INVALID_BRANCH.format())
     count = len(reads) + len(ranges) + len(writes)
     if count > PREPARED_ITEMS_MAX:
-        message = f"a transaction with {count} keys and ranges in one group; at most {PREPARED_ITEMS_MAX}"
+        message = StoredMessage.BRANCH_TOO_LARGE.format(count=count, limit=PREPARED_ITEMS_MAX)
         raise Refusal(TOO_LARGE, message, PREPARED_ITEMS_MAX)
     branch = Branch(began, tuple(map(_read, reads)), tuple(map(_range, ranges)), tuple(map(_checked_write, writes)))
     if len(writes) > 1 and len({key for key, _, _ in branch.writes}) < len(branch.writes):
-        raise bad_request("a branch writes each key once")
+        raise bad_request(StoredMessage.DUPLICATE_WRITE.format())
     return branch
 
 
@@ -163,18 +164,18 @@ def _read(read: object) -> tuple[bytes, int]:
     match read:
         case [key, revision]:
             return checked_key(key), checked_number(revision, "a revision")
-    raise bad_request("a key that was read is [key, mod revision]")
+    raise bad_request(StoredMessage.INVALID_KEY_READ.format())
 
 
 def _range(seen: object) -> tuple[bytes, bytes, int, int]:
     match seen:
         case [start, end, revision, count]:
             return checked_bound(start), checked_bound(end), checked_number(revision, "a revision"), checked_number(count, "a count")
-    raise bad_request("a range that was read is [start, end, revision, count]")
+    raise bad_request(StoredMessage.INVALID_RANGE_READ.format())
 
 
 def _checked_write(write: object) -> tuple[bytes, bytes | None, int]:
     match write:
         case [key, value, lease]:
             return checked_key(key), None if value is None else checked_value(value), checked_number(lease, "a lease id")
-    raise bad_request("a write is [key, value or nil, lease]")
+    raise bad_request(StoredMessage.INVALID_WRITE.format())

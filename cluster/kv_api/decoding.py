@@ -7,6 +7,7 @@ from msgpack import unpackb
 
 from quorate.cluster.kv_api import codes, results
 from quorate.cluster.kv_api.results import DeleteResult, GetResult, KeyValue, PutResult, RangeResult, TxnResult
+from quorate.cluster.wire.stored_messages import reword
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Refused, TooLarge
 
 _ERRORS: dict[int, type[QuorateError]] = {
@@ -29,6 +30,7 @@ def error_of(data: bytes) -> QuorateError | None:
 def _error(status: int, message: str = "", number: int | None = None, *_: object) -> QuorateError:
     if number is None:
         return BadRequest("the response is not a key-value result: the group runs a different state machine")
+    message = reword(message)
     if status == codes.COMPACTED:
         return Compacted(message, revision=number)
     if status == codes.LOCKED:

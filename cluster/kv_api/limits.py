@@ -5,13 +5,14 @@ limits would diverge, so a limit can change only together with the version of th
 
 An invalid command raises a Refusal before anything has changed. `apply` turns the Refusal into an error result and never propagates it.
 Every check depends only on the command and the state, so all replicas reject the same commands with the same bytes. Sessions store these
-results in snapshots, so the messages of rejected commands must also stay the same across releases.
+results in snapshots, so the messages of rejected commands must also stay the same across releases (see wire/stored_messages.py).
 """
 
 from msgpack import unpackb
 from msgpack.exceptions import UnpackException
 
 from quorate.cluster.kv_api.codes import BAD_REQUEST, TOO_LARGE, refusal
+from quorate.cluster.wire.stored_messages import StoredMessage
 
 KEY_BYTES_MAX = 4_096
 """The maximum size of a key. Every index entry, event and comparison copies or scans a key."""
@@ -109,25 +110,25 @@ def decoded(data: bytes) -> list[object]:
     try:
         command = unpackb(data)
     except MALFORMED:
-        raise bad_request("not a msgpack value") from None
+        raise bad_request(StoredMessage.NOT_MSGPACK.format()) from None
     if type(command) is not list or not command:
-        raise bad_request("a command is an array that begins with its operation number")
+        raise bad_request(StoredMessage.NOT_AN_ARRAY.format())
     return command
 
 
 def checked_key(key: object) -> bytes:
     if type(key) is not bytes or not key:
-        raise bad_request("a key is bytes, at least one")
+        raise bad_request(StoredMessage.INVALID_KEY.format())
     if len(key) > KEY_BYTES_MAX:
-        raise Refusal(TOO_LARGE, f"a key of {len(key)} bytes; at most {KEY_BYTES_MAX}", KEY_BYTES_MAX)
+        raise Refusal(TOO_LARGE, StoredMessage.KEY_TOO_LARGE.format(size=len(key), limit=KEY_BYTES_MAX), KEY_BYTES_MAX)
     return key
 
 
 def checked_value(value: object) -> bytes:
     if type(value) is not bytes:
-        raise bad_request("a value is bytes")
+        raise bad_request(StoredMessage.INVALID_VALUE.format())
     if len(value) > VALUE_BYTES_MAX:
-        raise Refusal(TOO_LARGE, f"a value of {len(value)} bytes; at most {VALUE_BYTES_MAX}", VALUE_BYTES_MAX)
+        raise Refusal(TOO_LARGE, StoredMessage.VALUE_TOO_LARGE.format(size=len(value), limit=VALUE_BYTES_MAX), VALUE_BYTES_MAX)
     return value
 
 
@@ -136,11 +137,12 @@ def checked_bound(bound: object) -> bytes:
     after that key.
     """
     if type(bound) is not bytes or len(bound) > KEY_BYTES_MAX + 1:
-        raise bad_request(f"the bounds of a range are bytes, at most {KEY_BYTES_MAX + 1}")
+        raise bad_request(StoredMessage.INVALID_BOUND.format(limit=KEY_BYTES_MAX + 1))
     return bound
 
 
 def checked_number(number: object, name: str) -> int:
+    """Validates a non-negative integer. `name` becomes part of a stored message, so callers must not change its wording."""
     if type(number) is not int or not 0 <= number <= INTEGER_MAX:
-        raise bad_request(f"{name} is an integer from 0 to 2**63 - 1")
+        raise bad_request(StoredMessage.INVALID_NUMBER.format(name=name))
     return number

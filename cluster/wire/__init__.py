@@ -1,1 +1,1 @@
-"""The wire protocol: the message codec, msgpack-RPC, and the size limits and permissions of requests."""
+"""The wire protocol: the message codec, msgpack-RPC, the size limits and permissions of requests, and stored error messages."""

@@ -58,11 +58,19 @@ class Permission(NamedTuple):
         return Permission(verb, group, key, key + b"\0", owner)
 
     def __str__(self) -> str:
+        return self.describe()
+
+    def describe(self, *, stored: bool = False) -> str:
+        """Returns a description of the permission. If `stored` is true, the text is for a replicated result and must never change.
+
+        :meta private:
+        """
         if self.owner and self.verb is Verb.ADMINISTER:
             return "use another user's lease or session"
         if self.verb not in (Verb.READ, Verb.WRITE):
             return self.verb or "connect"
-        return f"{self.verb} {'any key' if self.start is None else describe_range(self.start, self.end)} in group {self.group:.64}"
+        keys = "any key" if self.start is None else describe_range(self.start, self.end, stored=stored)
+        return f"{self.verb} {keys} in group {self.group:.64}"
 
 
 class LeaseKeyPermission(Permission):
@@ -96,15 +104,16 @@ def audited(action: str, verb: Verb = Verb.OPERATE) -> tuple[Permission, ...]:
     return (Permission(verb, action=action),)
 
 
-def describe_range(start: bytes, end: bytes) -> str:
-    """Returns a human-readable description of a key range. The text appears in replicated results (see accounts.py), so it must
-    not change.
+def describe_range(start: bytes, end: bytes, *, stored: bool = False) -> str:
+    """Returns a human-readable description of a key range.
+
+    If `stored` is true, the text is for a replicated result and must never change (see stored_messages.py).
     """
     first, last = (repr(bound[:200].decode("utf-8", "backslashreplace")) for bound in (start, end))
     if not end:
-        return f"the keys from {first} on" if start else "all keys"
+        return f"the keys from {first} {'on' if stored else 'onward'}" if start else "all keys"
     if end == start + b"\0":
         return first
     if start and start[:-1] == end[:-1] and start[-1] + 1 == end[-1]:
         return f"the keys with prefix {first}"
-    return f"the keys from {first} to before {last}"
+    return f"the keys from {first} {'to before' if stored else 'up to but excluding'} {last}"

@@ -1,8 +1,8 @@
 """The state machine of the `_access` group, which stores users and roles.
 
 A command is a msgpack array [Change, name, ...]. Its result is empty on success, and otherwise contains the error message. Sessions store
-results in snapshots, so these messages must stay the same across releases. The only query returns all users and roles, without the digests
-of their secrets.
+results in snapshots, so these messages must stay the same across releases (see wire/stored_messages.py). The only query returns all users
+and roles, without the digests of their secrets.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -14,6 +14,8 @@ from msgpack.exceptions import UnpackException
 from quorate.cluster.security.access.changes import NAME, Change, grant_of
 from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
+from quorate.cluster.wire.permissions import Permission
+from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, StateMachine
 
@@ -54,7 +56,7 @@ class Accounts(StateMachine):
         except BadRequest as refusal:
             return refusal.message.encode()
         except MALFORMED:
-            return b"no change of a user or role"
+            return StoredMessage.INVALID_CHANGE.format().encode()
         self.on_changed()
         return b""
 
@@ -62,7 +64,7 @@ class Accounts(StateMachine):
         match command:
             case [Change.ADD_USER, str(name), list(roles)]:
                 if name in self.users:
-                    raise BadRequest(f"there is a user {name} already; `quorate user roles` changes its roles")
+                    raise BadRequest(StoredMessage.USER_EXISTS.format(name=name))
                 _check_new(name, "user", len(self.users), USERS_MAX)
                 self.users[name] = User(self._known_roles(roles))
             case [Change.REMOVE_USER, str(name)]:
@@ -89,20 +91,20 @@ class Accounts(StateMachine):
             case [Change.REMOVE_ROLE, str(name)]:
                 self._known_roles([name])
                 if holders := [holder for holder, user in self.users.items() if name in user.roles]:
-                    raise BadRequest(f"user {holders[0]} has the role {name}; take it away first with `quorate user roles`")
+                    raise BadRequest(StoredMessage.ROLE_IN_USE.format(user=holders[0], role=name))
                 del self.roles[name]
             case _:
                 raise ValueError
 
     def _user(self, name: str) -> User:
         if name not in self.users:
-            raise BadRequest(f"no user {name:.64}; `quorate user list` shows those that there are")
+            raise BadRequest(StoredMessage.USER_NOT_FOUND.format(name=name))
         return self.users[name]
 
     def _known_roles(self, names: list[str]) -> tuple[str, ...]:
         for name in names:
             if name not in self.roles:
-                raise BadRequest(f"no role {name:.64}; `quorate role allow` makes one, `quorate role list` shows those that there are")
+                raise BadRequest(StoredMessage.ROLE_NOT_FOUND.format(name=name))
         return tuple(sorted(set(names)))
 
     def _set_tokens(self, name: str, tokens: tuple[bytes, ...]) -> None:
@@ -117,13 +119,13 @@ class Accounts(StateMachine):
             _check_new(name, "role", len(self.roles), ROLES_MAX)
         together = grants.union(self.roles.get(name, ()))
         if len(together) > GRANTS_MAX:
-            raise BadRequest(f"a role has at most {GRANTS_MAX} rights; give shorter prefixes, or make a second role")
+            raise BadRequest(StoredMessage.TOO_MANY_GRANTS.format(limit=GRANTS_MAX))
         self.roles[name] = tuple(sorted(together))
 
     def _revoke(self, name: str, grants: set[Grant]) -> None:
         self._known_roles([name])
         if missing := grants.difference(self.roles[name]):
-            raise BadRequest(f"role {name} was not given the right to {min(missing)}; revoke a right as `quorate role list` shows it")
+            raise BadRequest(StoredMessage.NOT_GRANTED.format(role=name, permission=Permission(*min(missing)).describe(stored=True)))
         self.roles[name] = tuple(grant for grant in self.roles[name] if grant not in grants)
 
     def query(self, query: bytes) -> bytes:
@@ -164,6 +166,6 @@ def describe(command: bytes) -> str:
 
 def _check_new(name: str, kind: str, count: int, count_max: int) -> None:
     if not NAME.fullmatch(name):
-        raise BadRequest(f"the name of a {kind} is 1 to 64 ASCII letters, digits, '_', '.', '@' or '-', not {name!r:.80}")
+        raise BadRequest(StoredMessage.INVALID_NAME.format(kind=kind, name=name))
     if count >= count_max:
-        raise BadRequest(f"there are {count_max} {kind}s, the most there may be")
+        raise BadRequest(StoredMessage.LIMIT_REACHED.format(limit=count_max, kind=kind))

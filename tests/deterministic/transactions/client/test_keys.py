@@ -94,7 +94,7 @@ def test_a_block_sees_its_own_writes_and_the_same_each_time(program: Program) ->
                 with_mine = await program.orders.range(prefix="own/2", limit=0)
                 assert [b"own/2"] == [item.key for item in with_mine.items]
         assert isinstance(error.value.__cause__, KeyChanged)
-        assert "begin it again" in str(error.value)
+        assert "since this transaction read it; retry the transaction" in str(error.value)
 
     program.run(work)
 
