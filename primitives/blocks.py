@@ -1,7 +1,10 @@
-"""`with` blocks on an object that many callers share: finding a block's state at its exit, and cancelling a block from outside.
+"""Support for `with` blocks on a context manager that many callers share.
 
-A block belongs to the frame that contains its `with` statement, not to a task, a thread or a context. A generator can be resumed by
-any task or thread, interleaved with other generators, or closed by the garbage collector, and its frame stays the same throughout.
+This module finds a block's state when the block exits, and cancels a block from outside.
+
+A block belongs to the frame that contains its `with` statement, not to a task, a thread or a context. The reason is that a generator can be
+resumed by any task or thread, interleaved with other generators, or closed by the garbage collector, and only its frame stays the same
+throughout.
 
 A task is cancelled only while it runs the block, never while the block's generator is suspended at a `yield`. PEP 789 describes the bug
 that this rule prevents.
@@ -27,25 +30,31 @@ T = TypeVar("T")
 DELEGATING = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__", "enter_context", "enter_async_context"})
 """Functions that enter or leave a context manager on behalf of their caller."""
 POLL_BACKOFF_S = Backoff(0.001, 0.1)
-"""Python does not report that a generator was resumed, so a deferred cancellation polls, at intervals that double between these bounds."""
+"""The backoff for polling while a cancellation is deferred. Polling is needed because Python does not report when a generator resumes."""
 WRAPPER_TYPES = frozenset({"async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper"})
-"""Built-in awaitables that have no attribute for the object that they drive."""
+"""The built-in awaitable types that do not expose the object that they wrap as an attribute."""
 
 _CONTEXTLIB = vars(contextlib)
 
 
 class Blocks(Generic[T]):
-    """The state of each open block of one context manager. Safe across threads.
+    """Stores the state of each open `with` block of one context manager. This class is thread-safe.
 
-    Call `begin` from `__enter__` or `__aenter__`, and `end` from `__exit__` or `__aexit__`. The match is exact and takes constant time for
-    `with` statements, exit stacks and context managers that delegate to this one. If a program calls the two methods itself from different
-    functions, `end` takes the latest block of the calling task or thread, or else the latest block whose function has returned."""
+    Call `begin` from `__enter__` or `__aenter__`, and `end` from `__exit__` or `__aexit__`. For `with` statements, exit stacks and
+    delegating context managers, `end` finds the matching `begin` exactly and in constant time.
+
+    If a program enters and exits the context manager manually from different functions, `end` has to guess. It prefers the latest block of
+    the calling task or thread, and then the latest block whose function has returned.
+    """
 
     __slots__ = ("_open",)
 
     def __init__(self) -> None:
         self._open: dict[Hashable, tuple[T, object, Any]] = {}
-        """For each owner, its innermost block: the state, the task or thread that began it, and the same for the enclosing block."""
+        """The innermost open block of each frame or exit stack.
+
+        Each value is a tuple of the block's state, the task or thread that entered the block, and the enclosing block's tuple (or None).
+        """
 
     def __bool__(self) -> bool:
         return bool(self._open)
@@ -68,13 +77,13 @@ class Blocks(Generic[T]):
     def _likeliest_owner(self) -> Hashable:
         blocks, caller = self._open.copy(), _task_or_thread()
         if not blocks:
-            raise BadRequest("a block was exited that had not been entered")
+            raise BadRequest("cannot exit a block that was never entered")
         likeliest: Hashable = max(reversed(blocks), key=lambda owner: (blocks[owner][1] == caller, _has_returned(owner)))
         return likeliest
 
 
 def _owner(frame: FrameType) -> Hashable:
-    """Returns the frame of the `with` statement, or the identity of the exit stack, on whose behalf `frame` runs."""
+    """Returns the owner of the block that `frame` is entering or exiting: the `with` statement's frame or the exit stack's ID."""
     while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
         if frame.f_globals is _CONTEXTLIB:
             # `pop_all` moves the callbacks to another stack, so they identify the block better than the stack does.
@@ -85,7 +94,10 @@ def _owner(frame: FrameType) -> Hashable:
 
 
 def is_entered_by_generator() -> bool:
-    """Returns whether the block belongs to a generator, other than that of a context manager. Call it from `__enter__` or `__aenter__`."""
+    """Returns True if the `with` statement being entered is inside a generator that does not implement a context manager.
+
+    Call this function from `__enter__` or `__aenter__`.
+    """
     frame = sys._getframe(2)
     while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
         frame = frame.f_back
@@ -104,23 +116,27 @@ def _has_returned(owner: Hashable) -> bool:
 
 
 _deferred: dict[FrameType, list["BlockCancellation"]] = {}
-"""Cancellations that wait for a generator to be resumed, by the generator's frame."""
+"""The cancellations that are waiting for a generator to be resumed, keyed by the generator's frame."""
 
 
 class BlockCancellation:
-    """Cancels a block from outside, with the semantics of `asyncio.timeout`, and also works inside an async generator.
+    """Cancels a block from outside, as `asyncio.timeout` does, but also works inside an async generator.
 
-    Create it while the block is being entered, and call `end` after the block's last await. Inside a generator, it cancels whichever
-    task is advancing the generator, as soon as the generator is found waiting at an `await`. A generator under `@asynccontextmanager`
-    does not count, because the body of its caller's `async with` is part of the block."""
+    Create this object while the block is being entered, and call `end` after the block's last await. If the block is inside a generator,
+    the task that is advancing the generator is cancelled as soon as the generator is waiting at an `await`. A generator under
+    `@asynccontextmanager` is not treated in this way, because the body of the caller's `async with` is part of the block.
+    """
 
     is_unwinding = False
-    """True from the moment that a task is cancelled until `end`."""
+    """True from the moment that the task is cancelled until `end` is called."""
     _message: str | None = None
     _poll: asyncio.TimerHandle | None = None
 
     def __init__(self, task: "asyncio.Task[object] | None" = None, *, may_yield: bool = True) -> None:
-        """`task` is the current task, if the caller has it at hand. `may_yield=False` skips the search for an enclosing generator."""
+        """Prepares to cancel the current block.
+
+        Pass the current task as `task` to save a lookup. Pass `may_yield=False` to skip the search for an enclosing generator.
+        """
         task = task or asyncio.current_task()
         assert task is not None, "a block must run in a task"
         self._task = task
@@ -138,7 +154,10 @@ class BlockCancellation:
             self._cancel_or_defer(POLL_BACKOFF_S.first)
 
     def end(self, error: BaseException | None) -> bool:
-        """Returns whether `interrupt` ended the block. The block's own errors and cancellations from other sources must propagate."""
+        """Returns True if the block ended because of `interrupt`.
+
+        If the result is False, the caller must propagate `error`, which is the block's own exception or a cancellation from elsewhere.
+        """
         self._is_armed = False
         if self._poll is not None:
             self._stop_deferring()
@@ -184,7 +203,7 @@ class BlockCancellation:
 
 @contextlib.asynccontextmanager
 async def time_limit(timing: Timing, timeout: float | None, late: Callable[[], Exception]) -> AsyncIterator[None]:
-    """Cancels a block without a `yield` after `timeout` seconds, as `asyncio.timeout` does, and raises the error that `late` returns."""
+    """Cancels the block after `timeout` seconds and raises the exception that `late()` returns. The block must not contain a `yield`."""
     if timeout is None:
         yield
         return
@@ -209,7 +228,7 @@ async def resumed() -> None:
 
 
 def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> FrameType | None:
-    """Returns the innermost async generator between `frame` and the task's `root` that does not implement a context manager."""
+    """Returns the innermost async generator frame between `frame` and the task's `root` frame, ignoring context manager generators."""
     while frame is not None and frame is not root:
         caller = frame.f_back
         if frame.f_code.co_flags & CO_ASYNC_GENERATOR and not _drives_context_manager(caller):
@@ -219,7 +238,7 @@ def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> Fra
 
 
 def _drives_context_manager(frame: FrameType | None) -> bool:
-    """Returns whether the frame is contextlib entering a generator, directly or through the decorators of this package."""
+    """Returns True if the frame is contextlib code that is entering a generator, either directly or through this package's decorators."""
     while frame is not None and frame.f_globals.get("__name__", "").startswith("quorate.primitives."):
         frame = frame.f_back
     return frame is not None and frame.f_globals is _CONTEXTLIB and frame.f_code.co_name in ("__enter__", "__aenter__")

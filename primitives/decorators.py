@@ -1,8 +1,8 @@
 """The decorator support that all primitives share, for every kind of function.
 
-Invariant: a decorated function is either protected while it does its work, or refused with BadRequest. The work of a generator is its
-iteration, and the work of a context manager is its `with` block. The result has the kind and the signature of the original, because
-frameworks such as FastAPI and pytest inspect both.
+Invariant: a decorated function is either protected while it does its work, or rejected with BadRequest. For a generator, the work is the
+iteration. For a context manager, the work is the `with` block. The wrapper has the same kind (coroutine function, generator and so on) and
+signature as the original function, because frameworks such as FastAPI and pytest inspect both.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ class Kind(Enum):
 
 ASYNC_KINDS = (Kind.COROUTINE, Kind.ASYNC_GENERATOR, Kind.ASYNC_CONTEXT_MANAGER)
 LOOP_RUNNERS = frozenset({"run", "run_until_complete", "run_coroutine_threadsafe"})
-"""A wrapper that uses one of these names runs the coroutine itself instead of returning it."""
+"""The names of functions that run a coroutine. A wrapper that calls one of them is assumed to run its coroutine rather than return it."""
 
 # contextlib has no public way to recognize the results of its decorators, so samples provide the code objects and the types.
 _SAMPLES: dict[Kind, Function] = {
@@ -54,10 +54,13 @@ _KINDS_BY_RESULT: dict[type, Kind] = {
 
 
 class Policy(ABC):
-    """A decorator that applies a resilience policy, such as a retry or a rate limit. For a generator, a call lasts until the first item."""
+    """A decorator that applies a resilience policy, such as a retry or a rate limit.
+
+    For a generator function, the policy covers the call until the generator yields its first item.
+    """
 
     _charges_on_entry = False
-    """True if entering consumes a resource, so that one call must not enter twice."""
+    """True if entering the policy consumes a resource, such as a rate limit token, so that a call must not enter the policy twice."""
     _needs_result = False
     """True if the policy acts on the result of a call, and so cannot cover an iteration or a `with` block."""
 
@@ -84,7 +87,7 @@ class Policy(ABC):
 
     @abstractmethod
     def _block(self) -> AbstractAsyncContextManager[object]:
-        """Returns the context manager for one call. Raises BadRequest if the policy works only for functions."""
+        """Returns the context manager for one call. Raises BadRequest if the policy can be used only as a decorator."""
 
     @abstractmethod
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]: ...
@@ -101,13 +104,19 @@ class Policy(ABC):
 
 
 class BlockPolicy(Policy):
-    """A decorator that holds a block open, such as a lock or a bulkhead. For a generator, the block lasts until the generator ends."""
+    """A decorator that runs a function inside a context manager, such as a lock or a bulkhead.
+
+    For a generator function, the context manager stays entered until the generator finishes.
+    """
 
     def _block(self) -> AbstractAsyncContextManager[object]:
         return cast("AbstractAsyncContextManager[object]", self)
 
     def _sync_blocks(self, function: Function) -> Callable[[], AbstractContextManager[object]]:
-        """Returns the factory of the block for each call of a synchronous function, or raises BadRequest."""
+        """Returns a factory that creates the context manager for each call of a synchronous function.
+
+        Raises BadRequest if the policy supports only asynchronous functions.
+        """
         if not isinstance(self, AbstractContextManager):
             raise BadRequest(f"{name_of(function)} is synchronous, so it cannot wait for {self!r}; declare it with `async def`")
         return lambda: self
@@ -157,7 +166,10 @@ class AsyncBlockFactory(BlockPolicy, Generic[R]):
 
 
 def block_policy(function: Callable[P, AsyncIterator[R]]) -> Callable[P, AsyncBlockFactory[R]]:
-    """Like `@asynccontextmanager`, but the result also protects generators and plain functions when it is used as a decorator."""
+    """Turns an async generator function into a context manager factory, as `@asynccontextmanager` does.
+
+    When used as a decorator, the resulting context manager also protects generators and plain functions.
+    """
     manager = asynccontextmanager(function)
 
     @wraps(function)
@@ -174,13 +186,15 @@ def name_of(function: Function) -> str:
 
 
 def check_name(name: object) -> None:
-    """Raises BadRequest unless `name` is a string. `@CircuitBreaker` without parentheses passes the function as the name."""
+    """Raises BadRequest unless `name` is a string. This catches `@CircuitBreaker` without parentheses, which passes the
+    function as `name`.
+    """
     if not isinstance(name, str):
         raise BadRequest(f"name must be a string, got {name!r}; a decorator needs parentheses, as in @CircuitBreaker()")
 
 
 def kind_of(function: Function) -> Kind:
-    """Returns the kind that the function itself declares, regardless of what it wraps."""
+    """Returns the `Kind` of the function itself, such as coroutine or generator, without looking at any function that it wraps."""
     if inspect.iscoroutinefunction(function):
         return Kind.COROUTINE
     if inspect.isgeneratorfunction(function):
@@ -195,7 +209,7 @@ def kind_of(function: Function) -> Kind:
 
 
 def _wrapped_kind(function: Any) -> Kind:
-    """Returns the kind of the function inside a plain wrapper. This is only a hint, because the wrapper may return something else."""
+    """Returns the `Kind` of the function inside a plain wrapper. The result is only a hint, because the wrapper can return anything."""
     while function is not None and (kind := kind_of(function)) is Kind.PLAIN:
         if not LOOP_RUNNERS.isdisjoint(getattr(getattr(function, "__code__", None), "co_names", ())):
             break
@@ -215,9 +229,11 @@ def _decorate(layers: Sequence[Policy], function: Any) -> object:
         accessors: list[Any] = [each and _decorate(layers, each) for each in (function.fget, function.fset, function.fdel)]
         return type(function)(*accessors)
     if inspect.isclass(function) and issubclass(function, BaseException):
-        raise BadRequest(f"{name_of(function)} is an exception class: to retry it, write retry(on={function.__name__})")
+        raise BadRequest(
+            f"cannot decorate the exception class {name_of(function)}; to retry on this exception, write retry(on={function.__name__})"
+        )
     if not callable(function):
-        raise BadRequest(f"{function!r} is not callable: put this decorator directly above the `def`")
+        raise BadRequest(f"{function!r} is not callable; put this decorator directly above the `def`")
     for layer in layers:
         layer._name_after(function)
     kind = kind_of(function)
@@ -242,21 +258,23 @@ def _protect(layers: Sequence[Policy], function: Function, kind: Kind) -> Functi
 
 
 def _named_like(original: Function, wrapper: Function) -> Function:
-    """Lets the next layer name the user's function in its errors."""
+    """Gives `wrapper` the qualified name of `original`, so that the errors of outer policies name the user's function."""
     wrapper.__qualname__ = name_of(original)
     return wrapper
 
 
 class _Lazy(BaseException):
-    """Carries a lazy result, such as a coroutine, out of the policies. They record no outcome for a BaseException."""
+    """Carries a lazy result, such as a coroutine, out through the policies. It is a BaseException so that they record no outcome."""
 
     def __init__(self, result: object) -> None:
         self.result = result
 
 
 def _protect_plain(layers: Sequence[Policy], function: Function) -> Function:
-    """Protects a plain function. Only its result shows whether it has done its work or returned a coroutine, generator or
-    context manager.
+    """Wraps a plain function in the policies.
+
+    The function might do its work directly, or return a coroutine, generator or context manager. The wrapper therefore inspects each result
+    to decide what to protect.
     """
 
     def eager(*args: object, **kwargs: object) -> object:
@@ -264,7 +282,9 @@ def _protect_plain(layers: Sequence[Policy], function: Function) -> Function:
         if type(result) in _KINDS_BY_RESULT and not _is_started_generator(result):
             raise _Lazy(result)
         if hasattr(type(result), "__await__"):
-            raise BadRequest(f"{name_of(function)} returns an awaitable: declare it with `async def`, and await the result in it")
+            raise BadRequest(
+                f"{name_of(function)} is synchronous but returns an awaitable; declare it with `async def` and await the result inside it"
+            )
         return result
 
     hint = _wrapped_kind(function)
@@ -278,7 +298,8 @@ def _protect_plain(layers: Sequence[Policy], function: Function) -> Function:
 
     def dispatching(*args: object, **kwargs: object) -> object:
         nonlocal confirmed
-        # The synchronous layers reject a call that the asynchronous ones would queue, so they are skipped once a result has shown the kind.
+        # A synchronous policy rejects a call that its asynchronous variant would queue. The synchronous policies are therefore skipped once
+        # a result has shown that the function is asynchronous.
         if confirmed is not None and asyncio._get_running_loop() is not None:
             return confirmed(*args, **kwargs)
         try:
@@ -311,7 +332,9 @@ def _expecting(kind: Kind, function: Function) -> Function:
     def checked(*args: object, **kwargs: object) -> object:
         result = function(*args, **kwargs)
         if not hasattr(result, needed):
-            raise BadRequest(f"a decorator of {name_of(function)} does not return {kind.value}: put this decorator below that one")
+            raise BadRequest(
+                f"another decorator on {name_of(function)} does not return {kind.value}; apply this decorator below the other one"
+            )
         return result
 
     return _named_like(function, checked)
@@ -334,7 +357,10 @@ def _entering_async(function: Function) -> Function:
 
 
 def _starting(function: Function) -> Function:
-    """Returns a function that returns a generator and its first item, or None and the return value of a generator without items."""
+    """Wraps a generator function so that each call advances the generator to its first item.
+
+    The wrapper returns `(generator, first_item)`, or `(None, return_value)` if the generator yields nothing.
+    """
 
     def start(*args: object, **kwargs: object) -> tuple[Generator[object, object, object] | None, object]:
         generator = function(*args, **kwargs)
@@ -349,7 +375,8 @@ def _starting(function: Function) -> Function:
 def _starting_async(function: Function) -> Function:
     async def start(*args: object, **kwargs: object) -> tuple[AsyncGenerator[object, object] | None, object]:
         generator = function(*args, **kwargs)
-        # The forwarding generator closes this one. With its hooks, the event loop would also close it, concurrently and unprotected.
+        # The forwarding generator closes this generator. If the asyncgen hooks were installed, the event loop would also close it,
+        # concurrently and outside the policy.
         hooks = sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(firstiter=None, finalizer=lambda _: None)
         try:
@@ -365,7 +392,7 @@ def _starting_async(function: Function) -> Function:
 
 
 def _forwarding(start: Function, block: Callable[[], AbstractContextManager[object]]) -> Function:
-    """Implements `yield from` (PEP 380) inside a block, for a generator that `start` advances to its first item."""
+    """Returns a generator function that delegates, as `yield from` does (PEP 380), to the generator from `start` while inside `block()`."""
 
     def forward(*args: object, **kwargs: object) -> Generator[object, object, object]:
         with block():

@@ -2,11 +2,12 @@
 
 Invariants:
 
-- A call is in flight until its block exits, for any reason.
-- An instance that fails repeatedly is ejected for a while, but the ejected fraction never exceeds `ejected_share`.
-- If too few instances are available, all instances receive calls (panic mode). The remaining ones would otherwise be overloaded, and the
-  fault is probably elsewhere.
-- A call, an ejection and a change of one instance update the pools in place, so their cost does not grow with the number of instances.
+- A call is in flight until its `with` block exits, for any reason.
+- An instance that fails repeatedly is ejected temporarily, but the fraction of ejected instances never exceeds `ejected_share`.
+- If too few instances are available, all instances receive calls (panic mode). The available instances would otherwise be overloaded, and
+  the fault is probably elsewhere.
+- Making a call, ejecting an instance and changing an instance all update the pools in place, so the cost of these operations does not grow
+  with the number of instances.
 """
 
 import logging
@@ -34,7 +35,7 @@ R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
 
 EJECTION_S_MAX = 300
-"""The maximum duration of an ejection. An instance is tried again after five minutes, however often it has been ejected."""
+"""The maximum duration of an ejection. An instance is tried again within five minutes, no matter how often it has been ejected."""
 SLOW_START_SHARE_MIN = 0.1
 """The minimum fraction of its normal traffic that an instance receives during slow start. Without traffic it would not warm up."""
 LOG = logging.getLogger("quorate")
@@ -42,7 +43,7 @@ LOG = logging.getLogger("quorate")
 
 @dataclass(frozen=True, slots=True)
 class Ejected:
-    """The `Balancer` event that reports that an instance was ejected, and temporarily receives no calls."""
+    """A `Balancer` event reporting that an instance has been ejected and temporarily receives no calls."""
 
     instance: Instance
     """The ejected instance."""
@@ -57,7 +58,7 @@ class Ejected:
 
 @dataclass(frozen=True, slots=True)
 class Readmitted:
-    """The `Balancer` event that reports that an ejection has ended, and the instance receives calls again."""
+    """A `Balancer` event reporting that an instance's ejection has ended and that the instance receives calls again."""
 
     instance: Instance
     """The readmitted instance."""
@@ -68,12 +69,15 @@ class Readmitted:
 
 @dataclass(frozen=True, slots=True)
 class Panicking:
-    """The `Balancer` event that reports the start of panic mode. So few instances are available that all instances receive calls."""
+    """A `Balancer` event reporting the start of panic mode.
+
+    Panic mode starts when too few instances are available. The balancer then sends calls to all instances, including unhealthy ones.
+    """
 
     available: int
     """The number of instances that are healthy and not ejected."""
     total: int
-    """The number of instances in use."""
+    """The total number of instances that the balancer uses, whether or not they are available."""
 
     def __str__(self) -> str:
         return f"only {self.available} of {self.total} instances are available; entering panic mode and routing to all instances"
@@ -81,12 +85,12 @@ class Panicking:
 
 @dataclass(frozen=True, slots=True)
 class PanicEnded:
-    """The `Balancer` event that reports the end of panic mode. Only available instances receive calls again."""
+    """A `Balancer` event reporting the end of panic mode. From then on, only available instances receive calls."""
 
     available: int
     """The number of instances that are healthy and not ejected."""
     total: int
-    """The number of instances in use."""
+    """The total number of instances that the balancer uses, whether or not they are available."""
 
     def __str__(self) -> str:
         return f"{self.available} of {self.total} instances are available; leaving panic mode"
@@ -106,7 +110,7 @@ observer: BalancerObserver | None = None
 
 
 class Tier:
-    """A pool of members, and the same members by zone."""
+    """A pool of balancer members, together with one sub-pool per zone."""
 
     def __init__(self, pool_type: type[Pool], *, has_zones: bool) -> None:
         self.pool = pool_type()
@@ -139,21 +143,22 @@ class Tier:
 class Balancer:
     """A client-side load balancer, which chooses an instance for each call and ejects instances that keep failing.
 
-    Threads and event loops can share a balancer.
+    Multiple threads and event loops can share a balancer.
 
     Args:
         instances: The initial instances, as addresses or `Instance` objects.
         name: The name of the service, for logs and metrics.
         policy: The load balancing policy: "p2c" (power of two choices), "round-robin", "random", "least-connections" or "peak-ewma". The
-            policies "ring", "bounded-ring", "maglev" and "rendezvous" hash a key, which `pick` then requires.
-        zone: The caller's zone. Instances in this zone are preferred, as far as they have capacity.
-        subset: The number of randomly chosen instances to use, so that not every client connects to every server. None uses all.
+            hashing policies "ring", "bounded-ring", "maglev" and "rendezvous" are also available; they require a key to be passed to
+            `pick`.
+        zone: The caller's zone. Instances in this zone are preferred as long as they have capacity.
+        subset: The number of randomly chosen instances to use, so that not every client connects to every server. None means all instances.
         slow_start: The time in seconds over which the traffic to an added or readmitted instance ramps up.
         eject_after: The number of consecutive failures after which an instance is ejected. 0 disables ejection.
-        eject_for: The duration of the first ejection in seconds. It is multiplied by the number of ejections since the last success, up to
-            five minutes.
+        eject_for: The duration of the first ejection in seconds. Later ejections last this duration multiplied by the number of ejections
+            since the last success, up to five minutes.
         ejected_share: The maximum fraction of the instances that can be ejected at once.
-        panic_below: The panic threshold. If the fraction of available instances falls below it, all instances receive calls.
+        panic_below: The panic threshold. If the fraction of available instances falls below this value, all instances receive calls.
         failures: The exceptions that count as failures. Other exceptions count as successes. A timeout of a `Guard` or a `ServiceClient` is
             always a failure.
         clock: The clock to use, for tests.
@@ -204,7 +209,7 @@ class Balancer:
         self._panic_below = panic_below
         self._failures = failures
         self._instances: dict[str, Instance] = {}
-        """All configured instances. `_members` holds those that are in use."""
+        """All configured instances. `_members` holds only the instances that are in use."""
         self._all = Tier(self._policy.pool_type, has_zones=zone is not None)
         self._available = Tier(self._policy.pool_type, has_zones=zone is not None)
         self._members = self._all.pool.by_address
@@ -221,7 +226,7 @@ class Balancer:
         """Events that are logged once the state lock is released."""
         self._is_busy = False
         self._late_ends = deque[tuple[Member, int, bool | None]]()
-        """Calls that the garbage collector ended in the middle of another operation."""
+        """Calls whose `with` blocks the garbage collector closed during another balancer operation. They are recorded afterwards."""
         call_in_forked_child(self)
         self.replace(instances)
         for member in self._members.values():
@@ -242,26 +247,26 @@ class Balancer:
             return list(self._instances.values())
 
     def pick(self, key: str | None = None, *, avoid: Collection[str] = ()) -> "BalancerPick":
-        """Returns a context manager for one call. Entering it, with `async with` or `with`, chooses and returns an `Instance`.
+        """Returns a context manager for one call. Entering it with `with` or `async with` chooses and returns an `Instance`.
 
         Args:
-            key: The key to hash. It is required by the hashing policies and ignored by the others.
-            avoid: Addresses to choose only if there is no alternative, such as those of earlier attempts.
+            key: The key to hash. The hashing policies require a key, and the other policies ignore it.
+            avoid: Addresses to choose only if there is no alternative, for example the addresses that earlier attempts used.
 
         Raises:
-            Unavailable: On entering the block, no instance is available.
-            BadRequest: On entering the block, the policy requires a key and none was given.
+            Unavailable: No instance is available when the block is entered.
+            BadRequest: The policy requires a key, but none was given. This is raised when the block is entered.
         """
         return BalancerPick(self, key, avoid)
 
     def add(self, instance: str | Instance) -> None:
-        """Adds an instance. An existing instance with the same address is replaced, but keeps its health and statistics.
+        """Adds an instance. If an instance with the same address exists, it is replaced, and its health and statistics are kept.
 
         Args:
             instance: An address or an `Instance`.
 
         Raises:
-            BadRequest: The weight is not positive and finite.
+            BadRequest: The instance's weight is not a positive, finite number.
         """
         self._atomically(self._add, checked_instance(instance))
 
@@ -377,7 +382,7 @@ class Balancer:
             self._update_panic()
 
     def _update_available(self, member: Member) -> None:
-        """Updates the tier of available members after a change of this member."""
+        """Adds `member` to the pool of available members or removes it, according to the member's current state."""
         self._available.discard(member)
         if member.is_available:
             self._available.add(member)
@@ -397,7 +402,7 @@ class Balancer:
             self._readmit()
         tier = self._all if self._is_panicking else self._available
         if not tier.pool.by_address:
-            raise Unavailable(f"no instance to call: {self.name or 'the balancer'} has 0 of {len(self._members)} instances available")
+            raise Unavailable(f"{self.name or 'the balancer'} has no instance to call: 0 of {len(self._members)} instances are available")
         pool = self._zone_pool(tier) if tier.zones and not self._policy.by_key else tier.pool
         excluded: dict[Member, None] = {}
         for wider in (pool, tier.pool) if avoid else ():
@@ -413,10 +418,10 @@ class Balancer:
         return member
 
     def _zone_pool(self, tier: Tier) -> Pool:
-        """Returns the pool of the caller's zone, or that of another zone for the traffic that exceeds the local zone's capacity.
+        """Returns the pool of the caller's zone, or another zone's pool for traffic that exceeds the local zone's capacity.
 
-        As in Envoy, traffic spills over if the zone has less than an equal share of the instances. This assumes that all zones have the
-        same number of callers.
+        As in Envoy, traffic spills over if the local zone has less than an equal share of the instances. The calculation assumes that all
+        zones have the same number of callers.
         """
         own = tier.zones.get(self._zone or "")
         if own is None or len(tier.zones) == 1:
@@ -471,7 +476,10 @@ class Balancer:
                 self._eject(member)
 
     def _should_eject(self, member: Member) -> bool:
-        """Returns whether to eject the member. A readmitted member is ejected again at its first failure, unless a call has succeeded."""
+        """Returns True if the member should be ejected.
+
+        A readmitted member is ejected again on its first failure, unless a call to it has succeeded since it was readmitted.
+        """
         if not 0 < self._eject_after <= member.failure_count or member.ejected_until_ns:
             return False
         return len(self._ejected) + 1 <= self._ejected_share * len(self._members) and self._members.get(member.instance.address) is member
@@ -497,7 +505,7 @@ class Balancer:
                 observer.record_event(self.name, event)
 
     def _on_forked(self) -> None:
-        """Resets the load, because the parent's calls never end in the child."""
+        """Resets the in-flight counts after a fork, because the parent's calls never finish in the child process."""
         for member in [*self._members.values(), *self._leaving.values()]:
             self._change_load(member, -member.in_flight)
         self._leaving.clear()

@@ -1,4 +1,4 @@
-"""The instances of a service, and the state that a balancer keeps for each."""
+"""The instances of a service, and the state that a balancer keeps for each instance."""
 
 from dataclasses import dataclass
 
@@ -38,10 +38,12 @@ class Member:
     def __init__(self) -> None:
         self.in_flight = 0
         self.cost_ns, self.cost_at_ns = 0.0, 0
-        """The peak EWMA estimate of the latency, and the time of its last update."""
+        """The peak EWMA (exponentially weighted moving average) of the latency, and the time at which it was last updated."""
 
     def begin(self, instance: Instance, warm_at_ns: int, *, is_healthy: bool) -> None:
-        """Resets the state when the instance is added. If it is being added again, earlier calls may still be in flight."""
+        """Resets the state when the instance is added to the balancer. The count of calls in flight is kept, in case it is
+        being re-added.
+        """
         self.instance = instance
         self.is_healthy = is_healthy
         """The result of the latest health check."""

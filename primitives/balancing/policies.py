@@ -1,4 +1,4 @@
-"""The load balancing policies. Each chooses one of the available instances."""
+"""The load balancing policies. Each policy chooses one of the available instances for a call."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -18,15 +18,18 @@ PolicyName = Literal[
 ]  # POLICIES, at the end of this module, maps the names to classes.
 
 DECAY_NS = 10 * 10**9
-"""The decay time of peak EWMA. A latency sample of this age has a weight of 1/e, as in Finagle."""
+"""The decay time of the peak EWMA latency estimate. A latency sample of this age has a weight of 1/e, as in Finagle."""
 UNKNOWN_LATENCY_NS = 10**9
-"""The assumed latency of an instance that has not responded yet. It receives one call, and further calls once that one has ended."""
+"""The assumed latency of an instance that has not responded yet.
+
+Such an instance receives one call, and receives further calls only after that first call has finished.
+"""
 EPSILON = 0.25
-"""The fraction by which the load of an instance may exceed the average on a bounded ring."""
+"""The fraction by which an instance's load is allowed to exceed the average under the "bounded-ring" policy."""
 REHASH_COUNT_MAX = 32
 """The maximum number of Maglev lookups for a key whose instance is unavailable.
 
-With half of the instances unavailable, all lookups fail for one key in 2**32.
+With half of the instances unavailable, the probability that all lookups fail is 1 in 2**32.
 """
 
 P = TypeVar("P", bound=Pool)
@@ -48,14 +51,19 @@ class BalancingPolicy(ABC, Generic[P]):
         """Returns one member of the pool that is not in `excluded`. At least one such member must exist."""
 
     def change(self, instances: Iterable[Instance]) -> None:
-        """Receives all instances, available or not. The balancer calls it before the first `choose`."""
+        """Updates the policy with the full set of instances, whether available or not. The balancer calls this before the first
+        `choose`.
+        """
 
     def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
         """Records the end of a call. `succeeded` is None if the call was abandoned."""
 
 
 class RoundRobin(BalancingPolicy[RotatingPool]):
-    """Smooth weighted round robin, as in nginx. The weights 5, 1 and 1 give the sequence a a b a c a a."""
+    """Smooth weighted round robin, as in nginx.
+
+    For example, instances a, b and c with weights 5, 1 and 1 are chosen in the order a, a, b, a, c, a, a.
+    """
 
     pool_type = RotatingPool
 
@@ -82,7 +90,7 @@ class LeastConnections(BalancingPolicy[LoadPool]):
 class PowerOfTwoChoices(BalancingPolicy[WeightedPool]):
     """Chooses the less loaded of two random members (Mitzenmacher, 2001).
 
-    The load is almost as even as with the least loaded of all members, and clients do not all choose the same member.
+    This spreads load almost as evenly as always choosing the least loaded member, but avoids having all clients choose the same member.
     """
 
     pool_type = WeightedPool
@@ -98,9 +106,9 @@ class PowerOfTwoChoices(BalancingPolicy[WeightedPool]):
 
 
 class PeakEwma(PowerOfTwoChoices):
-    """Chooses the better of two random members by latency multiplied by the number of calls in flight, as in Finagle.
+    """Chooses the cheaper of two random members, where the cost is latency times the number of calls in flight, as in Finagle.
 
-    The latency is an exponentially weighted moving average that jumps to any higher sample immediately.
+    The latency estimate is an exponentially weighted moving average that jumps immediately to any higher sample.
     """
 
     def _cost(self, member: Member) -> float:
@@ -140,7 +148,7 @@ class RingHash(BalancingPolicy[SummingPool]):
 
 
 class BoundedRingHash(RingHash):
-    """A hash ring with bounded loads. It skips members whose calls in flight exceed the average by a quarter."""
+    """A hash ring with bounded loads. It skips a member whose number of calls in flight exceeds the average by 25%."""
 
     def choose(self, pool: SummingPool, key: str, excluded: Collection[Member]) -> Member:
         total = 1 + pool.in_flight - sum(member.in_flight for member in excluded)
@@ -167,8 +175,9 @@ class RendezvousHash(BalancingPolicy[Pool]):
 
 
 class MaglevHash(RendezvousHash):
-    """Chooses the member in the Maglev table. If that member is unavailable, the key is rehashed, which spreads its keys over
-    the others.
+    """Chooses the member that the Maglev table assigns to the key.
+
+    If that member is unavailable, the key is rehashed, so the member's keys are spread over the remaining members.
     """
 
     def change(self, instances: Iterable[Instance]) -> None:

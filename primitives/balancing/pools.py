@@ -1,6 +1,6 @@
-"""The sets of instances that a policy chooses from, each with the index that its policies need.
+"""The pools of instances that a policy chooses from. Each kind of pool maintains the index that its policies need.
 
-Invariant: adding, removing and choosing a member take a time that does not depend on the number of members.
+Invariant: the time to add, remove or choose a member does not depend on the number of members.
 """
 
 from collections import OrderedDict
@@ -52,7 +52,10 @@ class Pool:
 
 
 class WeightedPool(Pool):
-    """Draws by weight with rejection sampling. Members are grouped by powers of two, so that most samples are accepted."""
+    """A pool that draws members in proportion to their weight, using rejection sampling.
+
+    Weights are grouped by powers of two, so that most samples are accepted.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -97,7 +100,7 @@ def weight_bound(member: Member) -> float:
 
 
 class LoadPool(Pool):
-    """Groups its members by their load."""
+    """A pool that groups its members by load, for finding the least loaded member."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -135,7 +138,7 @@ class LoadPool(Pool):
 
 
 class SummingPool(Pool):
-    """Keeps the total weight and the total number of calls in flight."""
+    """A pool that tracks the total weight of its members and their total number of calls in flight."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -158,17 +161,20 @@ class SummingPool(Pool):
 
 @dataclass(slots=True)
 class Rotation:
-    """The members of one weight, in the order of their next turns."""
+    """The members that have the same weight, in the order in which they will be chosen."""
 
     weight: float
     credit: float
-    """The credit of the members that have not had their turn in this round yet."""
+    """The round-robin credit (nginx's `current_weight`) of the members that have not been chosen in the current cycle."""
     served_count: int = 0
     members: OrderedDict[Member, None] = field(default_factory=OrderedDict)
 
 
 class RotatingPool(Pool):
-    """nginx's smooth weighted round robin. Members of equal weight take turns, so one credit for each distinct weight is enough."""
+    """A pool that implements nginx's smooth weighted round robin.
+
+    Members of equal weight are chosen in rotation, so one credit counter per distinct weight is enough.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -196,7 +202,7 @@ class RotatingPool(Pool):
                 total += rotation.weight * len(rotation.members)
                 if richest is None or rotation.credit > richest.credit:
                     chosen, richest = first, rotation
-        assert richest is not None and chosen is not None, "not all members are excluded"
+        assert richest is not None and chosen is not None, "at least one member must not be excluded"
         richest.members.move_to_end(chosen)
         richest.served_count += 1
         if richest.served_count >= len(richest.members):

@@ -1,13 +1,17 @@
-"""A double barrier: a fixed number of parties enter a block together and leave it together.
+"""A double barrier, in which a fixed number of parties enter a block together and leave it together.
 
-A round consists of one key whose version is a counter, and one key for each party, on that party's lease. Every arrival and every exit from
-a block increments the counter. At `parties` all have arrived, and at twice that all are done and the round is removed. Invariant: a party's
-key is deleted before that only if the party has died or given up. The round is then broken, and the next arrival starts a new one.
+Each use of the barrier is called a round. A round consists of one key whose version serves as a counter, and one key per party, attached to
+that party's lease. Every arrival and every exit from the block increments the counter. When the counter reaches `parties`, all parties have
+arrived. When it reaches `2 * parties`, all parties are done and the round's keys are deleted.
 
-In a small barrier every waiter watches the whole round. In a large one that would cost a message for each pair of parties, so the waiters
-of each phase form a chain. Each writes a link key on its lease and watches only the link of the waiter before it. The first waiter watches
-the round and deletes all links when the phase ends. A crash deletes a link too, so the first surviving waiter always notices it. The links
-lie outside the round's keys, so a round can include clients of the previous release, which ignore them.
+Invariant: a party's key is deleted earlier only if the party has died or given up. The round is then broken, and the next arrival starts a
+new round.
+
+In a small barrier, every waiter watches all keys of the round. In a large barrier, that would cost one message per pair of parties, so the
+waiters of each phase form a chain. Each waiter writes a link key on its lease and watches only the previous waiter's link. The first waiter
+watches the round and deletes all links when the phase ends. A crash also deletes a link, so the first surviving waiter always notices the
+crash. The links are stored outside the round's key range, so a round can include clients of the previous Quorate version, which ignore
+links.
 """
 
 import asyncio
@@ -35,9 +39,9 @@ from quorate.primitives.coordination.turns import run_in_turn
 from quorate.primitives.errors import BarrierBroken, Busy
 
 SMALL_PARTIES_MAX = 16
-"""In a barrier of up to this size, all parties watch the round, which wakes them one write sooner than a chain does."""
+"""The largest barrier in which all parties watch the counter directly. This wakes them one write sooner than a chain of waiters does."""
 BEGIN, END = 1, 2
-"""The phases of a round. A phase is complete when the count reaches this multiple of the number of parties."""
+"""The two phases of a barrier, entry and exit. A phase is complete when the counter reaches `phase * parties`."""
 
 T = TypeVar("T")
 
@@ -45,14 +49,14 @@ T = TypeVar("T")
 class Barrier(RenamedMembers):
     """A distributed double barrier, which makes a fixed number of tasks enter and leave an `async with` block together.
 
-    Entering the block returns the party's number, starting from 0. The barrier can be reused immediately. A running block is never
-    interrupted. If the barrier breaks in the meantime, the block raises `BarrierBroken` on exit.
+    Entering the block returns the party's index, starting from 0. The barrier can be reused immediately. A running block is never
+    interrupted. If the barrier breaks while the block is running, `BarrierBroken` is raised when the block exits.
 
     Args:
         name: The name of the barrier.
-        parties: The number of tasks that must arrive. All users of one name must pass the same number.
+        parties: The number of tasks that must arrive. All barriers with the same name must use the same value.
         on: A `Client` or an `InMemoryBackend`.
-        ttl: The time in seconds after which the death of a party is detected.
+        ttl: The time in seconds after which a crashed party is detected.
         timeout: The maximum time in seconds to wait for the other parties, on entry and again on exit. None waits forever.
 
     Raises:
@@ -97,7 +101,7 @@ class Barrier(RenamedMembers):
 
 
 class Round:
-    """The state of a round at one revision, derived from its first keys and the total number of its keys."""
+    """The state of one use of the barrier at one revision, derived from the first few keys and the total key count."""
 
     def __init__(self, barrier: Barrier, found: RangeResult) -> None:
         self.revision = found.revision
@@ -110,7 +114,7 @@ class Round:
 
 
 class Party:
-    """One task's participation in one round."""
+    """One task's participation in one use (round) of the barrier."""
 
     def __init__(self, barrier: Barrier) -> None:
         self._barrier = barrier
@@ -121,16 +125,18 @@ class Party:
         self._links = prefix_of("barrier", f"{barrier.name}\1links")
         self._is_chained = barrier.parties > SMALL_PARTIES_MAX
         self._read_count = 1 if self._is_chained else 1 + SMALL_PARTIES_MAX
-        """The number of keys to read: the counter, and in a small barrier also the names of the parties, for error messages."""
+        """The number of keys to read. A large barrier reads only the counter. A small one also reads the parties' names, for error
+        messages.
+        """
         self._session: LeaseSession | None = None
         self.round = 0
         self._count = 0
-        """The round's count when this party last saw it."""
+        """The value of the barrier's counter when this party last read it."""
         self._names: dict[bytes, str] = {}
         self._interruption = BlockCancellation(may_yield=False)
 
     async def begin(self) -> int:
-        """Waits until all parties have arrived, and returns this party's number."""
+        """Waits until all parties have arrived, and returns this party's index."""
         return await self._in_time(self._begin())
 
     async def end(self) -> None:
@@ -150,10 +156,10 @@ class Party:
                     raise
 
     def give_up(self) -> None:
-        """Breaks the round, regardless of the outcome of the request that wrote this party's key."""
+        """Breaks the barrier for all current parties, whether or not the request to write this party's key succeeded."""
         if self._session is not None:
             self._session.dependents.pop(self, None)
-            # This party's key is deleted first, so that the others can report who has given up.
+            # This party's key is deleted first, so that the other parties can report which party gave up.
             own = [commands.delete(key) for key in (self._key, self._chain(BEGIN) + self._id, self._chain(END) + self._id)]
             is_there, removal = self._removal(self.round)
             self._session.write_later(is_there, [*own, *removal], own)
@@ -214,7 +220,7 @@ class Party:
             await session.write(*self._removal(round.id))
 
     async def _find_number(self) -> int:
-        """Derives this party's number from the order of the keys. This is needed if the reply to its arrival was lost."""
+        """Derives this party's index from the order of the keys. This is needed if the reply to the arrival transaction was lost."""
         found = await self._store.range(prefix=self._barrier.prefix, keys_only=True)
         revisions = {item.key: item.create_revision for item in found.items if item.key != self._barrier.prefix}
         if self._key not in revisions or Round(self._barrier, found).is_broken:
@@ -222,7 +228,7 @@ class Party:
         return sum(revision < revisions[self._key] for revision in revisions.values())
 
     async def _end(self) -> bool:
-        """Waits for the end of the round, and returns whether this party has to remove the round."""
+        """Waits until all parties have left the block. Returns True if this party must delete the round's keys."""
         try:
             result = await self._count_in([version(self._key).equals(1)], END)  # The key is deleted together with its round.
         except LeaseNotFound:
@@ -230,7 +236,10 @@ class Party:
         return await self._wait(result, END)
 
     async def _count_in(self, conditions: list[Comparison], phase: int) -> TxnResult:
-        """Increments the counter and appends this party to the chain. The conditions must fail if the transaction is retried."""
+        """Increments the counter and, in a large barrier, appends this party to the chain of waiters.
+
+        `conditions` must be false once the transaction has been applied, so that a retry does not count the party twice.
+        """
         assert self._session is not None, self
         start, lease = self._barrier.prefix, self._session.lease.id
         writes = [commands.put(start, b""), commands.put(self._key, this_process(), lease=lease)]
@@ -245,7 +254,7 @@ class Party:
                 continue
 
     async def _wait(self, counted: TxnResult, phase: int) -> bool:
-        """Waits until the phase is complete. Returns whether this party has to clean up after it."""
+        """Waits until the phase is complete. Returns True if this party must delete the phase's link keys."""
         round = Round(self._barrier, final_range(counted))
         if self._is_complete(round, phase):
             return True
@@ -261,8 +270,8 @@ class Party:
         with suppress(Compacted):
             async with self._store.watch(start=link, end=link + b"\0", from_revision=revision + 1) as changes:
                 unlinked = (await anext(changes)).revision
-            # The round may have been removed by now, so its history is read to find out whether the phase was completed or broken. If an
-            # older client has removed the round before the links, only a replay of its changes shows the outcome.
+            # The round may have been removed by now, so its history is read to find out whether the phase was completed or broken. If a
+            # client of an older version has removed the round before the links, only a replay of the round's changes shows the outcome.
             if (before := await self._read(unlinked - 1)).id == self.round:
                 if self._is_complete(before, phase) or self._is_complete(await self._read(unlinked), phase):
                     return
@@ -297,7 +306,7 @@ class Party:
         return item.version >= phase * self._barrier.parties
 
     def _chain(self, phase: int) -> bytes:
-        """Returns the prefix of a phase's links. The prefix is also a key, whose value names the last link."""
+        """Returns the key prefix of a phase's chain of waiters. The prefix is also a key, whose value is the ID of the last waiter."""
         return self._links + b"%d/" % phase
 
     def _unlinking(self, phase: int) -> Operation:

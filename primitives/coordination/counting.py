@@ -1,6 +1,6 @@
 """Latches and counters, which any number of processes can update concurrently without conflicts.
 
-An update never reads the current value. Each put of a key increments the key's version in the log, and that version is the count.
+An update never reads the current value. Each put of a key increments the key's version, and that version serves as the count.
 """
 
 from collections.abc import Sequence
@@ -19,16 +19,19 @@ from quorate.primitives.blocks import time_limit
 from quorate.primitives.errors import Busy
 
 AMOUNT_BITS_MAX = 63
-"""Amounts are signed 64-bit integers, as in other languages. The sum is not bounded."""
+"""The maximum size of an amount in bits, excluding the sign. Amounts fit into a signed 64-bit integer, but their sum is unbounded."""
 WATCHED_COUNTS_MAX = 16
-"""A latch's waiter watches every count only if at most this many remain. Otherwise each count would cost a message per waiter."""
-RECHECK_S = 5.0
-"""The interval at which the other waiters poll the count.
+"""The remaining count at or below which a latch's waiters watch every `count_down` call.
 
-Clients of the previous release, and those configured with another count, do not signal that the latch has opened.
+Watching a larger count would cost one message per waiter for each call.
+"""
+RECHECK_S = 5.0
+"""The interval at which a waiter polls a latch whose remaining count is too large to watch.
+
+Polling is needed because clients of the previous version, and clients with a different `count`, do not signal that the latch has opened.
 """
 LAST_READ_S_MAX = 1.0
-"""The timeout of the final read that a polling waiter makes after its own timeout has expired."""
+"""The timeout for the final read of the count, which a polling waiter makes after the wait itself has timed out."""
 
 
 class Latch:
@@ -57,7 +60,10 @@ class Latch:
         self.count = checked_count("count", count)
         self._key = prefix_of("latch", name)
         self._opened = self._key + b"opened"
-        """The key that the opening call writes, with the count as its value. A waiter that watches it is not woken by earlier calls."""
+        """The key that is written by the `count_down` call that opens the latch. Its value is the latch's count.
+
+        A waiter that watches this key is not woken by earlier `count_down` calls.
+        """
         self._backend = key_backend(on)
 
     def __repr__(self) -> str:
@@ -114,7 +120,7 @@ class Latch:
             raise Busy(f"latch {self.name} is still closed: {missing} of {self.count} count_down calls are outstanding")
 
     async def reset(self) -> None:
-        """Closes the latch and restarts the count. This also deletes its keys. Tasks that are waiting continue to wait."""
+        """Closes the latch and restarts the countdown by deleting the latch's keys. Tasks that are waiting continue to wait."""
         await self._backend.store.transaction([], [commands.delete(self._key), commands.delete(self._opened)])
 
     async def _opens(self, revision: int) -> bool:
@@ -138,8 +144,8 @@ class Latch:
 class Counter:
     """A distributed integer counter, which any number of processes can update concurrently.
 
-    An addition takes one log entry regardless of contention, and a read takes none. The value is stored as one key for each power of two,
-    whose version records how often that power was added. Subtractions use separate keys.
+    An addition writes one log entry regardless of contention, and a read writes none. The value is stored as one key per power of two, and
+    each key's version records how often that power was added. Subtractions use separate keys.
 
     Args:
         name: The name of the counter. A new counter has the value 0.
@@ -205,7 +211,7 @@ class Counter:
 
     def _puts(self, amount: int) -> list[Operation]:
         if abs(amount) >> AMOUNT_BITS_MAX:
-            raise BadRequest(f"amount must have at most {AMOUNT_BITS_MAX} bits, got {amount.bit_length()}")
+            raise BadRequest(f"amount must fit in {AMOUNT_BITS_MAX} bits, got a {amount.bit_length()}-bit number")
         return [commands.put(self._key(amount, bit), b"") for bit in range(AMOUNT_BITS_MAX) if abs(amount) >> bit & 1]
 
     def _sum(self, found: RangeResult) -> int:

@@ -1,7 +1,7 @@
-"""Leader election: one candidate at a time runs a function.
+"""Leader election, in which one candidate at a time runs a function.
 
-Candidates queue as they do for a lock, so the death of a leader wakes only one of them. The guarantees are also those of a lock. A leader
-that may have lost its leadership is cancelled, and its fencing token is smaller than that of any later leader.
+Candidates queue as they do for a lock, so the death of a leader wakes only one candidate. An election has the same guarantees as a lock. If
+a leader may have lost its leadership, its function is cancelled. A leader's fencing token is smaller than that of any later leader.
 """
 
 import asyncio
@@ -23,12 +23,12 @@ from quorate.primitives.events import Events
 BACKOFF_S = 0.5
 """The backoff after a backend error. It is short because the backend's client has already waited for a response."""
 NOTE_MAX = 1_000
-"""The maximum length of a leader's note. It is small because all candidates read the note."""
+"""The maximum length in characters of the note that a leader publishes. The limit is small because all candidates read the note."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipStarted:
-    """The `Election` event that reports that this process has become the leader."""
+    """An `Election` event reporting that this process has become the leader."""
 
     name: str
     """The name of the election."""
@@ -38,7 +38,7 @@ class LeadershipStarted:
 
 @dataclass(frozen=True, slots=True)
 class LeadershipEnded:
-    """The `Election` event that reports that this process is no longer the leader."""
+    """An `Election` event reporting that this process is no longer the leader."""
 
     name: str
     """The name of the election."""
@@ -49,7 +49,7 @@ class LeadershipEnded:
 
 
 class LeaderTerm(Grant):
-    """One term of leadership, from the election until it is released or lost. It has the fencing token and the methods of a `Grant`."""
+    """One term of leadership, which lasts until it is released or lost. Like any `Grant`, it has a fencing token and a `lost` event."""
 
     error = LeadershipLost
     """The exception class that reports the loss of the term."""
@@ -102,15 +102,16 @@ class Election:
         return f"<Election {self._wanted.name} on {self._backend!r}{caveat}>"
 
     def leading(self, function: LeaderFunction) -> "Candidacy":
-        """Returns a context manager that makes this process a candidate while its `async with` block runs.
+        """Returns a context manager that makes this process a candidate while the `async with` block runs.
 
         Args:
             function: The coroutine function to run as the leader. It is called with a `LeaderTerm` each time this process is elected, and
-                is cancelled when leadership is lost. If it returns, the process remains the leader. If it raises an exception, the block is
-                cancelled and the exception propagates.
+                is cancelled when leadership is lost. If the function returns, the process remains the leader. If the function raises an
+                exception, the block is cancelled and the exception propagates.
 
         Raises:
-            LeadershipLost: On leaving the block, the current term has expired unnoticed, as happens under blocking code.
+            LeadershipLost: When the block exits, the current term turns out to have expired, for example because code blocked the event
+                loop.
         """
         return Candidacy(self, function)
 
@@ -128,16 +129,17 @@ class Election:
                 yield leader
 
     def events(self) -> AsyncIterator[LeadershipStarted | LeadershipEnded]:
-        """Returns an async iterator over the `LeadershipStarted` and `LeadershipEnded` events of this object's candidacies.
+        """Returns an async iterator over the `LeadershipStarted` and `LeadershipEnded` events of this `Election` object.
 
-        Each end is preceded by its start. A reader that starts during a term first receives the start of that term.
+        Every `LeadershipEnded` event is preceded by the matching `LeadershipStarted` event. An iterator that is created during a term first
+        yields the start of that term.
         """
         return self._events.read(self._leading.values())
 
     async def campaign(self) -> LeaderTerm:
-        """Waits without a timeout until this process is the leader. Outages of the backend are retried.
+        """Waits indefinitely until this process is the leader, and keeps retrying if the backend is unavailable.
 
-        Unlike with `leading`, nothing is cancelled when leadership is lost. Check the term's `lost` event and use its `token`.
+        Unlike `leading`, this method cancels nothing when leadership is lost. Check the term's `lost` event and use its `token`.
 
         Returns:
             The term. The caller must `release` it.
@@ -158,7 +160,7 @@ class Election:
                 await asyncio.sleep(BACKOFF_S)
 
     async def _lead(self, term: LeaderTerm, function: LeaderFunction) -> None:
-        """Runs the function and leads until the term is lost. Raises what the function raises."""
+        """Runs the leader function and keeps the leadership until the term is lost. Exceptions from the function propagate."""
         token = term.hold.token
         self._leading[token] = LeadershipStarted(term.name, token)
         self._events.publish(self._leading[token])
@@ -223,7 +225,7 @@ class Candidacy:
         await asyncio.wait([self._task])
 
     def resume(self) -> None:
-        """Rejoins the election at the back of the queue. It has no effect unless this process has resigned."""
+        """Rejoins the election at the back of the queue. This method has no effect unless this process has resigned."""
         if self._task is None or self._task.done() or self._task.cancelling():
             self._task = asyncio.create_task(self._campaign(after=self._task))
             self._task.add_done_callback(self._on_ended)

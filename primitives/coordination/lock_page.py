@@ -24,14 +24,17 @@ from quorate.text import visible
 
 NAMES_MAX = 50
 CONTENDERS_MAX, BYTES_MAX = 5_000, 4 << 20
-"""The limits on what one page reads. A queue is ordered by revision and not by key, so all of it is needed to find its holder."""
+"""The limits on how many contenders and bytes one dashboard page reads.
+
+A wait queue is ordered by revision rather than by key, so the whole queue must be read to find its holder.
+"""
 READ_MAX = 500
 OVERVIEW_KEYS_MAX = 1_000
-"""The maximum number of keys that the overview reads. Reading them takes a few milliseconds."""
+"""The maximum number of lock keys that the overview page reads. Reading that many keys takes a few milliseconds."""
 
 
 class Listing(NamedTuple):
-    """One page of queues."""
+    """The wait queues that are shown on one dashboard page."""
 
     wait_queues: list[WaitQueue]
     following: bytes | None = None
@@ -45,7 +48,7 @@ def route(node: HostingNode) -> web.RouteDef:
 
 
 async def _show(node: HostingNode, query: layout.Query) -> web.Response:
-    """Lists the names that begin with the parameter `name`, starting at the key `start`."""
+    """Renders the locks whose names begin with the query parameter `name`, starting at the key in the query parameter `start`."""
     reader, name, start = KeyReader(node, query), query.get("name", b""), query.get("start", b"")
     wanted = [commands.prefix(f"{PREFIX}{kind}/".encode() + name) for kind in KINDS]
     ranges = sorted(_intersections(wanted, reader.readable()))
@@ -104,7 +107,7 @@ def _queue_prefix(item: KeyValue) -> bytes:
 
 
 def _age(now_ms: int, since_ms: int) -> str:
-    """Formats the time since `since_ms` as H:MM:SS. The value comes from the contender's own clock, so it may be missing or wrong."""
+    """Formats the time elapsed since `since_ms` as H:MM:SS. The timestamp comes from the contender's clock, and may be missing or wrong."""
     if since_ms <= 0:
         return ""
     minutes, seconds = divmod(max(0, now_ms - since_ms) // 1000, 60)
@@ -112,7 +115,10 @@ def _age(now_ms: int, since_ms: int) -> str:
 
 
 def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> StatusLine:
-    """Counts the locks of the default group. The most contended one is named only to a caller that may read all of them."""
+    """Returns the status line that counts the held locks and their waiters in the default group.
+
+    The line names the most contended lock only if the caller has permission to read all locks.
+    """
     start, end = commands.prefix(f"{PREFIX}lock/".encode())
     found = decoding.decode_range(machine.query(commands.encode(commands.range(start, end, limit=OVERVIEW_KEYS_MAX))))
     wait_queues = wait_queues_of(found.items)

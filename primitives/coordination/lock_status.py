@@ -13,7 +13,7 @@ from quorate.primitives.backends.keys.wait_queue import queue_of
 
 KINDS = ("lock", "semaphore", "election")
 LISTED_MAX = 20_000
-"""The maximum number of contenders that are read."""
+"""The maximum number of holders and waiters that a listing of all locks reads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class WaitEdge:
 
 
 async def list_wait_queues(store: KeyStore) -> tuple[list[WaitQueue], bool]:
-    """Returns the wait queues of all locks, and whether the list was truncated."""
+    """Returns a pair: the wait queues of all locks, and True if that list was truncated."""
     items: list[KeyValue] = []
     for kind in KINDS:
         start, end = commands.prefix(f"{PREFIX}{kind}/".encode())
@@ -88,8 +88,8 @@ async def force_release(store: KeyStore, wait_queue: WaitQueue) -> None:
 def deadlock_cycles(wait_queues: Sequence[WaitQueue]) -> list[list[WaitEdge]]:
     """Returns each deadlock once, as a cycle of tasks in which each task waits for the next.
 
-    A task that is not waiting will eventually release its locks. Tasks that wait only for such tasks can then proceed, and so on. The
-    remaining tasks wait forever.
+    The algorithm assumes that a task that is not waiting will eventually release its locks. It repeatedly eliminates the tasks that wait
+    only for such tasks or for tasks already eliminated. The tasks that remain are blocked forever.
     """
     stuck = {each.task for wait_queue in wait_queues for each in wait_queue.waiting if each.task}
     count = -1
@@ -122,9 +122,9 @@ def _is_blocked(waiter: Contender, older: Sequence[Contender]) -> bool:
 
 
 def _blocked_waiters(wait_queue: WaitQueue, tasks: set[str]) -> Iterator[tuple[Contender, list[Contender]]]:
-    """Yields each waiter in the queue that belongs to one of `tasks`, with the older contenders that also belong to them.
+    """Yields a pair for each waiter whose task is in `tasks`: the waiter, and the older contenders whose tasks are also in `tasks`.
 
-    The caller may remove tasks from the set during the iteration.
+    The caller is allowed to remove tasks from the set during the iteration.
     """
     older: list[Contender] = []
     for position, (_, each) in enumerate(wait_queue.queue):

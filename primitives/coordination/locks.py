@@ -1,8 +1,8 @@
 """Distributed locks, semaphores and read-write locks on any backend.
 
-Invariant: a block whose lock may have been lost never completes successfully. It is cancelled, as `asyncio.timeout` would cancel it, and
-raises LockLost. A block that does not await cannot be cancelled, so leaving a block also checks the clock. Only the fencing token protects
-a resource from the writes of such a block, provided that the resource rejects smaller tokens.
+Invariant: a block whose lock may have been lost never completes successfully. The block is cancelled, as `asyncio.timeout` would cancel it,
+and raises LockLost. A block that does not await cannot be cancelled, so the lock's expiry is also checked when the block exits. Only the
+fencing token protects a resource from the writes of such a block, and only if the resource rejects smaller tokens.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ class Grant:
         self.name = wanted.name
         """The name of the lock."""
         self.hold = hold
-        """The backend's `LockHandle`. Its `is_valid` checks the lock without raising an exception."""
+        """The backend's `LockHandle`. Use `hold.is_valid` to check the lock without raising an exception."""
         self.wanted = wanted
         """The `LockRequest` with which the lock was acquired."""
         self.is_released = False
@@ -50,8 +50,8 @@ class Grant:
     def token(self) -> int:
         """The fencing token, which is larger than all earlier tokens of this lock.
 
-        Send it with each write, and make the resource reject smaller tokens. The clock is checked on each access, because timers are late
-        after a machine has been suspended.
+        Send the token with each write, and make the resource reject smaller tokens. Each access checks the lock's expiry against the clock,
+        because timers fire late after a machine has been suspended.
 
         Raises:
             LockLost: Another holder may have acquired the lock.
@@ -93,7 +93,7 @@ class Grant:
 
 
 class GrantBlock:
-    """The code that runs under a grant. It is cancelled if the grant is lost before it is released."""
+    """A block of code that runs while a grant is held. The block is cancelled if the grant is lost before being released."""
 
     def __init__(self, grant: Grant) -> None:
         self._grant = grant
@@ -105,7 +105,7 @@ class GrantBlock:
             self._cancellation.interrupt()
 
     def end(self, error: BaseException | None) -> bool:
-        """Returns whether the block ended because of that cancellation."""
+        """Stops monitoring the grant. Returns True if the block was cancelled because the grant was lost."""
         self._grant.hold.on_lost.remove(self._on_lost)
         return self._cancellation.end(error)
 
@@ -125,7 +125,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
 
     def __init__(self, wanted: LockRequest, on: Client | Backend, *, owner: Grant | None, on_loss: OnLoss) -> None:
         if owner is not None and not _may_reenter(owner.wanted, wanted):
-            raise BadRequest(f"owner must be a grant that covers {wanted}, got {owner!r}")
+            raise BadRequest(f"owner must be a grant that already holds {wanted} in a compatible mode, got {owner!r}")
         self._wanted = wanted
         self._backend = backend_of(on)
         self._owner = owner
@@ -150,7 +150,9 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
         """
         if self._owner is not None:
             if self._owner.is_released:
-                raise LockLost(f"{self._wanted} was released by its owner; acquire it again without `owner`")
+                raise LockLost(
+                    f"{self._wanted}: the grant passed as `owner` has already been released; acquire the lock again without `owner`"
+                )
             _ = self._owner.token  # Raises LockLost if the grant is no longer valid.
             return self._owner
         return self.grant(self._wanted, await self._backend.acquire(self._wanted))
@@ -172,24 +174,23 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
 
 
 class Lock(BaseLock):
-    """A fair distributed lock with fencing tokens. Waiters acquire it one at a time, in order of arrival.
+    """A fair distributed lock with fencing tokens. Waiters acquire the lock one at a time, in order of arrival.
 
     Use it in an `async with` statement, which returns a `Grant`, or as a decorator of an async function.
 
     Args:
         name: The name of the lock.
         on: A `Client` or a `Backend`.
-        ttl: The time in seconds after which the lock of a dead or disconnected holder expires. A live holder renews it automatically.
+        ttl: The time in seconds after which the lock of a dead or disconnected holder expires. A live holder renews the lock automatically.
         timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
-        delay: The lock delay: the time in seconds for which the lock stays unavailable after a holder has died. Redis and ZooKeeper do not
-            support it.
-        owner: A grant of this lock that the caller already holds, to re-enter the lock.
-        on_loss: The reaction to a lost lock. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
+        delay: The time in seconds for which the lock stays unavailable after a holder has died. Redis and ZooKeeper do not support a delay.
+        owner: A grant of this lock that the caller already holds. Pass it to re-enter the lock.
+        on_loss: What to do if the lock is lost. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
 
     Raises:
         BadRequest: An argument is invalid.
-        Busy: On entering the block, the timeout expired.
-        LockLost: The lock may have been lost while the block ran, or the position in the wait queue was lost.
+        Busy: The timeout expired before the lock was acquired.
+        LockLost: The lock may have been lost while the block ran, or this process lost its position in the wait queue.
 
     Example:
         ```python
@@ -245,17 +246,17 @@ class Semaphore(BaseLock):
 
     Args:
         name: The name of the semaphore.
-        permits: The maximum number of concurrent holders. All users of one name must pass the same number.
+        permits: The maximum number of concurrent holders. All semaphores with the same name must use the same value.
         on: A `Client` or a `Backend`.
         ttl: The time in seconds after which the permit of a dead or disconnected holder expires.
         timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
-        owner: A grant of this semaphore that the caller already holds, to re-enter it without taking another permit.
-        on_loss: The reaction to a lost permit. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
+        owner: A grant of this semaphore that the caller already holds. Pass it to re-enter the semaphore without taking another permit.
+        on_loss: What to do if the permit is lost. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
 
     Raises:
         BadRequest: An argument is invalid.
-        Busy: On entering the block, the timeout expired.
-        LockLost: The permit may have been lost while the block ran, or the position in the wait queue was lost.
+        Busy: The timeout expired before a permit was acquired.
+        LockLost: The permit may have been lost while the block ran, or this process lost its position in the wait queue.
 
     Example:
         ```python
@@ -308,7 +309,7 @@ class ReadWriteLock:
         """Returns the shared (read) side of the lock.
 
         Args:
-            owner: A read or write grant of this lock that the caller already holds, to re-enter the lock.
+            owner: A read or write grant of this lock that the caller already holds. Pass it to re-enter the lock.
         """
         wanted = LockRequest("lock", self._name, self._ttl, self._timeout, is_shared=True)
         return BaseLock(wanted, self._on, owner=owner, on_loss=self._on_loss)
@@ -317,7 +318,7 @@ class ReadWriteLock:
         """Returns the exclusive (write) side of the lock.
 
         Args:
-            owner: A write grant of this lock that the caller already holds, to re-enter the lock.
+            owner: A write grant of this lock that the caller already holds. Pass it to re-enter the lock.
 
         Raises:
             BadRequest: `owner` is a read grant, which cannot be upgraded.

@@ -1,7 +1,7 @@
 """Queues waiters, so that a change wakes one waiter instead of all of them.
 
-The wait queue is only an optimization. Code must not rely on being alone at its head, because a waiter whose lease expires keeps running
-alongside the next one.
+The wait queue is only an optimization and does not guarantee mutual exclusion. A waiter whose lease expires keeps running alongside the
+next waiter.
 """
 
 from collections.abc import Awaitable, Callable
@@ -18,9 +18,12 @@ from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import LockLost
 
 STALL_MS = 100
-"""The delay before a waiter first checks that its queue is advancing. The interval then at least doubles."""
+"""The delay before a waiter first checks that its queue is advancing. The interval at least doubles after each check."""
 STALL_PER_WAITER_MS = 20
-"""The minimum check interval per queued waiter, so that the reads of one waiter do not grow with the length of an advancing queue."""
+"""The minimum interval between stall checks, per waiter in the queue.
+
+Scaling the interval keeps the number of reads per waiter independent of the queue's length.
+"""
 
 T = TypeVar("T")
 
@@ -50,7 +53,10 @@ async def run_in_turn(backend: KeyBackend, kind: str, name: str, ttl: float, wor
 async def run_in_turn_unless_stalled(
     backend: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle | None], Awaitable[T]]
 ) -> T:
-    """Like `run_in_turn`, for `work` that never waits. Runs `work(None)` out of turn if the first waiter stalls, as after a crash."""
+    """Runs `work` at the head of a wait queue, as `run_in_turn` does, but does not wait for a stalled queue.
+
+    If the first waiter stops making progress, for example after a crash, `work(None)` is run immediately. `work` itself must never wait.
+    """
     interruption = BlockCancellation(may_yield=False)
 
     async def interrupt_on_stall() -> None:

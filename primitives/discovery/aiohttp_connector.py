@@ -28,7 +28,7 @@ INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionE
 
 
 class ServiceConnector(aiohttp.TCPConnector):
-    """The connector that `ServiceClient.aiohttp` returns. Its arguments are the service's name, `call_held`, clock and timeouts."""
+    """The aiohttp connector that `ServiceClient.aiohttp` returns. It routes requests for the service's name to the service's instances."""
 
     def __init__(
         self,
@@ -67,7 +67,9 @@ class ServiceConnector(aiohttp.TCPConnector):
 
 
 def expire(request: ClientRequest, connection: Connection, message: TimeoutMessage) -> None:
-    """Fails a request whose response has not begun. As with httpx, the timeouts of a service do not cover reading the body."""
+    """Fails a request with TimeoutError if its response has not begun. As with httpx, a service's timeouts do not cover reading
+    the body.
+    """
     if connection.protocol is not None and getattr(request.response, "status", None) is None:
         connection.protocol.set_exception(TimeoutError(message))
 
@@ -75,8 +77,8 @@ def expire(request: ClientRequest, connection: Connection, message: TimeoutMessa
 def end_call(held: ExitStack, unrelated: BaseException | None) -> None:
     """Records the outcome of a request when its connection is released.
 
-    aiohttp closes a connection while it handles the error of the request, which is the only way for a connector to see that error.
-    `unrelated` is the exception that the caller was handling when it made the request.
+    aiohttp closes the connection while it is handling the request's exception, so `sys.exception()` is the only way for a connector to see
+    that exception. `unrelated` is the exception, if any, that the caller was already handling when it made the request.
     """
     error = sys.exception()
     if isinstance(error, INTERRUPTIONS) and error is not unrelated:

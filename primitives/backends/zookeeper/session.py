@@ -1,7 +1,8 @@
 """One ZooKeeper session on an event loop: its requests, its watches, and how long it is certain to remain valid.
 
-The session counts as lost, by this process's clock, before the ensemble can expire it. kazoo reports an expired session only once it
-reaches a server again. Requests are queued here and not in kazoo, so those that are abandoned during an outage are never sent.
+This process treats the session as lost, according to its own clock, before the ensemble can expire the session. Relying on kazoo would be
+too late, because kazoo reports an expired session only after it reconnects. Requests are queued here rather than in kazoo, so requests that
+are abandoned during an outage are never sent.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ READER_TTL_S = 10.0
 RETRY_MS = 100
 """The backoff before an interrupted request is retried."""
 IN_FLIGHT_MAX = 64
-"""A renewal or a release waits behind at most this many requests."""
+"""The maximum number of requests in flight. It bounds how many requests a renewal or a release has to wait behind."""
 
 
 class Node(NamedTuple):
@@ -58,11 +59,11 @@ class Call:
 
 @dataclass(slots=True)
 class Watch:
-    """One node, as all its watchers in this session see it."""
+    """The state of a watch on one node, which all watchers of that node in this session share."""
 
     watchers: dict[asyncio.Event, None] = field(default_factory=dict)
     reading: Call | None = None
-    """The request that has set the watch. Its reply remains valid until the watch fires."""
+    """The read request that set the watch. The request's reply remains valid until the watch fires."""
     is_deleted: bool = False
 
 
@@ -97,7 +98,7 @@ class ZooKeeperSession:
 
     @property
     def left_ms(self) -> int:
-        """The time for which the session is certain to remain valid."""
+        """The remaining time in milliseconds for which the session is certain to be valid."""
         return 0 if self._error is not None else max(0, self._valid_until_ms - self.timing.now_ms())
 
     @property
@@ -105,7 +106,7 @@ class ZooKeeperSession:
         return self.left_ms > 0
 
     async def start(self) -> None:
-        """Returns once the server has responded to a request, or the session has expired. Raises TimeoutError or an error of kazoo."""
+        """Waits until the server has responded to a first request or the session has expired. Raises TimeoutError or a kazoo error."""
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
                 await self.request(lambda client: client.sync_async("/"))
@@ -122,7 +123,10 @@ class ZooKeeperSession:
         self.end(SessionExpiredError())
 
     def end(self, error: Exception) -> None:
-        """Fails all requests and notifies the dependents. The nodes are deleted when the ensemble learns of the end, or after the TTL."""
+        """Ends the session, fails all pending requests and notifies the dependents.
+
+        ZooKeeper deletes the session's nodes when it learns that the session has closed, or at the latest after the TTL.
+        """
         if self._error is not None:
             return
         self._error, self.is_connected = error, False
@@ -146,7 +150,7 @@ class ZooKeeperSession:
 
     @contextmanager
     def reading(self) -> Iterator["ZooKeeperSession"]:
-        """Keeps the pool from closing the session as idle."""
+        """Marks the session as in use for the duration of the block, so that the pool does not close it as idle."""
         reader = _Reader()
         self.dependents[reader] = None
         try:
@@ -157,8 +161,9 @@ class ZooKeeperSession:
     async def _renew(self) -> None:
         """Renews the session with periodic `sync` requests.
 
-        `sync` goes through the leader, which expires sessions. The other servers report their sessions to the leader every half tick. By
-        the time that the leader responds to a `sync`, it therefore knows of the previous one.
+        A `sync` goes through the ZooKeeper leader, which is the server that expires sessions. The other servers report session activity to
+        the leader every half tick. By the time the leader responds to one `sync`, it has therefore recorded the activity of the previous
+        `sync`.
         """
         while self._error is None:
             await sleep(self.timing, self._ttl_ms // RENEWALS_PER_TTL)
@@ -199,7 +204,7 @@ class ZooKeeperSession:
     # Requests
 
     def submit(self, operation: Operation, *, is_urgent: bool = False) -> Call:
-        """Queues a request, which is sent once and only while the session is connected."""
+        """Queues a request. The request is sent at most once, and only while the session is connected."""
         call = Call(operation, self._loop.create_future())
         if self._error is not None:
             call.reply.set_result(self._error)
@@ -217,7 +222,7 @@ class ZooKeeperSession:
         return False
 
     async def request(self, operation: Operation, *, is_urgent: bool = False) -> Any:
-        """Sends an idempotent request, and returns its result. Raises the errors of kazoo."""
+        """Sends an idempotent request and returns its result. kazoo errors propagate to the caller."""
         return await self.finish(self.submit(operation, is_urgent=is_urgent))
 
     async def finish(self, call: Call) -> Any:
@@ -255,18 +260,20 @@ class ZooKeeperSession:
     # Watches
 
     async def watch(self, paths: Sequence[str], changed: asyncio.Event) -> list[bool]:
-        """Returns whether each node exists. Until `forget`, the event is set when one of them changes, and possibly at other times.
+        """Watches the nodes at `paths`, and returns a list that says whether each node exists.
 
-        A node that is being watched already costs no request. A deleted path must never be created again."""
+        Until `forget` is called, `changed` is set whenever one of the nodes changes. It can also be set spuriously. No request is sent for
+        a node that is already being watched. A deleted path must never be created again.
+        """
         for path in paths:
             self._watches.setdefault(path, Watch()).watchers[changed] = None
             self._arm(path)
         return [await self._exists(path) for path in paths]
 
     def _arm(self, path: str) -> Call | None:
-        """Returns the request that sets the watch, or None if the node is gone."""
+        """Sets a watch on the node if necessary. Returns the request that sets the watch, or None if the node has been deleted."""
         watch = self._watches[path]
-        if watch.reading is None and not watch.is_deleted:  # `exists` would leave a watch on a node that is gone.
+        if watch.reading is None and not watch.is_deleted:  # `get` is used because `exists` would leave a watch on a deleted node.
             watch.reading = self.submit(lambda client: client.get_async(path, self._client.watcher))
         return None if watch.is_deleted else watch.reading
 
@@ -306,7 +313,7 @@ class ZooKeeperSession:
 
 class _Reader:
     def on_session_lost(self) -> None:
-        """Does nothing, because a reader learns of the end of the session from its requests."""
+        """Does nothing, because a reader's requests fail when the session ends."""
 
 
 class ZooKeeperSessionPool(SessionPool[ZooKeeperSession]):

@@ -1,4 +1,4 @@
-"""A work queue with delayed jobs, retries and dead letters. layout.py describes what is stored and the invariants."""
+"""A work queue with delayed jobs, retries and dead letters. layout.py describes the stored keys and their invariants."""
 
 from quorate.primitives.coordination.queue.dead_letters import DeadLetter
 from quorate.primitives.coordination.queue.job import Job

@@ -1,6 +1,7 @@
-"""A worker's claim on a job, from the transaction that takes the job to the one that finishes, delays, dead-letters or releases it.
+"""A worker's exclusive claim on a job, which lasts until the job is completed, delayed, dead-lettered or released.
 
-Every write that ends a claim is conditional on the claim's random value. It is safe to retry, and never touches another worker's claim.
+A claim is a key with a random value. Every write that ends a claim is conditional on that value, so the write is safe to retry and never
+affects another worker's claim.
 """
 
 import asyncio
@@ -15,7 +16,11 @@ from quorate.primitives.coordination.queue.layout import CLAIM, Layout
 
 
 class Claim:
-    """A claim on one job. It is created before the transaction that takes the job, so that it can be released whatever the outcome."""
+    """A worker's exclusive claim on one job.
+
+    This object is created before the transaction that takes the job is sent, so that the job can be released even if the transaction's
+    outcome is unknown.
+    """
 
     def __init__(self, store: KeyStore, layout: Layout, job: bytes, session: LeaseSession) -> None:
         self.job = job
@@ -33,7 +38,9 @@ class Claim:
 
     @property
     def is_valid(self) -> bool:
-        """Whether the lease is still valid by this process's clock. Its timer may not have fired yet if the event loop was blocked."""
+        """True if the lease is still valid according to this process's clock, even when a blocked event loop has delayed the
+        expiry timer.
+        """
         return self._session.lease.left_ms > 0
 
     @property
@@ -53,7 +60,9 @@ class Claim:
         self._session.dependents.pop(self, None)
 
     async def end(self, writes: list[Operation]) -> bool:
-        """Deletes the claim and applies `writes`. Returns False if another worker may have taken the job instead."""
+        """Deletes the claim key and applies `writes` atomically. Returns False if the claim was lost, so another worker may
+        have the job.
+        """
         deletes = [commands.delete(self.key), commands.delete(self._layout.held + self.job)]
         read_job = commands.range(*single(self._layout.jobs + self.job), keys_only=True)
         try:

@@ -1,4 +1,4 @@
-"""Dead letters: the jobs that have used up their attempts. They have left the queue, and stay until they are revived or dropped."""
+"""Dead letters, which are jobs that have exhausted their attempts. They are kept outside the queue until they are revived or dropped."""
 
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
@@ -15,9 +15,15 @@ from quorate.primitives.backends.keys.store import KeyStore
 from quorate.primitives.coordination.queue.layout import Layout
 
 DEAD_MAX = 10_000
-"""The maximum number of dead letters per queue. Every node keeps them in memory. Further exhausted jobs stay in the queue."""
+"""The maximum number of dead letters per queue. The number is limited because every node keeps dead letters in memory.
+
+Once the limit is reached, further jobs that exhaust their attempts stay in the queue.
+"""
 PAGE = 64
-"""The number of dead letters that one transaction revives or drops. Each takes up to five of its 512 operations."""
+"""The number of dead letters that one transaction revives or drops.
+
+Each dead letter uses up to five of the 512 operations allowed in a transaction.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +31,7 @@ class DeadLetter:
     """A job that has failed `max_attempts` times and was removed from its `Queue`."""
 
     number: int
-    """The ID of the dead letter within its queue. It is the fencing token of the worker that held the job last."""
+    """The ID of the dead letter within its queue. The ID equals the fencing token of the job's last attempt."""
     value: bytes
     """The payload of the job."""
     attempts: int
@@ -33,7 +39,7 @@ class DeadLetter:
     error: str
     """The type and message of the last attempt's exception, or a note that the worker crashed."""
     died_ms: int
-    """The Unix time in milliseconds at which the job became a dead letter, by the last worker's clock."""
+    """The Unix time in milliseconds at which the job became a dead letter, according to the last worker's clock."""
 
 
 class DeadLetters:
@@ -66,7 +72,7 @@ class DeadLetters:
         async for items in self._pages(numbers, keys_only=False):
             if await self._revive_together(items):
                 revived_count += len(items)
-            else:  # Another client has revived or dropped some of them.
+            else:  # Another client has already revived or dropped some of these dead letters.
                 revived_count += sum([await self._revive_together([item]) for item in items])
         return revived_count
 
@@ -85,7 +91,7 @@ class DeadLetters:
         return (await self._store.transaction([exists(item.key) for item in items], writes)).succeeded
 
     async def _pages(self, numbers: Iterable[int] | None, *, keys_only: bool) -> AsyncIterator[list[KeyValue]]:
-        """Yields the dead letters with these numbers, or all of them, in pages that each fit into a transaction."""
+        """Yields the dead letters with the given IDs, or all of them if `numbers` is None, in pages small enough for one transaction."""
         if numbers is not None:
             items: list[KeyValue] = []
             for key in sorted({self._key(number) for number in numbers}):
@@ -98,14 +104,15 @@ class DeadLetters:
                 yield items
             return
         page = await self._store.range(self._layout.letters, self._end, limit=PAGE, keys_only=keys_only)
-        end = self._key(page.revision + 1)  # A revived job that fails again gets a larger number, and must not be revived forever.
+        # A revived job that fails again gets a larger ID. This bound keeps the loop from reviving that job forever.
+        end = self._key(page.revision + 1)
         while page.items:
             yield list(page.items)
             page = await self._store.range(page.items[-1].key + b"\0", end, limit=PAGE, keys_only=keys_only)
 
     def _key(self, number: int) -> bytes:
         if not isinstance(number, int) or not 0 <= number <= INTEGER_MAX:
-            raise BadRequest(f"the number of a dead letter must be a non-negative 64-bit integer, got {number!r:.80}")
+            raise BadRequest(f"a dead letter's number must be a non-negative 64-bit integer, got {number!r:.80}")
         return self._layout.letters + f"{number:016x}".encode()
 
     def _letter_of(self, item: KeyValue) -> DeadLetter:

@@ -1,4 +1,4 @@
-"""A job that a worker has taken. The outcome of its block decides whether it is completed, retried, requeued or dead-lettered."""
+"""A job that a worker has taken. How its `async with` block exits decides whether it is completed, retried, requeued or dead-lettered."""
 
 import asyncio
 from contextlib import suppress
@@ -21,10 +21,13 @@ from quorate.primitives.errors import Busy, JobLost
 ERROR_LENGTH_MAX = 500
 """The maximum number of characters of an error that are stored."""
 RECORD_S_MAX = 1.0
-"""How long a block that has raised waits for its outcome to be stored before the exception propagates. The write then continues in the
-background. Without the wait, a program that closes its client next would look as if it had crashed."""
+"""How long to wait for a job's failure to be recorded before the job's exception propagates.
+
+After this time, the write continues in the background. Without the wait, a program that immediately closes its client would appear to have
+crashed.
+"""
 DEAD_RECHECK_S = 60.0
-"""How long a job that has used up its attempts waits for room among the dead letters before a worker checks again."""
+"""How long an exhausted job is delayed when the dead letter limit has been reached. A worker then tries to dead-letter it again."""
 CRASHED = "the worker crashed, lost its lease, or did not record an error"
 
 
@@ -83,7 +86,9 @@ class Job(RenamedMembers):
 
     async def __aenter__(self) -> "Job":
         if self._is_requeued:
-            raise JobLost(f"queue {self._queue.name}: the job has failed or was requeued, so another worker may have taken it")
+            raise JobLost(
+                f"queue {self._queue.name}: cannot process a job that has already failed or been requeued; another worker may have taken it"
+            )
         _ = self.token  # Raises JobLost if the lease has expired.
         self._cancellation = BlockCancellation()
         return self
@@ -107,7 +112,7 @@ class Job(RenamedMembers):
             await self._wait_briefly(self._claim.release(is_failure=False))
 
     def on_session_lost(self) -> None:
-        """Cancels the block, which then raises `JobLost`. The session calls it when its lease could not be renewed.
+        """Cancels the job's `async with` block, which then raises `JobLost`. This is called when the lease could not be renewed.
 
         :meta private:
         """

@@ -1,28 +1,30 @@
-"""The keys of a queue, which clients of this release share with clients of the previous one ("older clients").
+"""The key layout of a queue, which is shared with clients of the previous Quorate version ("older clients").
 
 All clients read and write these keys:
 
-    count/put, count/done   Their versions count the jobs that were added and removed. The difference is the size of the queue.
-    id/PERIOD/ID            The IDs of recent jobs.
-    job/JOB                 The value of a job. JOB has 33 bytes.
-    job/JOB NUL tries       Its version counts how often the job was taken.
-    job/JOB NUL claim       Exists while the job may not be taken: on its worker's lease, or without a lease while the job is delayed.
+    count/put, count/done   The versions of these keys count the jobs added and removed. The difference is the queue's size.
+    id/PERIOD/ID            Records the idempotency key of a recent job.
+    job/JOB                 Holds the job's payload. JOB is a 33-byte name.
+    job/JOB NUL tries       The key's version counts how often the job has been taken.
+    job/JOB NUL claim       Prevents workers from taking the job. The key is on the worker's lease, or has no lease if the job is delayed.
 
-Safety rests on those keys alone: a job is taken by the transaction that writes its claim. Older clients ignore the following keys:
+Safety depends only on those keys: a worker takes a job by writing the job's claim key in a transaction. Older clients ignore the following
+keys:
 
-    free/JOB                Index entry of a job that can be taken.
-    future/DUE/JOB          Index entry of a delayed job, with the error of its last attempt.
-    held/JOB                Index entry of a job in progress, on its worker's lease.
+    free/JOB                The index entry of a job that can be taken.
+    future/DUE/JOB          The index entry of a delayed job. The value is the error of the job's last attempt.
+    held/JOB                The index entry of a job in progress. The key is attached to the worker's lease.
     count/delayed           Changes whenever a job is delayed, so that workers know when to read future/ again.
-    returned/JOB            Its version counts the attempts that were given back and so do not count as failures.
-    letter/NUMBER           A dead letter.
+    returned/JOB            The key's version counts the attempts that were requeued and therefore do not count as failures.
+    letter/NUMBER           Holds a dead letter.
 
-Each job has exactly one index entry, unless its worker's lease has expired or an older client has added or taken it. The counts and the
-index are adjacent, so one small read returns the first free job and tells whether any job is missing from the index (see Overview).
+Each job has exactly one index entry, unless its worker's lease has expired or an older client has added or taken the job. The counters and
+the index are adjacent in the key space, so one small read returns the first free job and shows whether any job is missing from the index
+(see Overview).
 
-JOB is "n", the job's position and a random number. The position is the put count, read after the put was called. A put that begins after
-another has returned therefore sorts after it, and concurrent puts do not conflict (compare Herlihy and Wing, "Linearizability", 1990,
-section 4). Older clients write "SEGMENT/RANDOM" in hexadecimal, and order the jobs of one segment by revision.
+JOB consists of "n", the job's position and a random number. The position is the version of count/put, read after `put` was called. A put
+that begins after another put has returned therefore sorts after that put, and concurrent puts do not conflict (compare Herlihy and Wing,
+"Linearizability", 1990, section 4). Older clients name jobs "SEGMENT/RANDOM" in hexadecimal, and order the jobs of one segment by revision.
 """
 
 from random import Random
@@ -37,24 +39,27 @@ from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.store import KeyStore
 
 JOB_BYTES_MAX = VALUE_BYTES_MAX - 16_384
-"""The maximum size of a job. It leaves room for the job's other keys in one reply, and for the error in a dead letter."""
+"""The maximum size of a job's payload. It leaves room for the job's other keys in a reply, and for the error text in a dead letter."""
 SEGMENT = 32
-"""The maximum number of jobs whose names share their first SEGMENT_BYTES bytes. Older workers must be able to read them as one page."""
+"""The maximum number of jobs whose names share their first SEGMENT_BYTES bytes.
+
+Workers of the previous version must be able to read all such jobs in one page.
+"""
 SEGMENT_BYTES = 16
 NAME_BYTES = 33
 POSITIONED = b"n"
-"""The prefix of the names of jobs that sort by position. It sorts after the hexadecimal names that older clients write."""
+"""The prefix of job names that sort by queue position. It sorts after the hexadecimal names that the previous version writes."""
 IDS_KEPT = 8_192
-"""A job's ID is remembered for at least this many further puts, and at most twice as many."""
+"""The minimum number of later puts for which a job's idempotency key is remembered. The maximum is twice this number."""
 OVERVIEW_ITEMS = 4
-"""The number of keys in an overview: the three counts and the first index entry."""
+"""The number of keys that are read to build an `Overview`, namely the three counters and the first index entry."""
 
 CLAIM = b"\0claim"
 TRIES = b"\0tries"
 
 
 class Overview(NamedTuple):
-    """The counts and the beginning of the index at one revision."""
+    """A queue's counters and its first index entry, as of one revision."""
 
     revision: int
     put_count: int
@@ -109,13 +114,16 @@ class Layout:
         return [commands.put(self.put, b""), commands.put(self.jobs + job, value), *indexing]
 
     def freeing(self, job: bytes) -> list[Operation]:
-        """Returns the writes that index an unclaimed job. An older client's job is not indexed, because its name does not give its
-        position.
+        """Returns the writes that add an unclaimed job to the index of available jobs.
+
+        A job written by the previous Quorate version is not indexed, because its name does not contain its position.
         """
         return [commands.put(self.free + job, b"")] if job.startswith(POSITIONED) else []
 
     def delaying(self, job: bytes, due_ms: int, error: str) -> list[Operation]:
-        """Returns the writes that delay an unclaimed job. The claim keeps older workers from taking it."""
+        """Returns the writes that delay an unclaimed job. A placeholder claim key keeps workers of the previous version from taking the
+        job.
+        """
         return [
             commands.put(self.jobs + job + CLAIM, b"delayed"),
             commands.put(self.future + f"{due_ms:016x}/".encode() + job, error),
@@ -133,7 +141,7 @@ class Layout:
 
 
 def now_ms(timing: Timing) -> int:
-    """Returns the time that due times are compared with. This is Unix time, which all machines share, unless a test supplies a clock."""
+    """Returns the current time in milliseconds for comparison with due times. This is Unix time, unless a test supplies its own clock."""
     return unix_ms() if isinstance(timing, LoopTiming) else timing.now_ms()
 
 

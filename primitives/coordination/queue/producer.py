@@ -1,6 +1,7 @@
-"""Writes the jobs that one process puts into one queue, in the order of the calls.
+"""Writes the jobs that one process puts into one queue, in the order of the `put` calls.
 
-One background task writes them in batches, one batch at a time. Batches of different processes conflict only when the queue is almost full.
+One background task writes the jobs in batches, one batch at a time. Batches from different processes conflict only when the queue is almost
+full.
 """
 
 import asyncio
@@ -27,14 +28,17 @@ from quorate.primitives.coordination.turns import run_in_turn
 from quorate.primitives.errors import Busy
 
 BATCH_JOBS_MAX = 32
-"""The maximum number of jobs in one log entry. Each takes up to ten of a transaction's 512 operations."""
+"""The maximum number of jobs in one batch. Each job uses up to ten of the 512 operations allowed in a transaction."""
 BATCH_BYTES_MAX = 262_144
-"""A batch is closed before it exceeds this size, unless it has a single job."""
+"""The maximum total payload size of a batch. A single job that is larger than this is sent in a batch of its own."""
 IDS_DELETED_MAX = 2 * BATCH_JOBS_MAX
-"""The number of old IDs that one batch deletes. It is more than a batch adds, and small enough to be fast."""
+"""The maximum number of expired idempotency keys that one batch deletes. It exceeds the number that a batch adds, but is still cheap."""
 UNCONTENDED_BATCHES = 8
-"""After this many batches in a row without another producer's put, a batch is sent without reading the put count first. A wrong guess
-costs a log entry, so at most one batch in eight pays for one."""
+"""The number of consecutive uncontended batches after which the producer stops reading the put counter before each batch.
+
+The producer then assumes that the counter is unchanged. A wrong assumption wastes a log entry, which this threshold limits to one batch in
+eight.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -51,7 +55,7 @@ class Put:
 
 
 class Producer:
-    """Batches the puts of all Queue objects of one client that have the same name, maxsize and TTL."""
+    """Batches the puts of all `Queue` objects that share a client, a name, a `maxsize` and a TTL."""
 
     def __init__(self, backend: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> None:
         self._backend = backend
@@ -62,12 +66,15 @@ class Producer:
         self._waiting: OrderedDict[Put, None] = OrderedDict()
         self._call_count = 0
         self._covered_count = 0
-        """The number of calls made before the latest request was sent. Only they may use the put count in its reply as their position."""
+        """The number of `put` calls that were made before the latest request was sent.
+
+        Only these calls are allowed to derive their queue position from the put counter in that request's reply.
+        """
         self._latest: Overview | None = None
         self._uncontended_count = 0
         self._task: asyncio.Task[None] | None = None
         self._room_wait: BlockCancellation | None = None
-        """The cancellation of the wait for free space, while the task is waiting."""
+        """Cancels the background task's wait for free space in the queue. It is None while the task is not waiting."""
 
     @classmethod
     def of(cls, backend: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> "Producer":
@@ -136,7 +143,10 @@ class Producer:
                 self._fail(error)
 
     def _fail(self, error: QuorateError) -> None:
-        """Fails the puts that have waited for the whole failed request. Otherwise the batches would time out one after another."""
+        """Fails every put that was already pending when the failed request was sent.
+
+        Otherwise, during an outage, the pending batches would time out one after another.
+        """
         self._uncontended_count = 0
         for put in [put for put in self._waiting if put.is_sent or put.number < self._covered_count]:
             if put.is_sent or error.definite:
@@ -157,7 +167,7 @@ class Producer:
             self._room_wait = None
 
     async def _write_at_head(self, turn: KeyHandle) -> None:
-        """Writes up to one batch's worth of jobs as space becomes free, and then yields to the next process."""
+        """Writes up to one batch of jobs as space becomes free, and then lets the next waiting producer proceed."""
         left_count = BATCH_JOBS_MAX
         while left_count and self._waiting:
             written_count = await self._write_batch(left_count, turn)
@@ -168,7 +178,10 @@ class Producer:
                 await wait_for_change(self._store, *single(self._layout.done), self._latest.revision, lambda event: True)
 
     async def _write_batch(self, count_max: int, turn: KeyHandle | None = None) -> int | None:
-        """Writes the first waiting jobs and returns their number. If the queue is full, fails the non-waiting puts and returns None."""
+        """Writes the oldest pending jobs, and returns how many were written.
+
+        If the queue is full, fails the puts that must not wait and returns None.
+        """
         layout, previous = self._layout, self._latest
         self._covered_count = self._call_count
         is_guess = previous is not None and self._uncontended_count >= UNCONTENDED_BATCHES and previous.size < self._maxsize
@@ -199,7 +212,7 @@ class Producer:
                     leaving.end()
                 for put in batch:
                     self._resolve(put)
-                # Only older workers are running, and they leave stale index entries behind.
+                # Only workers of the previous version are running, and they leave stale index entries behind.
                 if after.indexed_count - after.size >= REPAIRED_MAX:
                     with suppress(QuorateError):
                         await sweep(self._store, layout)
@@ -216,7 +229,9 @@ class Producer:
         return None
 
     def _next_batch(self, count_max: int) -> list[Put]:
-        """Returns the next batch. A duplicate ID closes the batch, so that the following batch finds the ID stored."""
+        """Returns the next batch of puts. The batch ends before a repeated idempotency key, so that the next batch detects the
+        duplicate.
+        """
         batch: list[Put] = []
         ids: set[str] = set()
         size = 0

@@ -19,7 +19,7 @@ from quorate.primitives.coordination.queue.worker import Worker
 from quorate.primitives.errors import Busy
 
 SIZE_MAX = 10_000
-"""The default bound on the jobs of a queue. Every node keeps them in memory."""
+"""The default maximum number of jobs in a queue. The number is limited because every node keeps the jobs in memory."""
 BACKOFF_S, BACKOFF_S_MAX = 0.5, 300.0
 """The default backoff after the first failure, and its upper bound. Topic messages use the same values."""
 DELAY_S_MAX = 10 * 365 * 24 * 3600
@@ -30,7 +30,7 @@ DELAY_S_MAX = 10 * 365 * 24 * 3600
 class QueueStats:
     """The number of jobs in each state, as returned by `Queue.stats`.
 
-    The numbers are read one after another, so they are approximate while jobs change state.
+    The counts are not read atomically, so they are approximate while jobs are changing state.
     """
 
     waiting: int
@@ -122,7 +122,9 @@ class Queue:
             raise TooLarge(f"job must be at most {JOB_BYTES_MAX} bytes, got {len(value)}")
         # The size is checked here because a rejection by the cluster would fail the other puts of the same batch.
         if id and len(self._layout.ids + f"{0:016x}/{id!s:.{KEY_BYTES_MAX}}".encode()) > KEY_BYTES_MAX:
-            raise TooLarge(f"the id and the name of the queue must fit into a key of {KEY_BYTES_MAX} bytes, got id {id!r:.40}")
+            raise TooLarge(
+                f"id is too long: the id and the queue name together must fit into a key of {KEY_BYTES_MAX} bytes, got id {id!r:.40}"
+            )
         due_ms = due_ms_after(self._store.timing, delay) if _checked_seconds("delay", delay) else None
         await self._producer.put(value, id, due_ms, timeout)
 
@@ -133,7 +135,7 @@ class Queue:
         return await self.get()
 
     async def get(self, *, timeout: float | None = None) -> Job:
-        """Takes the next job. It belongs to this process until its `async with` block exits or it is requeued.
+        """Takes the next job. The job belongs to this process until the job's `async with` block exits or the job is requeued.
 
         Args:
             timeout: The maximum time in seconds to wait for a job. 0 does not wait for a job to arrive, and None waits forever.
@@ -158,15 +160,16 @@ class Queue:
         return (await self._layout.read_overview(self._store)).size
 
     async def stats(self) -> QueueStats:
-        """Returns the number of waiting, running and delayed jobs and of dead letters."""
+        """Returns the counts of waiting jobs, running jobs, delayed jobs and dead letters."""
         running, delayed = [(await self._store.range(prefix=index, limit=1)).total for index in (self._layout.held, self._layout.future)]
         return QueueStats(max(0, await self.size() - running - delayed), running, delayed, await self._dead_letters.count())
 
     async def dead_letters(self, *, after: int = 0, limit: int = 100) -> list[DeadLetter]:
-        """Returns one page of dead letters, in the order of their numbers.
+        """Returns one page of dead letters, ordered by `DeadLetter.number`.
 
         Args:
-            after: Only dead letters with a larger number are returned. For the next page, pass the last number of the previous page.
+            after: Only dead letters whose `number` is larger than this value are returned. For the next page, pass the `number` of the last
+                dead letter on the previous page.
             limit: The maximum number of dead letters to return.
 
         Raises:
@@ -177,10 +180,10 @@ class Queue:
         return await self._dead_letters.read(after, limit)
 
     async def revive(self, numbers: Iterable[int] | None = None) -> int:
-        """Requeues dead letters. Each goes to the back of the queue as a new job with a fresh attempt count, even if the queue is full.
+        """Requeues dead letters. Each one goes to the back of the queue as a new job with a fresh attempt count, even if the queue is full.
 
         Args:
-            numbers: The numbers of the dead letters, or None for all of them.
+            numbers: The `DeadLetter.number` values of the dead letters to requeue, or None to requeue all dead letters.
 
         Returns:
             The number of dead letters that were requeued.
@@ -191,7 +194,7 @@ class Queue:
         """Discards dead letters permanently.
 
         Args:
-            numbers: The numbers of the dead letters, or None for all of them.
+            numbers: The `DeadLetter.number` values of the dead letters to discard, or None to discard all dead letters.
 
         Returns:
             The number of dead letters that were discarded.

@@ -1,6 +1,7 @@
-"""Finds jobs without the index, and repairs the index. This is needed only after a worker has crashed and while older clients are running.
+"""Scans for jobs that are missing from a queue's index, and repairs the index.
 
-Nothing here affects safety: a job that a scan has found is still taken by the transaction that writes its claim.
+A scan is needed only after a worker has crashed, or while clients of the previous Quorate version are running. Nothing here affects safety,
+because a worker still has to write the claim key to take a job that a scan has found.
 """
 
 from collections.abc import AsyncGenerator
@@ -16,11 +17,14 @@ from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, POSITIONED, SEGMENT, SEGMENT_BYTES, TRIES, Layout
 
 PAGE_MIN = 3 * SEGMENT + 4
-"""The number of keys in the first page of a scan: a whole segment with three keys for each job, and the beginning of the next."""
+"""The number of keys in the first page of a scan. It covers SEGMENT jobs with three keys each, plus the first keys of the next job."""
 PAGE_MAX = 3_200
-"""Each further page is twice as long, up to this many keys, so that a long scan needs few round trips."""
+"""The maximum number of keys in a page of a scan. The page size doubles up to this limit, so that a long scan needs few round trips."""
 REPAIRED_MAX = 160
-"""The number of index entries that one transaction adds or deletes. Each takes up to three of its 512 operations."""
+"""The number of index entries that one transaction adds or deletes.
+
+Each entry uses up to three of the 512 operations allowed in a transaction.
+"""
 
 
 class Unclaimed(NamedTuple):
@@ -32,7 +36,11 @@ class Unclaimed(NamedTuple):
 
 
 async def scan(store: KeyStore, layout: Layout, missing_count: int) -> Unclaimed | None:
-    """Returns the oldest free job. If `missing_count` jobs have dropped out of the index, adds them again so that one scan serves all."""
+    """Scans the queue and returns the oldest available job.
+
+    The scan also restores the entries of up to `missing_count` jobs that have dropped out of the index, so that later workers need not scan
+    again.
+    """
     boundary = layout.jobs + POSITIONED
     async with aclosing(_free_jobs(store, layout, layout.jobs, boundary)) as jobs:
         of_older_client = await anext(jobs, None)
@@ -51,7 +59,10 @@ async def scan(store: KeyStore, layout: Layout, missing_count: int) -> Unclaimed
 
 
 async def sweep(store: KeyStore, layout: Layout) -> None:
-    """Deletes the first index entries of jobs that older workers have finished. Names are never reused, so no condition is needed."""
+    """Deletes stale entries at the front of the index, left by jobs that workers of the previous version have finished.
+
+    Job names are never reused, so the deletion can be unconditional.
+    """
     entries = await store.range(prefix=layout.free, limit=REPAIRED_MAX)
     names = [entry.key[-NAME_BYTES:] for entry in entries.items]
     if not names:
@@ -63,7 +74,7 @@ async def sweep(store: KeyStore, layout: Layout) -> None:
 
 
 async def _free_jobs(store: KeyStore, layout: Layout, start: bytes, end: bytes) -> AsyncGenerator[Unclaimed, None]:
-    """Yields the jobs of a range that have no claim, oldest first."""
+    """Yields the unclaimed jobs in a key range, oldest first."""
     name_index, limit = len(layout.jobs), PAGE_MIN
     while True:
         page = await store.range(start, end, limit=limit, keys_only=True)

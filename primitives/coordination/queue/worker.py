@@ -1,7 +1,8 @@
 """Chooses the next job and claims it.
 
-A worker first tries once without coordination. If there is no job, or another worker was faster, it joins a wait queue in which only the
-first worker looks for jobs. The cost of a job therefore does not depend on how many workers are idle or compete for it.
+A worker first tries once without coordination. If there is no job, or another worker takes the job first, the worker joins a wait queue.
+Only the worker at the head of that wait queue looks for jobs. The cost per job therefore does not depend on how many workers are idle or
+competing.
 """
 
 import asyncio
@@ -26,19 +27,19 @@ from quorate.primitives.coordination.turns import run_in_turn, run_in_turn_unles
 from quorate.primitives.errors import Busy
 
 CLOCK_CHECK_MS = 60_000
-"""A worker that waits for a delayed job reads the clock at least this often, because the clock may be set or the machine suspended."""
+"""The maximum interval between clock checks while waiting for a delayed job. The clock can be adjusted, or the machine suspended."""
 WAITING_SUFFIX, POLLING_SUFFIX = "\1waiting", "\1polling"
-"""The suffixes of the queue's name that name the two wait queues.
+"""The suffixes that are appended to a work queue's name to name its wait queues for blocking and non-blocking workers.
 
-A non-blocking worker must not queue behind a blocking one, and neither may queue behind an older worker, which never takes a delayed job.
-As suffixes, they are covered by the permissions for the queue's name.
+A non-blocking worker must not queue behind a blocking worker. Neither kind is allowed to queue behind a worker of the previous version,
+which never takes a delayed job. Because these names start with the work queue's name, the permissions for that name also cover them.
 """
 
 
 class ClaimedJob(NamedTuple):
     claim: Claim
     items: tuple[KeyValue, ...]
-    """The job's value, claim and tries."""
+    """The job's three keys, which hold its payload, its claim and its attempt count."""
 
 
 class Candidate(NamedTuple):
@@ -60,15 +61,17 @@ class Worker:
         self._turn = PerLoop(asyncio.Lock)
         self._first_delayed: KeyValue | None = None
         self._delayed_revision = 0
-        """No job is due before `_first_delayed` as long as the overview reports this revision."""
+        """The `Overview.delayed_revision` at which `_first_delayed` was read. While it is unchanged, no job is due before
+        `_first_delayed`.
+        """
         self._stale_entry = b""
-        """An entry under free/ whose job an older worker has taken."""
+        """The key of an index entry under free/ whose job was already taken by a worker of the previous version."""
 
     async def take(self, *, waits: bool) -> ClaimedJob | None:
-        """Claims the next job. Returns None if there is none and `waits` is false."""
+        """Claims the next job. Returns None if no job is available and `waits` is false."""
         if not waits:
             return await self._take(waits=False)
-        async with self._turn.get():  # The tasks of one process do not compete.
+        async with self._turn.get():  # Tasks in the same process take jobs one at a time, so that they do not compete.
             return await self._take(waits=True)
 
     async def _take(self, *, waits: bool) -> ClaimedJob | None:
@@ -108,9 +111,9 @@ class Worker:
         return event.key == self._layout.put or event.key.startswith(self._layout.future)
 
     async def _choose(self, overview: Overview) -> Candidate | None:
-        """Returns the first free job or the first due job, whichever was written first.
+        """Returns either the first available job or the first delayed job that is due, whichever was indexed first.
 
-        A retry thus goes behind the jobs that were waiting when it failed, and failing jobs cannot starve the others.
+        A retried job therefore goes behind the jobs that were waiting when it failed, and failing jobs cannot starve other jobs.
         """
         first, missing_count = overview.first_free, overview.size - overview.indexed_count
         is_stale = first is not None and first.key == self._stale_entry
@@ -135,7 +138,7 @@ class Worker:
         return entry is not None and self._layout.due_ms_of(entry) <= now_ms(self._store.timing)
 
     async def _claim(self, candidate: Candidate, turn: KeyHandle | None) -> ClaimedJob | None:
-        """Claims the candidate. Returns None if another worker was faster."""
+        """Tries to take the candidate job. Returns None if another worker took the job first."""
         while True:
             session = await self._backend.sessions.get_with_room(self._ttl)
             claim = Claim(self._store, self._layout, candidate.name, session)
@@ -165,7 +168,10 @@ class Worker:
             return None
 
     async def _write_claim(self, candidate: Candidate, claim: Claim, turn: KeyHandle | None) -> TxnResult:
-        """Sends the claiming transaction. Both branches end by reading the job's returned/ key, its free/ entry and its keys under job/."""
+        """Sends the transaction that claims the job.
+
+        Whether or not it succeeds, the transaction ends by reading the job's keys under returned/, free/ and job/.
+        """
         layout, job = self._layout, self._layout.jobs + candidate.name
         if candidate.delayed is None:
             conditions, replaced = [exists(job), absent(claim.key)], [layout.free + candidate.name]
