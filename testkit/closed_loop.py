@@ -23,7 +23,9 @@ Requests = Iterable[Awaitable[object]]
 
 
 class Spans:
-    """The start and end times of successful requests, from `perf_counter`. Unlike tuples, plain floats trigger no garbage collections."""
+    """The start and end times of successful requests, as `perf_counter` values. They are stored as two lists of floats, because allocating
+    tuples would trigger garbage collections.
+    """
 
     def __init__(self) -> None:
         self.begun: list[float] = []
@@ -34,14 +36,17 @@ class Spans:
 
 
 class Driver:
-    """Runs loops and records their requests. Errors of the `tolerated` classes are counted. Any other error ends its loop and
-    propagates.
+    """Runs request loops and records the timing of each request.
+
+    An error of one of the `tolerated` classes is only counted. Any other error ends the loop that raised it and propagates.
     """
 
     def __init__(self, *tolerated: type[Exception], error_pause_s: float = ERROR_PAUSE_S) -> None:
         self.stopping = asyncio.Event()
         self.recorded: list[Iterable[tuple[float, float]]] = []
-        """The spans of each loop. A loop that does its own timing appends its own list."""
+        """The (start, end) times of the successful requests, with one collection per loop. A loop that does its own timing appends its own
+        list.
+        """
         self.errors: Counter[str] = Counter()
         """The number of errors by `code`, or by class name for errors that have no code."""
         self.first_error: Exception | None = None
@@ -51,7 +56,7 @@ class Driver:
         self._tasks: list[asyncio.Task[object]] = []
 
     async def repeat(self, requests: Requests, spans: Spans | None = None, on_error: Callable[[Exception], None] | None = None) -> None:
-        """Runs one loop, which awaits the requests in turn until they run out or the driver stops.
+        """Runs one loop, which awaits the requests one at a time until there are no more or the driver stops.
 
         The overhead of this method is included in every measurement.
         """
@@ -100,7 +105,10 @@ class Driver:
                 task.result()
 
     async def stop(self, timeout_s: float | None = None) -> None:
-        """Waits for the requests in flight, cancels those that outlast `timeout_s`, and raises the error that ended a loop, if any."""
+        """Stops the loops and waits for the requests in flight, cancelling any that take longer than `timeout_s`.
+
+        If an error ended one of the loops, this method raises that error.
+        """
         self.stopping.set()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
@@ -113,7 +121,9 @@ class Driver:
 
     @asynccontextmanager
     async def running(self, loops: Iterable[Loop]) -> AsyncIterator[None]:
-        """Runs the loops during the block. If the block raises, the requests in flight are cancelled instead of awaited."""
+        """Returns a context manager that keeps the loops running. If its body raises, requests in flight are cancelled instead
+        of awaited.
+        """
         self.start(loops)
         try:
             yield
@@ -122,9 +132,9 @@ class Driver:
             await self.stop(timeout_s=0)
 
     async def measure(self, loops: Iterable[Loop], seconds: float | None, *, warm_s: float = 0.0, drain: bool = False) -> None:
-        """Runs the loops for a warm-up of `warm_s`, and then measures them for `seconds` or until their requests run out.
+        """Runs the loops for a warm-up of `warm_s` seconds, and then measures them for `seconds` or until there are no more requests.
 
-        With `drain`, the measurement also waits for the requests that are still in flight at its end.
+        If `drain` is True, the measurement also includes the requests that are still in flight when the time is up.
         """
         async with self.running(loops):
             if warm_s:
@@ -166,6 +176,9 @@ async def measure(requests: Requests, in_flight: int, seconds: float | None = No
 
 
 def longest_gap_ms(successes: Iterable[float], since: float, until: float) -> float:
-    """Returns the longest interval without a success that ends after `since`. An interval that is still open ends at `until`."""
+    """Returns the longest gap between two successes, in milliseconds.
+
+    Only gaps that end after `since` are considered. The gap after the last success is measured up to `until`.
+    """
     times = [*(at for at in sorted(successes) if at < until), until]
     return max((later - earlier for earlier, later in pairwise(times) if later > since), default=until - since) * 1000

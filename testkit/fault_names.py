@@ -1,6 +1,7 @@
 """The fault names that chaos runs, the fault proxy and both simulators share. This module does no I/O, so the simulators can import it.
 
-Each name is a verb of `quorate chaos`. If a simulator has several variants of a verb, further words follow it, as in "kill all".
+Each name is also a subcommand of `quorate chaos`. If a simulator has several variants of a fault, extra words identify the variant, for
+example "kill all".
 """
 
 VERBS = (
@@ -22,7 +23,9 @@ ENGINE_FAULTS = (
     *("slow-disk", "stall-disk", "fail-disk", "full-disk", "flip-bit", "wipe-disk"),
     *("clock drift", "clock", "transfer", "learner", "promote", "remove"),
 )
-"""The faults that the engine simulator injects. `mix` combines jitter, drop, duplicate and reorder. `promote` makes a learner a voter."""
+"""The faults that the engine simulator injects. `mix` combines jitter, loss, duplication and reordering. `promote` promotes a learner to a
+voter.
+"""
 NODE_FAULTS = (
     *("kill", "kill soon", "kill all", "pause"),
     *_PARTITIONS,
@@ -54,7 +57,7 @@ ALIASES = {
     "failing-disk": "fail-disk",
     "bit-flip": "flip-bit",
     "lose": "kill --lose-unsynced",
-    "tear": "kill --torn-tail",  # This alias applies only to scenarios of the engine simulator, which has no frames to tear.
+    "tear": "kill --torn-tail",  # only in scenarios of the engine simulator, where `tear` cannot mean a truncated frame
 }
 """Maps each accepted alias to its canonical name. Any name may also be written with `_` in place of `-`."""
 

@@ -43,7 +43,9 @@ def _version(name: str) -> str:
 
 
 def commit(dirty_suffix: str = "-dirty") -> str | None:
-    """Returns the commit of the checkout that this code runs from, or None outside a checkout. Local changes add `dirty_suffix`."""
+    """Returns the Git commit that this code runs from, or None outside a checkout. `dirty_suffix` is appended if there are
+    local changes.
+    """
     command = ["git", "describe", "--always", "--exclude=*", f"--dirty={dirty_suffix}", "--abbrev=12"]
     try:
         done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=GIT_S, check=True)

@@ -1,7 +1,8 @@
 """A pool of worker processes, each of which runs one task at a time.
 
-A worker never outlives its parent, however the parent exits, because it waits on a pipe whose other end only the parent holds. If a worker
-dies, the error names its task. Tasks are independent, so a result does not depend on which worker produces it.
+A worker never outlives its parent, no matter how the parent exits, because the worker waits on a pipe whose other end only the parent
+holds. If a worker dies, the resulting error names the task that it was running. Tasks are independent, so a result does not depend on which
+worker produces it.
 """
 
 import signal
@@ -18,7 +19,7 @@ from typing import Generic, Protocol, Self, TypeVar
 from quorate.errors import QuorateError
 
 STOP_S = 5.0
-"""The time after which a terminated worker is killed. A worker is normally in Python code and exits immediately."""
+"""How long to wait after SIGTERM before killing a worker. A worker is normally running Python code and exits immediately."""
 
 
 class WorkerDied(QuorateError):
@@ -63,8 +64,8 @@ class WorkerPool(Generic[Task, TaskResult]):
         return list(self._workers.values())
 
     def __enter__(self) -> Self:
-        # Ctrl-C reaches every process in the terminal. The workers inherit the blocked SIGINT, so only this process handles it, once it has
-        # unblocked the signal.
+        # Ctrl-C sends SIGINT to every process in the terminal. SIGINT is blocked while the workers start, so they inherit the blocked
+        # signal and only this process handles it.
         ensure_running()  # start multiprocessing's resource tracker first, because starting it unblocks the signal
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:

@@ -1,9 +1,9 @@
-"""Claims about the engines, and the rules by which the measurements of a run confirm or refute them.
+"""Performance claims about the engines, and the rules by which the measurements of a run confirm or refute them.
 
 Most claims have the form "A is lower than B". Such a claim is confirmed if A's entire confidence interval lies below B's. It is refuted if
-the interval lies above B's, or if both are the same single value. Otherwise it is not decided.
+A's interval lies entirely above B's, or if both intervals are the same single value. Otherwise it is not decided.
 
-Measurements are rounded to the precision of the table before they are compared. A claim without measurements is listed with the reason.
+Measurements are rounded to the precision of the table before they are compared. If a claim could not be measured, the report says why.
 """
 
 from collections.abc import Callable, Iterator
@@ -34,7 +34,7 @@ HIGH_LOADS = (64, 256)
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The claim that, in one case, the engine `lower` has a lower value in the row `key` than the engine `higher`."""
+    """A claim that the engine `lower` measures lower than the engine `higher` in the table row `key`, under the conditions in `case`."""
 
     note: str
     case: str
@@ -75,7 +75,7 @@ PULL_COSTS = "Pull replication (KRaft) takes more messages per write than push r
 
 
 def comparisons() -> Iterator[Comparison]:
-    """Yields all comparisons in page order."""
+    """Yields all comparisons in the order in which the report lists them."""
     for case, words in CRASHES.items():
         yield Comparison(ELECTS_FASTER, words, f"election.{case}.ms", "raft", "zab", "ms", "from the crash until a leader is elected")
     for case, words in CRASHES.items():
@@ -135,7 +135,8 @@ def _compare(results: Results, comparison: Comparison) -> Claim | None:
 def _attempts(results: Results) -> Iterator[Claim]:
     """Yields the verdicts on the number of election attempts.
 
-    One repeated attempt proves that repeats can happen. Seeing none proves nothing, so the evidence states the number of seeds.
+    A single election that needs several attempts proves that this can happen. The absence of such an election proves nothing, so the
+    evidence states how many seeds were run.
     """
     for case, words in CRASHES.items():
         first, priority = (results.measurement(f"election.{case}.attempts", name) for name in ("raft", "zab"))
@@ -160,8 +161,9 @@ def _availability(results: Results) -> Iterator[Claim]:
 
 
 def _majority(results: Results) -> Iterator[Claim]:
-    """Yields the verdicts on durability while the leader is cut off. A write that the leader acknowledges then is lost if its
-    disk fails.
+    """Yields the verdicts on the durability of writes while the leader is isolated.
+
+    If an isolated leader acknowledges a write, a failure of the leader's disk is enough to lose that write.
     """
     for engine in results.engines:
         disks = results.measurement("cut.disks", engine)
@@ -204,7 +206,7 @@ def _live_election(results: Results) -> Iterator[Claim]:
 
 
 def evaluate(results: Results) -> tuple[list[Claim], list[tuple[str, str]]]:
-    """Returns the claims with their verdicts, and the unmeasured claims with the reason for each."""
+    """Returns a pair: the claims with their verdicts, and a list of (claim, reason) for the claims that could not be measured."""
     claims: list[Claim] = []
     unmeasured: dict[tuple[str, str], list[str]] = {}
     asked = {row.key for section in results.about for row in section.rows}

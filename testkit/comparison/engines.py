@@ -1,4 +1,4 @@
-"""The engines that can be compared, which are those that run both in the simulator and on nodes, with a node's default options."""
+"""The engines that can be compared, with the default options of a node. Each of them runs both in the simulator and on real nodes."""
 
 import zlib
 from dataclasses import dataclass
@@ -36,7 +36,7 @@ def check(names: list[str]) -> tuple[str, ...]:
 
 
 def fails_over_automatically(name: str) -> bool:
-    """Returns whether the engine fails over automatically. Otherwise an operator must promote a new leader."""
+    """Returns True if the engine fails over automatically, and False if an operator must promote a new leader."""
     return not _engine(name).manual_failover
 
 
@@ -54,7 +54,7 @@ def simulated_engine(name: str) -> SimulatedEngine:
 
 
 def election_cluster(name: str, seed: int, *, nodes: int) -> ElectionCluster:
-    """Returns a simulated cluster that elects its leader with the named engine, or with one of the ALGORITHMS that have no log."""
+    """Returns a simulated cluster that elects its leader with `name`, which is either an engine or one of the log-free `ALGORITHMS`."""
     if name in ALGORITHMS:
         return advisory_cluster(name, seed, nodes=nodes)
     one = simulated_engine(name)
@@ -86,7 +86,7 @@ def wire_bytes(message: Message) -> int:
 
 
 def paxos_bytes(message: PaxosMessage) -> int:
-    """Returns the frame size of a single-decree Paxos message. Such messages have no tag, because nodes never send them."""
+    """Returns the frame size of a single-decree Paxos message. Nodes never send these messages, so 0 stands in for the message type tag."""
     row = [getattr(message, name) for name in message.__dataclass_fields__]
     payload = msgpack.packb([0, *row])
     return len(pack((NOTIFICATION, "m", (DEFAULT_GROUP, zlib.crc32(payload), payload))))

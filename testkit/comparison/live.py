@@ -1,7 +1,8 @@
 """Measurements on live nodes: three processes per engine, with the real client running in this process.
 
-Each round measures one load level on every engine before moving to the next level. Ratios are computed within a round, so that noise
-affects all engines equally. An engine that fails is excluded from then on, and the results give the reason.
+The measurements are repeated in several rounds. A round measures one load level on every engine before it moves to the next level.
+Throughput ratios are computed within a round, so that noise affects all engines equally. An engine that fails is excluded from later
+measurements, and the results give the reason.
 """
 
 import re
@@ -31,7 +32,9 @@ WRITERS = 4
 """The number of operations in flight while the leader is killed."""
 BEFORE_KILL_S = 0.5
 AFTER_KILL_S = 2.0
-"""Two election timeouts. If an engine has not recovered by then, this value is recorded as its failover time."""
+"""How long the load continues after the kill, which is two election timeouts. If an engine has not recovered by then, this value is
+recorded as its failover time.
+"""
 FAILOVER_S = BEFORE_KILL_S + AFTER_KILL_S + 2.0
 """The estimated duration of a failover trial, including the restart of the killed node."""
 START_S = 3.0
@@ -48,7 +51,7 @@ ShowProgress = Callable[[float, str], None]
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The duration and the number of the live measurements."""
+    """How long each live measurement lasts and how often it is repeated."""
 
     seconds: float
     """The duration of each load level on each engine."""
@@ -75,14 +78,17 @@ def counters(cluster: LocalCluster) -> dict[str, float]:
 
 
 def figures(load: Driver, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
-    """Returns the results of one load level. The counters include the warm-up, so costs are divided by all operations, including those."""
+    """Returns the throughput, latency and cost per operation at one load level.
+
+    The counters include the warm-up, so the costs are divided by an operation count that also includes the warm-up.
+    """
     latencies_ms, operations = load.latencies_ms(), sum(1 for _ in load.spans())
     costs = {key: (after[key] - before[key]) / operations for key in before}
     return {"rate": load.rate(), "p50": quantile(latencies_ms, 0.5), "p99": quantile(latencies_ms, 0.99), **costs}
 
 
 class LiveMeasurement:
-    """The running clusters and the samples that were measured on each."""
+    """Runs one live cluster per engine and collects the samples that are measured on each cluster."""
 
     def __init__(self, engines: tuple[str, ...], plan: Plan, results: Results, show: ShowProgress) -> None:
         self._plan = plan
@@ -190,5 +196,5 @@ class LiveMeasurement:
 
 
 def measure(engines: tuple[str, ...], plan: Plan, results: Results, show: ShowProgress) -> None:
-    """Starts a cluster for each engine, measures the clusters in turn, and stops them."""
+    """Starts a cluster for each engine, measures the clusters one at a time, and stops them."""
     LiveMeasurement(engines, plan, results, show).run()

@@ -17,14 +17,14 @@ from quorate.testkit.closed_loop import Driver
 VALUE = b"v" * 100
 KEYS = 10_000
 WARM_S = 0.3
-"""The warm-up time, in which the client connects, finds the leader and opens a session, and batches reach their steady size."""
+"""The warm-up time. During the warm-up, the client connects, finds the leader and opens a session, and batch sizes stabilize."""
 RETRY_S = 0.005
 UNLIMITED = 10**9
 """A rate limit, in operations per second, that no workload reaches."""
 
 
 async def write(addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]) -> Driver:
-    """Measures the puts of one client. `meanwhile` runs in a thread during the measurement."""
+    """Measures `put` requests from one client. The function `meanwhile` runs in a separate thread during the measurement."""
     driver, rng = Driver(QuorateError, error_pause_s=RETRY_S), Random(0)
     async with connect(",".join(addresses.values()), credentials=Credentials()) as client:
         puts = iter(lambda: client.put(f"compare/{rng.randrange(KEYS):05}", VALUE), None)
@@ -53,7 +53,9 @@ class _Clock:
 async def run_workload(
     kind: type[Workload], addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]
 ) -> Driver:
-    """Measures a workload of `in_flight` clients, each with one operation at a time. The history is kept in memory and is not checked."""
+    """Measures a workload with `in_flight` clients that each run one operation at a time. The history is kept in memory and is
+    not checked.
+    """
     driver, clock = Driver(), _Clock()
     with Recorder(now_ns=clock.now_ns, model=kind.models[0]) as recorder:
         async with kind(Load(clients=in_flight, rate=UNLIMITED), addresses, recorder, clock, 0) as workload:

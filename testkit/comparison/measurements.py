@@ -1,10 +1,10 @@
 """Samples, their median, and the confidence interval of the median.
 
-Two measurements count as different only if their intervals do not overlap. The interval is based on order statistics and assumes no
-particular distribution. It contains the true median with a probability of at least 95%.
+Two measurements count as different only if their confidence intervals do not overlap. The interval is based on order statistics and assumes
+no particular distribution. It contains the true median with a probability of at least 95%.
 
-With fewer than SAMPLES_FOR_INTERVAL samples there is no such interval, so the full range is used. Fewer than SAMPLES_MIN samples decide
-nothing. A count that is the same in every run is exact.
+With fewer than `SAMPLES_FOR_INTERVAL` samples there is no such interval, so the full range of the samples is used. With fewer than
+`SAMPLES_MIN` samples, no verdict is given. A count that is the same in every run is treated as exact.
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,15 +12,19 @@ from dataclasses import dataclass
 from statistics import median
 
 TAIL_ODDS = 40
-"""The inverse of the error probability at each end of the interval. Both ends together give 1 in 20."""
+"""The median falls outside each end of the confidence interval with a probability of at most 1 in this number. For both ends together, that
+is 1 in 20.
+"""
 SAMPLES_FOR_INTERVAL = 6
-"""The minimum for a 95% interval. With five samples, even the full range misses the median too often: 2 * 0.5**5 > 0.05."""
+"""The minimum number of samples for a 95% confidence interval. With five samples, even the full range misses the median too often, because
+2 * 0.5**5 > 0.05.
+"""
 SAMPLES_MIN = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One sample per seed, round or trial, or a single exact count."""
+    """A measured quantity, which consists of either one sample per seed, round or trial, or a single exact count."""
 
     samples: tuple[float, ...]
     exact: bool = False
@@ -50,7 +54,8 @@ class Measurement:
         ranked, count = sorted(self.samples), len(self.samples)
         left_out = -1
         heads, ways, fewer = 0, 1, 1
-        # With k samples dropped at each end, the interval misses the median as often as `count` coin tosses give at most k heads or tails.
+        # If k samples are dropped at each end, the interval misses the median with the probability that `count` coin tosses give at most k
+        # heads or at most k tails.
         while fewer * TAIL_ODDS <= 2**count:
             left_out = heads
             heads += 1
@@ -73,7 +78,7 @@ def of(values: Iterable[float]) -> Measurement:
 
 
 def ratios(above: Measurement, below: Measurement) -> Measurement:
-    """Divides two measurements sample by sample. Corresponding samples must come from the same round."""
+    """Divides two measurements sample by sample. Samples at the same position must come from the same measurement round."""
     return of(one / other for one, other in zip(above.samples, below.samples, strict=True))
 
 

@@ -43,7 +43,7 @@ class PageSection:
 
 @dataclass(frozen=True, slots=True)
 class ClaimGroup:
-    """The cases of one claim."""
+    """A claim about the engines, with one verdict for each condition under which it was tested."""
 
     note: str
     claims: list[Claim]
@@ -98,7 +98,10 @@ def _keys(results: Results, names: Sequence[str]) -> list[tuple[str, str]]:
 
 
 def _bars(results: Results, caption: str, keys: Sequence[tuple[str, str]], digits: int = 0, but: str = "") -> Iterator[Plot]:
-    """Yields a bar chart of the rows `keys`, given as (key, label), if any of them was measured. The column `but` is omitted."""
+    """Yields a bar chart of the table rows in `keys`, which are (row key, label) pairs, unless none of them was measured.
+
+    The engine named by `but` is left out of the chart.
+    """
     groups = [(words, figures) for key, words in keys if (figures := [each for each in _measurements(results, key) if each[0] != but])]
     if groups:
         yield Plot(caption, plots.bars(caption, results.columns(), groups, digits))

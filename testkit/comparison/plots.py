@@ -120,7 +120,7 @@ def _level(y: float, words: str) -> Markup:
 
 
 def _powers(low: float, high: float) -> Iterable[float]:
-    """Yields the ticks 1, 2, 5, 10 and so on between two logarithms. Wider ranges get fewer ticks per power of ten."""
+    """Yields the axis ticks (1, 2, 5, 10 and so on) between 10**low and 10**high. Wider ranges get fewer ticks per power of ten."""
     factors = (1, 2, 5) if high - low < Y_MARKS_MAX / 3 else (1,) if high - low > 3 else (1, 3)
     for power in range(int(low) - 2, int(high) + 2):
         for factor in factors:

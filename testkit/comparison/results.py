@@ -26,11 +26,13 @@ CRASHES = {
 }
 """The leader crash cases. A key consists of the kind of failure ("closed" or "silent") and the number of nodes."""
 LEADER_ISOLATED = SHAPES[0]
-"""The partition that isolates the leader. A write that the leader acknowledged during it would be on the leader's disk only."""
+"""The partition that isolates the leader. If the leader acknowledged a write during this partition, only its own disk would hold it."""
 LAGS = (0, 1_000, 100_000)
 LAG_NODES = (3, 5)
 TEXTBOOK_LAG_MAX = 1_000
-"""The largest lag for textbook Raft. It backtracks one entry per round trip, so a lag of 100,000 would take minutes."""
+"""The largest follower lag, in entries, at which textbook Raft is measured. Textbook Raft backtracks one entry per round trip, so a lag of
+100,000 would take minutes.
+"""
 CLUSTER_SIZES = (3, 5, 9, 25)
 """The cluster sizes for the comparison of election algorithms."""
 SPLIT_BRAIN_NODES = 5
@@ -131,7 +133,7 @@ ELECTION = Section(
 )
 LAGGING = Section(
     "First write with a lagging follower",
-    "The leader crashes just as a follower returns that has missed the given number of 100-byte writes. Links carry 1 Gbit/s. "
+    "The leader crashes just as a follower comes back after missing the given number of 100-byte writes. Links carry 1 Gbit/s. "
     f"A quorum needs that follower with 3 nodes, but not with 5. {TEXTBOOK} backtracks one entry per round trip, whereas "
     "Quorate's Raft uses conflict hints.",
     tuple(
@@ -146,7 +148,7 @@ LAGGING = Section(
 )
 CATCH_UP = Section(
     "Catch-up",
-    f"A follower was down for {LAG:,} writes. It is measured from its restart until it has applied them all.",
+    f"A follower was down for {LAG:,} writes. The measurement runs from its restart until it has applied all of those writes.",
     tuple(
         row
         for way, words in (("log", "from the log"), ("snapshot", "from a snapshot"))
@@ -178,7 +180,7 @@ PARTITIONS = Section(
 
 
 def _live_rows(section: str, operations: str, each: str) -> tuple[Row, ...]:
-    """Returns the rows for live nodes, for any kind of operation."""
+    """Returns the table rows for measurements on live nodes. `operations` and `each` are the plural and singular names of the operation."""
     return (
         *(Row(f"{section}.rate.{count}", f"{operations} per second, {count} in flight", "/s") for count in IN_FLIGHT),
         *(Row(f"{section}.ratio.{count}", f"throughput relative to Raft, {count} in flight", "x", 2) for count in IN_FLIGHT),
@@ -235,7 +237,7 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """One case of a claim, with its verdict."""
+    """A claim about the engines, with its verdict under one set of conditions."""
 
     note: str
     """The general statement of the claim."""

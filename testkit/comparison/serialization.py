@@ -1,4 +1,4 @@
-"""Serializes the results as JSON. The keys are stable. In a simulated run, only `facts` depends on the time and the machine."""
+"""Serializes the results as JSON with stable keys. In a simulated run, only the `facts` object depends on the time and the machine."""
 
 from collections.abc import Mapping, Sequence
 

@@ -1,6 +1,7 @@
-"""The measurements in the simulator, divided into steps that run in any order on all cores.
+"""The measurements in the simulator, divided into independent steps that run in parallel on all CPU cores.
 
-A step depends only on its engine, effort and seeds, so neither the order of the steps nor the number of workers affects the results.
+The result of a step depends only on its engine and its seeds, so neither the order of the steps nor the number of workers affects the
+results.
 """
 
 import gc
@@ -47,10 +48,12 @@ from quorate.testkit.worker_pool import WorkerPool
 
 MANUAL_FAILOVER = "by hand"
 COUNT_SEED = 1
-"""The seed for counts that do not depend on the seed."""
+"""The seed that is used to measure counts, such as messages per write, that are the same for every seed."""
 
 GC_THRESHOLDS = (100_000, 50, 1_000)
-"""The garbage collector thresholds in workers. A simulated world lives for a whole step, so collecting while it grows frees nothing."""
+"""The garbage collector thresholds in worker processes. They are high because a simulated cluster stays alive for a whole measurement, so
+collections during the measurement would free nothing.
+"""
 ShowProgress = Callable[[float, str], None]
 """A progress callback that receives the amount of work done and a short description."""
 
@@ -65,12 +68,12 @@ class Effort:
     seeds: int
     lags: tuple[int, ...]
     heavy_lag: int = 10_000
-    """The lag at and above which `heavy_seeds_max` applies."""
+    """The follower lag, in entries, at and above which `heavy_seeds_max` limits the number of seeds."""
     lag_seeds_max: int = 20
     shape_seeds_max: int = 5
     heavy_seeds_max: int = 3
     crowd_seeds_max: int = 15
-    """The maximum number of seeds for the largest of CLUSTER_SIZES, at which ZAB sends thousands of messages."""
+    """The maximum number of seeds for the largest cluster in `CLUSTER_SIZES`, in which a ZAB election takes thousands of messages."""
     catch_up_lag: int = LAG
 
     def lag_seeds(self, lag: int) -> range:
@@ -98,7 +101,7 @@ class Step:
 
 
 def steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
-    """Returns all steps of a run, longest first, so that no core is idle at the end."""
+    """Returns all measurement steps of a run, longest first, so that no CPU core sits idle near the end."""
     made = [Step(PAXOS, "basic", effort, 0.1)]
     for name in names:
         made.append(Step(name, "commits", effort, 1.0))
@@ -113,7 +116,10 @@ def steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
 
 
 def _textbook(effort: Effort) -> Iterator[Step]:
-    """Yields the steps in which textbook Raft differs from Quorate's. Backtracking through a log takes seconds, so they use few seeds."""
+    """Yields the measurements in which textbook Raft differs from Quorate's Raft.
+
+    Textbook Raft takes seconds to backtrack through a log, so the measurements with a lagging follower use only a few seeds.
+    """
     yield Step(TEXTBOOK, "commits", effort, 1.0)
     few = replace(effort, lag_seeds_max=SAMPLES_MIN)
     for nodes in LAG_NODES:
@@ -133,7 +139,7 @@ def election_steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
 
 
 def run(step: Step) -> tuple[Cells, list[str]]:
-    """Runs one step. Returns the measured cells and the reasons for any missing ones."""
+    """Runs one measurement step. Returns a pair: the measured table cells, and the reasons why any cells are missing."""
     if step.name == "basic":
         return dict(_costs("write", basic(paxos_bytes))), []
     if step.name in ("election", "lag") and not fails_over_automatically(step.engine):

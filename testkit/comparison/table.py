@@ -28,7 +28,7 @@ class Line:
 
 
 def lines_of(results: Results, rows: Iterable[Row]) -> list[Line]:
-    """Formats the rows, with one cell for each of their columns."""
+    """Formats the given rows, with one cell for each engine."""
     chosen = list(rows)
     columns = results.columns(chosen)
     return [_line(row, [results.get(row.key, name) for name in columns]) for row in chosen]
@@ -80,7 +80,7 @@ def text(results: Results, width: int) -> Iterator[str]:
 
 
 def _text_lines(line: Line, columns: Sequence[str], width: int) -> Iterator[str]:
-    """Formats a row of text cells. Engines with the same text share a line."""
+    """Formats a row of text cells. Engines whose cells have the same text are printed on one line."""
     names_of: dict[str, list[str]] = {}
     for name, cell in zip(columns, line.cells):
         if cell != NOTHING:

@@ -1,6 +1,7 @@
-"""Runs a database server while any process holds a shared lock on LOCK, then stops the server and removes its folder.
+"""Runs a database server for as long as any process holds a shared lock on a lock file, then stops it and removes its folder.
 
-The arguments are LOCK FOLDER USER COMMAND... A server never outlives the processes that use it, even if they are killed.
+The command-line arguments are `LOCK FOLDER USER COMMAND...`, where `LOCK` is the lock file. The server never outlives the processes that
+use it, even if those processes are killed.
 """
 
 import fcntl
@@ -15,7 +16,7 @@ POLL_S = 0.1
 
 
 def resume(pid: int) -> None:
-    """Resumes the server and its child processes. They may be paused, in which case they handle no signal except SIGKILL."""
+    """Sends SIGCONT to the server and its child processes. A test may have paused them, and a paused process reacts only to SIGKILL."""
     try:
         with open(f"/proc/{pid}/task/{pid}/children") as children:
             pids = [pid, *map(int, children.read().split())]

@@ -29,7 +29,9 @@ USER = "nobody" if os.getuid() == 0 else ""
 """The user that runs the servers, because neither server can run as root. It is empty if the current user is not root."""
 START_S_MAX = 60.0
 KEEPER_S = 1.0
-"""If the keeper has not started to stop the server within this time, other processes are still using it."""
+"""How long to wait for server_keeper.py to start stopping the server. If it has not started by then, the server is still in use by other
+processes.
+"""
 POLL_S = 0.05
 
 
@@ -49,7 +51,11 @@ class Server(ABC):
     """The operating system user that runs the server, or an empty string for the current user."""
 
     def __init__(self, folder: Path, port: int, *, is_synced: bool = False) -> None:
-        """With `is_synced`, commits survive a machine crash, as in production. Without it, they survive only a crash of the process."""
+        """Describes a server without starting it.
+
+        If `is_synced` is True, commits survive a machine crash, as in production. Otherwise they survive only a crash of the server
+        process.
+        """
         self.folder = folder
         self.port = port
         self.is_synced = is_synced
@@ -199,7 +205,10 @@ class MariaDB(Server):
         return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
 
     def _folders(self) -> list[str]:
-        """Returns the directory options. Each server needs its own tmpdir, because at startup it deletes all temporary tables there."""
+        """Returns the command-line options for the data and temporary directories.
+
+        Each server needs its own temporary directory, because MariaDB deletes all temporary tables in that directory at startup.
+        """
         return [f"--datadir={self.folder}/data", f"--tmpdir={self.folder}"]
 
     def _create(self) -> list[str]:
@@ -246,10 +255,10 @@ KINDS: dict[str, type[Server]] = {"postgresql": PostgreSQL, "mariadb": MariaDB}
 def running(kind: type[Server], name: str = "", *, inside: Path | None = None, is_synced: bool = False) -> Iterator[Server]:
     """Yields a running server.
 
-    Processes that use the same `name` share one server. The first of them starts it, and it stops shortly after the last one has finished.
-    Without a name, the server is private to the caller. The data is stored in a new folder under `inside`.
+    Processes that pass the same `name` share one server. The first process starts the server, which stops shortly after the last process
+    has finished. Without a name, the server is private to the caller. The data is stored in a new folder under the directory `inside`.
 
-    Raises NotInstalled if the server is not installed, and Unavailable if it fails to start.
+    Raises `NotInstalled` if the server is not installed, and `Unavailable` if it fails to start.
     """
     if kind.program(kind.binary) is None:
         raise NotInstalled(f"{kind.binary} is not installed; run apt-get install --no-install-recommends {kind.package}")
@@ -279,16 +288,19 @@ def running(kind: type[Server], name: str = "", *, inside: Path | None = None, i
 
 
 def _wait_for_keeper(folder: Path) -> None:
-    """Makes the last user wait until the server is gone. Otherwise the folder would remain if all processes are killed when a run ends."""
+    """Waits until the server has stopped and its folder is gone, unless other processes are still using the server.
+
+    Without this wait, the folder would be left behind if all processes were killed at the end of a test run.
+    """
     deadline = monotonic() + KEEPER_S
     while monotonic() < deadline:
         sleep_blocking(POLL_S)
         try:
             with (folder / "users").open() as users:
                 fcntl.flock(users, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:  # the keeper is stopping the server
+        except BlockingIOError:  # server_keeper.py is stopping the server
             deadline = monotonic() + KEEPER_S
-        except FileNotFoundError:  # the keeper is removing the folder
+        except FileNotFoundError:  # server_keeper.py is removing the folder
             if not folder.exists():
                 return
             deadline = monotonic() + KEEPER_S

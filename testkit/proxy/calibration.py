@@ -1,7 +1,8 @@
 """Measures the proxy's overhead on an idle link by timing round trips both through the proxy and directly.
 
-The measurement runs in a separate process, so that the proxy only relays. Direct and proxied rounds alternate, so that other load on the
-machine affects both equally. A round trip passes through the proxy twice, so the one-way overhead is half the difference.
+The measurement runs in a separate process, so that the proxy's process does nothing but relay. Direct and proxied round trips alternate, so
+that other load on the machine affects both equally. A round trip passes through the proxy twice, so the one-way overhead is half the
+difference.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from quorate.testkit.proxy.listener import Port
 
 CALIBRATION_S_MAX = 120.0
 BLOCK = 50
-"""The number of consecutive round trips on one path before switching to the other."""
+"""The number of consecutive round trips before the measurement switches between the direct path and the proxied path."""
 SOURCE, DESTINATION = "calibration", "echo"
 
 

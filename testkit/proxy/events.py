@@ -13,7 +13,7 @@ from msgpack import Packer, unpackb
 from quorate.clock import PreciseTiming
 
 EVENTS_KEPT = 20_000
-"""The capacity of the ring. It covers several minutes of a busy, faulty link and takes about 4 MB, because events are stored packed."""
+"""The capacity of the ring buffer. This many events cover several minutes of a busy, faulty link and take about 4 MB as msgpack."""
 READ_AT_ONCE = 500
 
 Value = str | int | float | bool | None | list["Value"] | dict[str, "Value"]
@@ -28,7 +28,7 @@ class Events:
         """The events as packed (time, kind, fields) tuples."""
         self._added = asyncio.Event()
         self.count = 0
-        """The total number of events so far, which is also the number of the newest event."""
+        """The total number of events so far, which is also the sequence number of the newest event."""
 
     def add(self, kind: str, /, **facts: Value) -> None:
         self.count += 1
@@ -37,7 +37,9 @@ class Events:
             self._added.set()
 
     def since(self, number: int, most: int = READ_AT_ONCE) -> list[Event]:
-        """Returns the events after `number`, oldest first. If some have been discarded, the list starts with a "missed" event."""
+        """Returns the events after sequence number `number`, oldest first. If some were discarded, the list starts with a
+        "missed" event.
+        """
         oldest = self.count - len(self._ring) + 1
         begin = max(number + 1, oldest)
         found: list[Event] = []
@@ -49,7 +51,7 @@ class Events:
         return found
 
     async def follow(self, number: int) -> AsyncIterator[list[Event]]:
-        """Yields batches of the events after `number`, indefinitely."""
+        """Yields the events after sequence number `number` in batches, and waits for new events indefinitely."""
         while True:
             if number >= self.count:
                 # Clearing the flag is safe with several readers. All waiting readers have already been woken, and they read from the ring.

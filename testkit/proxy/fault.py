@@ -44,7 +44,7 @@ class Slicer:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """The faults of one direction of a link. `rule.stream` is the link's mode."""
+    """The faults on one direction of a link. `rule.stream` is True if the link behaves like TCP."""
 
     rule: Rule = _OPEN
     forges: bool = False
@@ -59,17 +59,23 @@ class Fault:
     refuse: bool = False
     """True if new connections from the source to the destination are refused."""
     black_hole: bool = False
-    """True if connections open and accept data, but nothing is delivered. A stream that lost data is reset when the fault ends."""
+    """True if connections open and accept data, but no data is delivered. A stream connection that lost data is reset when the
+    fault ends.
+    """
     half_open: bool = False
     """True if the destination sees its connections reset, while the source gets no error and keeps sending."""
     reset_after_ns: int | None = None
-    """The time after which both sides of a connection are reset, counted from the start of the fault or of the connection."""
+    """The time after which both sides of a connection are reset. It is counted from the start of the fault, or from the start of the
+    connection if that is later.
+    """
     close_after_ns: int | None = None
-    """Like `reset_after_ns`, but the connection is closed normally."""
+    """The time after which both sides of a connection are closed normally. It is counted from the start of the fault, or from the start of
+    the connection if that is later.
+    """
 
     @property
     def passes_nothing(self) -> bool:
-        """True if nothing passes the link, not even the closing of a connection."""
+        """True if the link lets nothing through, not even a notification that a connection has closed."""
         return self.black_hole or self.half_open or (self.rule.cut and not self.rule.only and not self.rule.first)
 
     @property
@@ -85,7 +91,7 @@ def no_fault(mode: Mode) -> Fault:
 
 
 def merged(faults: Sequence[Fault]) -> Fault:
-    """Combines one or more faults of one direction. Delays add up, the lowest limit applies, and a flag is set if any fault sets it."""
+    """Combines faults that apply to the same direction. Delays add up, the lowest limit applies, and a flag is set if any fault sets it."""
     rules = [fault.rule for fault in faults]
     rule = replace(
         rules[0],

@@ -1,7 +1,8 @@
-"""Splits the bytes of a connection into frames and determines the type and term of each.
+"""Splits the bytes of a connection into frames and determines the type and the consensus term of each frame.
 
-Frames are never re-encoded. They are written exactly as they were read, unless a fault changes them. A frame's type is that of the message
-inside it (such as "Append" or "Vote"), "hello", "welcome", a client's method (such as "put"), or "reply".
+Frames are never re-encoded. They are written exactly as they were read, unless a fault changes them. A frame's type is one of the
+following: the type of the peer message inside it (such as "Append" or "Vote"), "hello", "welcome", the RPC method that a client calls (such
+as "put"), or "reply".
 """
 
 from dataclasses import dataclass, fields
@@ -27,13 +28,15 @@ MESSAGES = known_messages()
 ENCRYPTED = "encrypted"
 """The frame type for data on a TLS connection, where each read counts as one frame."""
 KIND_CHARACTERS_MAX = 40
-"""The maximum length of a frame type. Types are keys in tables and metrics, so client input must not make them arbitrarily long."""
+"""The maximum length of a frame type's name. The names are keys in tables and metrics, so clients must not be able to make them arbitrarily
+long.
+"""
 _INT_SIZES = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
 """The sizes of msgpack's unsigned integers (uint8 to uint64), by marker byte."""
 
 
 class FramingError(ValueError):
-    """The data is not valid msgpack-RPC or a frame is too large, so the rest of the connection cannot be parsed."""
+    """The data is not valid msgpack-RPC, or a frame is too large. The remaining data on the connection cannot be parsed."""
 
 
 @dataclass(slots=True)
@@ -44,14 +47,16 @@ class Frame:
     payload_size: int = 0
     """The size of the message inside the frame. The message is at the end of the frame and is covered by the checksum."""
     handshake: object = None
-    """The content of a hello or welcome frame. Such a frame is never duplicated, corrupted or delivered on another connection."""
+    """The content of a handshake frame (hello or welcome). Such a frame is never duplicated, corrupted or delivered on another
+    connection.
+    """
     tapped_frame: TappedFrame | None = None
-    """The frame's record in the link's tap, if the link has one."""
+    """A handle to the frame's record in the link's `Tap`, or None if frames on the link are not being recorded."""
 
 
 class Framer(Protocol):
     def feed(self, data: bytes) -> list[Frame]:
-        """Returns the frames that `data` completes. Raises FramingError if the data is invalid."""
+        """Consumes `data` and returns the frames that are now complete. Raises `FramingError` if the data is invalid."""
 
 
 class RawFramer:
@@ -197,7 +202,10 @@ def _describe_by_unpacking(payload: bytes) -> tuple[str, int]:
 
 @cache
 def _lookup_tag(tag: int) -> tuple[str, int]:
-    """Returns the message type for a tag and the index of its term field, or -1. The range of valid tags bounds the cache."""
+    """Returns a pair: the name of the message type with this tag, and the index of its `term` field, or -1 if it has none.
+
+    The cache is bounded because the range of valid tags is bounded.
+    """
     kind = MESSAGES.get(tag)
     if kind is None:
         return "unknown", -1

@@ -12,7 +12,9 @@ from quorate.testkit.proxy.framing import Frame
 
 UNDELIVERED_MAX = 10_000
 UNDELIVERED_BYTES_MAX = 32 << 20
-"""The limit equals the amount that one connection may have in flight."""
+"""The maximum total size of the frames that wait for a link's next connection. It equals the amount that one connection can
+have in flight.
+"""
 
 
 @dataclass(slots=True)
@@ -40,8 +42,9 @@ class UndeliveredFrames:
         self._size = 0
 
     def add(self, identity: object, frame_copies: Iterable[FrameInFlight]) -> int:
-        """Keeps the frames for later delivery. Returns the number that are dropped instead: handshakes, torn frames and those over the
-        limit.
+        """Keeps frames for delivery on the next connection, and returns the number of frames that are dropped instead.
+
+        Handshake frames, truncated frames and frames that exceed the limits are dropped.
         """
         lost = 0
         for frame_copy in frame_copies:
@@ -55,7 +58,10 @@ class UndeliveredFrames:
         return lost
 
     def take(self, identity: object, now_ns: int) -> tuple[list[FrameInFlight], int]:
-        """Removes all frames. Returns those for `identity` that are not yet overdue, and the number of other frames, which are dropped."""
+        """Removes all waiting frames and returns a pair: the frames to deliver, and the number of dropped frames.
+
+        A frame is delivered only if it was sent with the same `identity` and is not yet overdue.
+        """
         waiting, self._waiting, self._size = self._waiting, [], 0
         taken: list[FrameInFlight] = []
         for whose, frame_copy in waiting:

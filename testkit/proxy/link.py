@@ -1,6 +1,7 @@
-"""A directed link (a, b) with its fault, policy and counters. They apply to every frame from a to b, whichever side opened the connection.
+"""A directed link from node a to node b, with its fault and its counters.
 
-A link numbers its frames from the time when its fault was set, so the same seed and the same frames reproduce the same faults.
+The fault applies to every frame from a to b, regardless of which side opened the connection. Frame numbering restarts whenever a fault is
+set, so the same seed and the same frames reproduce the same faults.
 """
 
 from collections import Counter
@@ -31,7 +32,7 @@ class LinkCounters:
     """The number of frames written, including duplicates."""
     dropped: int = 0
     held: int = 0
-    """The number of stream frames that a cut held back."""
+    """The number of frames that were held back while the link was cut in stream mode."""
     duplicated: int = 0
     inverted: int = 0
     """The number of frames that were delivered out of order."""
@@ -43,7 +44,7 @@ class LinkCounters:
     """The number of frames that were sent in slices."""
     resets: int = 0
     closes: int = 0
-    """The number of connections that a fault closed or delayed in closing."""
+    """The number of connections that a fault closed, or whose closing a fault delayed."""
     intended_ns: int = 0
     actual_ns: int = 0
     """The sum of the actual delays of all delivered frames. `intended_ns` is the sum of their intended delays."""
@@ -51,14 +52,14 @@ class LinkCounters:
 
 
 class Layer(NamedTuple):
-    """A fault that applies to each connection with some probability, like a toxic with its toxicity."""
+    """A fault that applies to each connection with the probability `share_ppm`. Each Toxiproxy toxic becomes one `Layer`."""
 
     share_ppm: int
     fault: Fault
 
 
 class OpenPipe(Protocol):
-    """The interface that a link needs from each pipe that carries its frames."""
+    """The interface that a link needs from each `Pipe` (one direction of one connection) that carries the link's frames."""
 
     queued_bytes: int
 
@@ -101,7 +102,7 @@ class Link:
         self.changed()
 
     def changed(self) -> None:
-        """Applies the current fault or layers to every connection."""
+        """Notifies every open connection that the link's fault or its toxics have changed."""
         for pipe in list(self.pipes):
             pipe.changed()
 
@@ -110,7 +111,11 @@ class Link:
         self.set(no_fault(self.mode), self.seed, "")
 
     def fault_of_connection(self, number: int) -> Fault:
-        """Returns the fault of one connection: the link's fault, or else the layers that were randomly selected for the connection."""
+        """Returns the fault that applies to one connection.
+
+        This is the link's own fault if it has one. Otherwise it is the combination of the `layers` that were randomly selected for the
+        connection.
+        """
         if not self.layers or not self.fault.is_none:
             return self.fault
         key = link_key(self.seed, *self.pair) ^ _AT_RANDOM

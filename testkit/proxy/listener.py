@@ -1,7 +1,7 @@
-"""Ports: the address at which one source reaches one destination, and the listener on that address.
+"""The proxy's ports. Each port is the address at which one source reaches one destination, together with the listener on that address.
 
 A port stays reserved while it refuses connections. A socket that is bound but never listens holds the port, so that clients get
-ECONNREFUSED and no other process can take it.
+ECONNREFUSED and no other process can bind to the port.
 """
 
 import asyncio
@@ -18,9 +18,9 @@ from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.relay import Relay, Route
 
 CONNECTIONS_MAX = 1_024
-"""The maximum number of connections per port. At the limit, a new connection resets the oldest one.
+"""The maximum number of connections per port. At the limit, the oldest connection is reset to make room for a new one.
 
-While a link is cut, each reconnection attempt leaves a connection open until the link is healed.
+A limit is needed because every reconnection attempt on a cut link leaves a connection open until the link is healed.
 """
 BACKLOG = 128
 CONNECT_TIMEOUT_S = 0.5
@@ -32,7 +32,7 @@ class PortTaken(QuorateError):
 
 
 class Port(Route):
-    """Accepts the connections of one route and starts a relay for each."""
+    """Accepts the connections from one source to one destination, and starts a `Relay` for each connection."""
 
     def __init__(
         self,
@@ -85,13 +85,13 @@ class Port(Route):
             raise PortTaken(f"cannot listen on {listen} for {self.name}: {reason}; choose another address") from None
 
     async def is_at(self, listen: str) -> bool:
-        """Returns whether the port is bound to `listen`, in any notation. Port 0 matches any port."""
+        """Returns True if this port is bound to the address `listen`, however the host is spelled. Port number 0 matches any port."""
         host, port = split_address(listen)
         own_host, own_port = split_address(self.address)
         return port in (0, own_port) and own_host in await hosts_to_listen_on(host)
 
     async def move(self, listen: str, upstream: str) -> None:
-        """Changes both addresses and closes all connections. On an error, the port is left unchanged."""
+        """Changes the listen and upstream addresses and closes all connections. On an error, the port is left unchanged."""
         split_address(upstream)
         if not await self.is_at(listen):
             reservation = await self._reserved(listen)
@@ -111,7 +111,7 @@ class Port(Route):
         self.close_connections()
 
     async def adjust(self) -> None:
-        """Starts or stops listening, as the fault on the forward link requires."""
+        """Starts or stops listening, depending on whether the port is enabled and whether a fault currently refuses connections."""
         async with self._changing:
             await self._update_listener()
 
@@ -156,7 +156,10 @@ class Port(Route):
 
 
 def _is_listening(host: str, port: int) -> bool:
-    """Returns whether a process listens on the address. Binding cannot detect another proxy, because both use SO_REUSEPORT."""
+    """Returns True if a process is listening on the address.
+
+    A failed bind cannot be used to detect another proxy, because all proxies set SO_REUSEPORT.
+    """
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as caller:
         caller.settimeout(CONNECT_TIMEOUT_S)
         return caller.connect_ex((host, port)) == 0

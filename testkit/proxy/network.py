@@ -30,7 +30,7 @@ class Upstream:
     peer: str
     client: str = ""
     tls: NodeTls | None = None
-    """The node's TLS identity. With it, the proxy acts as the node towards its peers and can see their frames."""
+    """The node's TLS identity, if any. It lets the proxy impersonate the node towards its peers and read their frames."""
 
 
 class ProxyNetwork:
@@ -98,7 +98,8 @@ class ProxyNetwork:
     async def adjust(self) -> None:
         """Updates the ports after faults have changed.
 
-        Each port listens unless a fault refuses connections. Connections that lost their handshake to a fault that has ended are reset.
+        Each port listens unless a fault refuses connections. If a fault dropped a connection's handshake and that fault has ended, the
+        connection is reset.
         """
         for port in self.ports.values():
             await port.adjust()

@@ -1,8 +1,11 @@
-"""One direction of one connection. A pipe decides the fate of each frame, keeps the frames in flight in a heap and writes them when due.
+"""One direction of one proxied connection, called a pipe.
 
-- A pipe applies backpressure: it stops reading from the source when the heap is full or the sink is not writable.
-- A delay does not limit bandwidth: any number of frames can be in flight, up to HELD_BYTES_MAX.
-- A stream never reorders or loses data, however its rules change. A cut also delays the closing of a connection.
+A pipe decides how each frame is delivered, keeps the frames in flight in a heap, and writes each frame when it is due.
+
+- A pipe applies backpressure. It stops reading from the source when the heap is full or the sink is not writable.
+- A delay does not limit bandwidth, because any number of frames can be in flight, up to `HELD_BYTES_MAX`.
+- In stream mode, data is never reordered or lost, no matter how the faults change. While the link is cut, the closing of a connection is
+  delayed too.
 """
 
 from collections import deque
@@ -18,15 +21,19 @@ from quorate.testkit.proxy.in_flight import FrameInFlight
 from quorate.testkit.proxy.link import Link
 
 HELD_BYTES_MAX = 32 << 20
-"""The number of in-flight bytes at which a pipe stops reading. It allows 320 MB/s at a delay of 100 ms, and one frame may exceed it."""
+"""The number of in-flight bytes at which a pipe stops reading. This allows 320 MB/s at a delay of 100 ms. A single frame can exceed the
+limit.
+"""
 HELD_FRAMES_MAX = 100_000
 """The number of in-flight frames at which a pipe stops reading. Each frame has a few hundred bytes of overhead."""
 LINE_RETRY_NS = 5_000_000
-"""The retry interval of a stream whose bandwidth queue is full. The source is paused in the meantime."""
+"""The interval between attempts to queue a frame on a bandwidth-limited stream whose queue is full. Reading from the source is paused in
+the meantime.
+"""
 
 
 class Sink(Protocol):
-    """The end to which a pipe writes."""
+    """The side of a connection to which a pipe writes."""
 
     @property
     def writable(self) -> bool:
@@ -45,7 +52,7 @@ class Sink(Protocol):
 
 
 class Source(Protocol):
-    """The end from which a pipe reads."""
+    """The side of a connection from which a pipe reads."""
 
     def hold(self, stop: bool) -> None:
         """Pauses reading if `stop` is True, and resumes it otherwise."""
@@ -61,10 +68,10 @@ class Pipe:
         self._timing = timing
         self._source, self._sink = source, sink
         self._input: deque[Frame] = deque()
-        """The frames that have been read but not yet decided, because the stream's bandwidth queue is full."""
+        """The frames that have been read but not yet scheduled, because the queue of the bandwidth-limited stream is full."""
         self._heap: list[tuple[int, int, FrameInFlight]] = []
         self._held: deque[Frame] = deque()
-        """The stream frames that a cut is holding back."""
+        """The frames that are held back while the link is cut in stream mode."""
         self._pieces: deque[tuple[int, bytes]] = deque()
         """The (due time, data) of each pending slice."""
         self._order = 0
@@ -80,7 +87,7 @@ class Pipe:
         self._lost_stream_data = False
         self._finishing = self._closed = self._sink_is_gone = False
         self.identity: object = None
-        """The storage IDs and the incarnation that identify the two nodes, or None before the welcome frame."""
+        """The storage IDs of both nodes and the incarnation of the source, or None until the handshake is complete."""
         self.lost_handshake = False
         """True if a handshake frame was dropped, so that a node is waiting for a response that will never arrive."""
         self.queued_bytes = 0
@@ -101,7 +108,9 @@ class Pipe:
         alone = self.fault is not link.fault
         self._policy = DirectedLink(link_key(link.seed, *link.pair) ^ self._connection, self.fault.rule) if alone else link.policy
         self._records_decisions = not self.fault.is_none
-        """True if decisions are recorded as events. Without a fault they are only counted, because they would flood the event ring."""
+        """True if each delivery decision is recorded as an event. On a link without faults, frames are only counted, so that they do not
+        flood the event log.
+        """
 
     def changed(self) -> None:
         """Called when the link's fault has changed."""
@@ -130,7 +139,7 @@ class Pipe:
         self._finish_if_done()
 
     def _release_early(self) -> None:
-        """Reschedules the stream frames that the old rule delayed. Otherwise all later frames would wait behind them."""
+        """Reschedules the stream frames that the previous fault delayed. Otherwise all later frames would wait behind them."""
         latest_ns = self._timing.now_ns() + self.fault.rule.delay_ns
         self._heap = sorted((min(due_ns, latest_ns), order, frame_copy) for due_ns, order, frame_copy in self._heap)
         self._last_due_ns = self._heap[-1][0] if self._heap else 0
@@ -161,7 +170,7 @@ class Pipe:
         self._flush()
 
     def source_ended(self) -> None:
-        """Called when the source has no more data. The sink is closed once it has received everything, unless a cut delays the close."""
+        """Called when the source has no more data. The sink is closed once it has received all frames, but not while the link is cut."""
         self._finishing = True
         self._finish_if_done()
 
@@ -202,7 +211,7 @@ class Pipe:
         self._pump()
 
     def _decide(self, now_ns: int, frame: Frame) -> bool:
-        """Decides the fate of one frame. Returns False if the frame must wait because the bandwidth queue is full."""
+        """Decides whether a frame is sent, held back or dropped. Returns False if it must wait because the bandwidth queue is full."""
         fault, policy, link = self.fault, self._policy, self.link
         stream = fault.rule.stream
         if self._closed:
@@ -294,7 +303,7 @@ class Pipe:
             self._finish_if_done()
 
     def _deliver(self, frame_copy: FrameInFlight, now_ns: int, out: list[bytes]) -> bool:
-        """Delivers one frame. Returns False if that ends the connection."""
+        """Delivers one frame. Returns False if a fault closed or reset the connection at this frame."""
         counts, fault, data = self.link.counts, self.fault, frame_copy.data
         self.queued_bytes -= len(data)
         counts.delivered += 1
@@ -360,7 +369,9 @@ class Pipe:
         return len(self._input) + len(self._heap) + len(self._held)
 
     def _adjust_reading(self) -> None:
-        """Pauses reading at the limits or while the sink is blocked, and resumes it at half the limits."""
+        """Pauses reading when a queue limit is exceeded or the sink is blocked, and resumes reading when the queue is down to half of the
+        limits.
+        """
         most = HELD_BYTES_MAX // 2 if self._stopped_reading else HELD_BYTES_MAX
         frames = HELD_FRAMES_MAX // 2 if self._stopped_reading else HELD_FRAMES_MAX
         blocked = bool(self._heap) and not self._sink.writable and self._heap[0][0] <= self._timing.now_ns()
@@ -387,7 +398,7 @@ class Pipe:
             self._sink.close()
 
     def _abandon_frames(self, *, due_after_ns: int = -1) -> None:
-        """Removes the frames in flight. A message link keeps them for the next connection, and a stream drops them."""
+        """Removes the frames in flight. In message mode they are kept for the next connection, and in stream mode they are dropped."""
         leaving = [frame_copy for due_ns, _, frame_copy in sorted(self._heap) if due_ns > due_after_ns]
         self._heap = [each for each in self._heap if each[0] <= due_after_ns]
         heapify(self._heap)

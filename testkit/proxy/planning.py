@@ -1,4 +1,4 @@
-"""Computes and validates the fault that a transaction sets on each link, before anything changes. This needs no running proxy."""
+"""Computes and validates the faults that a fault transaction sets on each link, without applying them. No running proxy is required."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -23,7 +23,10 @@ def default_modes(nodes: Sequence[str]) -> dict[Pair, Mode]:
 def plan_faults(
     payloads: Sequence[FaultPayload], selection: Selection, modes: Mapping[Pair, Mode]
 ) -> tuple[dict[Pair, Fault], list[ShapeSchedule]]:
-    """Returns the fault of each link and the schedules of the shapes that change over time. Raises BadRequest for an invalid fault."""
+    """Returns a pair: the fault for each link, and the schedules of the partitions that change over time.
+
+    Raises `BadRequest` if a fault is invalid.
+    """
     faults: dict[Pair, Fault] = {}
     schedules: list[ShapeSchedule] = []
     for payload in payloads:

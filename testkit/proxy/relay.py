@@ -1,8 +1,8 @@
-"""One proxied connection: the accepted connection, the connection to the destination, and a pipe in each direction between them.
+"""One proxied connection: the accepted connection, the connection to the destination, and a `Pipe` in each direction between them.
 
-The first frame of a peer connection names the source and the destination, which must match the port. The proxy connects to the destination
-only when the first frame is due, so a destination behind a cut sees no connection at all. When one side closes, the pipe closes the other
-side after delivering the frames in flight, unless a fault prevents that.
+The first frame of a peer connection names the source and the destination, which must be the nodes that the port serves. The proxy connects
+to the destination only when the first frame is due, so the destination sees no connection at all while the link is cut. When one side
+closes, the pipe delivers the frames in flight and then closes the other side, unless a fault prevents that.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from quorate.testkit.proxy.pipe import Pipe
 DIAL_S_MAX = 2.0
 """The timeout for connecting to a destination. When it expires, the source's connection is closed and the source retries."""
 PEER_SILENT_S = 10
-"""The time after which a side that has acknowledged nothing is considered dead."""
+"""The time without TCP acknowledgements after which a side of the connection is considered dead."""
 HELLO_SOURCE, HELLO_DESTINATION, HELLO_INCARNATION, HELLO_STORAGE = 2, 3, 4, 5
 """Positions in the parameter list of the hello request (cluster/peers/hello.py)."""
 PROBE = "proxy.probe"
@@ -44,7 +44,10 @@ class LinkTls(NamedTuple):
 
 @dataclass(eq=False)
 class Route:
-    """The route of a port's relays, from `forward.pair[0]` to `forward.pair[1]` at the address `upstream`. Responses use `backward`."""
+    """The path that the connections of one port take.
+
+    Requests travel on the link `forward` to the address `upstream`, and responses travel on the link `backward`.
+    """
 
     upstream: str
     forward: Link
@@ -73,7 +76,9 @@ class Route:
 
 
 class RelayEnd(asyncio.Protocol):
-    """One side of a relay. `into` is the pipe that receives its data, and `out_of` is the pipe that writes to it."""
+    """One side of a relayed connection. Data that is read from this side goes to the pipe `into`, and the pipe `out_of` writes to this
+    side.
+    """
 
     into: Pipe
     out_of: Pipe
@@ -149,7 +154,7 @@ class RelayEnd(asyncio.Protocol):
             self._transport.close()
 
     def reset(self) -> None:
-        """Sends RST instead of FIN, which drops unsent data and gives the other side an error."""
+        """Closes the connection with RST instead of FIN, so that unsent data is dropped and the other side gets an error."""
         if self._transport is None:
             self._end_undialed()
             return
@@ -291,7 +296,7 @@ class Relay:
             self._on_ended(self)
 
     def reset_both(self, because: str) -> None:
-        """Resets both sides for a reason other than a fault. Resets by faults go through the pipe, so that the link counts them."""
+        """Resets both sides for a reason other than an injected fault. Faults use `Pipe.reset_both` instead, which counts the reset."""
         self._route.forward.events.add("broken off", link=self._route.name, because=because)
         self.near.reset()
         self.far.reset()
@@ -302,7 +307,7 @@ class Relay:
             self.reset_both("the handshake was lost")
 
     def close(self) -> None:
-        """Resets both sides and cancels any connection attempt, as when the proxy stops."""
+        """Resets both sides and cancels any connection attempt. This is used, for example, when the proxy stops."""
         if self._dialing is not None:
             self._dialing.cancel()
         self.near.reset()

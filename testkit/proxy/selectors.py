@@ -45,7 +45,7 @@ async def find_leader(clients: Mapping[str, str]) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class ShapeSchedule:
-    """The times at which the links of a shape are cut and healed. The first step is at time 0."""
+    """The times at which the links of a time-varying partition are cut and healed. The first step is at time 0."""
 
     steps: Sequence[Step]
     again_ns: int = 0
@@ -60,7 +60,7 @@ class ShapeSchedule:
 
 
 class Selection:
-    """Resolves the selectors of one transaction."""
+    """Resolves the node and link selectors of one fault transaction."""
 
     def __init__(self, names: Sequence[str], links: Sequence[Pair], seed: int, leader: str | None) -> None:
         self._names, self._links = tuple(names), tuple(links)
@@ -135,14 +135,14 @@ class Selection:
         return list(dict.fromkeys(pair for text in texts for pair in self.links(text)))
 
     def shape(self, shape: Shape) -> tuple[list[Pair], ShapeSchedule | None]:
-        """Returns the links of a shape, and its schedule if it changes over time."""
+        """Returns a pair: the links that a partition shape cuts, and the shape's schedule, or None if it does not change over time."""
         match shape:
             case Isolate(node=node):
                 return shapes.isolate(self._names, self._one(node)), None
             case Partition(left=left, right=right):
                 one, other = self._all(left), self._all(right)
                 if both := [name for name in one if name in other]:
-                    raise BadRequest(f"partition: {both[0]} must not be on both sides")
+                    raise BadRequest(f"{both[0]} must not be on both sides of a partition")
                 return shapes.halves(one, other), None
             case Minority(node=node):
                 first = [self._one(node)] if node else []

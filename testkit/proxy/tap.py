@@ -1,6 +1,6 @@
 """Records the delivery of each frame in a ring buffer, on request. The records are used for message sequence diagrams.
 
-A tap neither changes nor delays frames. It allocates all of its memory up front, so the proxy does not grow while it records. When the ring
+Recording neither changes nor delays frames. All memory is allocated up front, so the proxy does not grow while it records. When the buffer
 is full, the oldest records are dropped and counted.
 """
 
@@ -13,25 +13,27 @@ from typing import Literal, NamedTuple
 from quorate.clock import PreciseTiming
 
 KEEP_MAX = 1_000_000
-"""The maximum number of records. Each takes 36 bytes, so the limit is 36 MB."""
+"""The maximum number of records. Each record takes 36 bytes, so the buffer takes at most 36 MB."""
 KINDS_MAX = 255
-"""The maximum number of distinct frame types, which are stored in one byte. A client may send any method name."""
+"""The maximum number of distinct frame types, because a type is stored in one byte. The limit can be reached, because a client can send any
+method name.
+"""
 OTHER = "other"
 HELD, CORRUPTED = 1, 2
 UNSIGNED = (1 << 64) - 1
-"""A mask for terms, because the term of a corrupted message can be any number."""
+"""A mask that limits a term to 64 bits, because the term in a corrupted message can be any number."""
 
 Fate = Literal["delivered", "dropped", "duplicated", "held", "corrupted", "under way"]
 
 
 class FrameRecord(NamedTuple):
-    """One copy of a frame. Every copy after the first to arrive has the fate "duplicated"."""
+    """The record of one copy of a frame. If several copies arrive, `fate` is "duplicated" for all but the first."""
 
     link: str
     type: str
     term: int
     number: int
-    """The frame's sequence number on its link, counted from the start of the tap."""
+    """The frame's sequence number on its link, counted from the start of the recording."""
     sent_ns: int
     """The time at which the proxy read the frame."""
     arrived_ns: int | None
@@ -40,7 +42,7 @@ class FrameRecord(NamedTuple):
 
 
 class TappedFrame:
-    """A handle with which a pipe updates the record of an in-flight frame. Updates are ignored once the ring has overwritten the record."""
+    """A handle with which a `Pipe` updates the record of an in-flight frame. Updates are ignored once the record has been overwritten."""
 
     __slots__ = ("_position", "_tap")
 
@@ -56,7 +58,7 @@ class TappedFrame:
             tap.marks[slot] |= CORRUPTED * corrupted
 
     def held(self) -> None:
-        """Records that a cut is holding the frame back."""
+        """Records that the frame is held back because the link is cut."""
         if (slot := self._tap.slot(self._position)) is not None:
             self._tap.marks[slot] |= HELD
 
@@ -99,7 +101,7 @@ class Tap:
         return position % self._keep if position >= self.count - self._keep else None
 
     def see(self, link: str, kind: str, term: int) -> TappedFrame:
-        """Records a frame that has just been read, and returns the handle that its pipe updates."""
+        """Records a frame that has just been read, and returns a handle for updating the record."""
         position, kinds = self.count, self._kinds
         slot = position % self._keep
         self.count += 1

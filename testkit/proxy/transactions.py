@@ -1,11 +1,11 @@
 """Fault transactions: sets of faults that are applied atomically and expire after a time to live.
 
 - A transaction is fully validated first, and then changes all of its links in one iteration of the event loop.
-- Several transactions may be active at once. If they overlap on a link, only the newest applies. When it ends, the previous one applies
-  again.
-- Putting a transaction with the ID of an active one replaces that transaction atomically and makes it the newest.
-- A transaction ends when it is healed or expires. Healing a transaction that has ended changes nothing and returns how it ended. Healing an
-  unknown transaction is an error.
+- Several transactions can be active at once. If they overlap on a link, only the newest one applies. When the newest one ends, the previous
+  one applies again.
+- Submitting a transaction with the ID of an active transaction replaces the active one atomically. The replacement counts as the newest.
+- A transaction ends when it is healed or expires. Healing a transaction that has already ended changes nothing and reports how it ended.
+  Healing an unknown transaction is an error.
 """
 
 import asyncio
@@ -41,9 +41,9 @@ class FaultTransaction:
     began_ns: int
     until_ns: int
     resting: set[Pair] = field(default_factory=set)
-    """The links of a time-varying shape that are currently healed."""
+    """The links that a time-varying partition, such as `flapping`, has healed for the moment."""
     timers: dict[int, Cancellable] = field(default_factory=dict)
-    """The expiry timer, and the timer for the next step of each time-varying shape."""
+    """The expiry timer, and the timer for the next step of each time-varying partition."""
 
     def __repr__(self) -> str:
         return f"<Transaction {self.id} seed={self.seed} links={len(self.faults)} resting={len(self.resting)}>"
@@ -60,9 +60,10 @@ class FaultTransactions:
         self._changed = asyncio.Event()
 
     async def put(self, payload: TransactionPayload) -> tuple[FaultTransaction, dict[str, list[str]]]:
-        """Starts a transaction. Returns it with the links that it took over, grouped by their previous transaction.
+        """Starts a fault transaction.
 
-        If this raises BadRequest or Unavailable, nothing has changed.
+        Returns a pair: the new transaction, and the links that it took over from other transactions, grouped by the IDs of those
+        transactions. If this method raises `BadRequest` or `Unavailable`, nothing has changed.
         """
         network = self._network
         selection = await Selection.of(payload.faults, tuple(network.nodes), tuple(network.links), payload.seed, self._find_leader)
@@ -94,7 +95,7 @@ class FaultTransactions:
             self._schedule_next(transaction, number, steps)
 
     def _schedule_next(self, transaction: FaultTransaction, number: int, steps: Iterator[Step]) -> None:
-        """Schedules the next step of a shape."""
+        """Schedules the next step of a time-varying partition."""
         step = next(steps, None)
         if step is None or transaction.began_ns + step.after_ns >= transaction.until_ns:
             return
@@ -122,7 +123,10 @@ class FaultTransactions:
             self._changed.set()
 
     async def heal(self, id: str | None = None) -> dict[str, str]:
-        """Heals one transaction, or all active ones. Returns "healed" for each, or its earlier outcome if it had already ended."""
+        """Heals one transaction, or all active transactions if `id` is None.
+
+        Returns the outcome of each transaction by ID. The outcome is "healed", or the earlier outcome if the transaction had already ended.
+        """
         if id is not None and id not in self.active:
             if id not in self._ended:
                 active_ids = ", ".join(self.active) or "none"
@@ -153,7 +157,10 @@ class FaultTransactions:
         return list(gone.faults)
 
     def _apply(self, pairs: Sequence[Pair] | set[Pair]) -> None:
-        """Gives each link the fault of the transaction that now applies. A link whose transaction is unchanged keeps its frame count."""
+        """Sets each link to the fault of the newest transaction that covers it.
+
+        If that transaction has not changed, the link is left alone, so its frame numbering does not restart.
+        """
         network = self._network
         for pair in sorted(pairs):
             newest = None
@@ -171,7 +178,7 @@ class FaultTransactions:
                 link.set(newest.faults[pair], newest.seed, newest.id)
 
     async def maintain_ports(self) -> None:
-        """Opens and closes ports when faults change on a timer. This runs for the lifetime of the proxy."""
+        """Starts and stops the ports' listeners whenever a timer changes the faults. This task runs for the lifetime of the proxy."""
         while True:
             await self._changed.wait()
             self._changed.clear()

@@ -19,7 +19,7 @@ from quorate.testkit.comparison.transactions.transfers import KINDS
 from quorate.transactions.api.coordinator_client import Coordinator
 
 IN_FLIGHT = 8
-"""Several transfers run concurrently, so that one kill interrupts transfers at many different steps."""
+"""The number of concurrent transfers. With several in flight, a single kill interrupts transfers at many different stages."""
 
 
 async def main() -> None:

@@ -67,7 +67,10 @@ class AccountObserver:
         """Returns how long readers see an incorrect total during the transfer."""
 
         async def is_wrong() -> bool:
-            """Checks the total. The bank is read twice, so that a change between the reads does not count as an inconsistency."""
+            """Returns True if the total balance is wrong.
+
+            The bank's balance is read twice, so that a change between the reads does not count as an inconsistency.
+            """
             before, at_shop, after = [int((await each.execute(MONEY)).scalar_one()) for each in (bank, shop, bank)]
             return before == after and before + at_shop != 2 * OPENING_CENTS
 
@@ -82,7 +85,7 @@ class AccountObserver:
         return sum([await _number(engine, PREPARED) for engine in self._engines])
 
     async def is_free(self) -> bool:
-        """Returns whether no row is locked, no transaction is prepared and no money is reserved."""
+        """Returns True if no row is locked, no transaction is prepared and no money is reserved."""
         for engine in self._engines:
             try:
                 await _number(engine, LOCK_ALL)
@@ -93,12 +96,13 @@ class AccountObserver:
         return True
 
     async def after_crash_ms(self, endpoints: str, kind: str) -> tuple[float | None, int]:
-        """Kills a process during its transfers, while another process that declares the same databases keeps running.
+        """Kills a process while it runs transfers, and measures the recovery by a second process that declares the same databases.
 
-        Returns the recovery time in milliseconds, or None if the databases never recover, and the final error in the total in cents.
+        Returns a pair. The first item is the recovery time in milliseconds, or None if the databases do not recover. The second item is the
+        amount in cents by which the final total is wrong.
         """
         at_shop = await _number(self._engines[1], ALL_MONEY)
-        # Starting the working process last makes the load last LOAD_S, however long a start takes.
+        # The process that runs the transfers starts last, so that the load runs for LOAD_S regardless of the startup time.
         other, working = [await _start([endpoints, kind, *self.urls, works]) for works in (False, True)]
         try:
             while at_shop == await _number(self._engines[1], ALL_MONEY):  # noqa: ASYNC110  # polls a value that another process changes
@@ -129,7 +133,9 @@ async def _start(config: list[object]) -> asyncio.subprocess.Process:
 
 
 async def _duration_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[bool]]) -> float:
-    """Returns the total time for which `holds` is true. It is polled until all effects of the transfer are visible."""
+    """Returns the total time in milliseconds during which `holds` returns True. Polling ends when all effects of the transfer
+    are visible.
+    """
     work = asyncio.ensure_future(transfer)
     lasted, quiet_from = 0.0, 0.0
     looked = perf_counter()

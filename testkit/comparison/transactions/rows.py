@@ -10,9 +10,9 @@ IN_FLIGHT = (1, 16)
 
 SPEED = Section(
     "Transfers between two databases",
-    "Two databases on one PostgreSQL server with fsync, three coordinator nodes and one client process, all on this machine. "
-    "Latency is the time until the caller can continue. The column none is the baseline of two uncoordinated local "
-    "transactions.",
+    "The setup is two databases on one PostgreSQL server with fsync, three coordinator nodes and one client process, all on "
+    'this machine. Latency is the time until the caller can continue. The column "none" is the baseline of two uncoordinated '
+    "local transactions.",
     (
         *(Row(f"transfer.rate.{count}", f"transfers per second, {count} in flight", "/s", drawn=True) for count in IN_FLIGHT),
         *(Row(f"transfer.p50.{count}", f"p50 latency, {count} in flight", "ms", 1) for count in IN_FLIGHT),

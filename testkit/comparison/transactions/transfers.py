@@ -25,7 +25,9 @@ SPEND = text("UPDATE account SET held = held - :cents WHERE id = :account")
 BALANCE = text("SELECT balance FROM account WHERE id = :account")
 
 CLAIM_S = 5.0
-"""The lease on outbox messages. A dead relay's messages wait as long as a dead caller's transactions do."""
+"""The duration of a relay's lease on outbox messages. It matches the time after which the transactions of a crashed caller are
+recovered.
+"""
 
 Session = AsyncSession | AsyncConnection
 Change = Callable[[Session, int, int], Awaitable[None]]
@@ -58,7 +60,7 @@ async def spend(session: AsyncSession, account: int, cents: int) -> None:
 
 
 async def expect(session: AsyncSession, account: int, cents: int) -> None:
-    """The try phase of a deposit. It reserves nothing, and only rejects a deposit that could not be confirmed."""
+    """Runs the TCC try phase of a deposit. It reserves nothing, and only rejects a deposit that could not be confirmed later."""
     if cents < 0:
         raise Refused(f"a deposit must not be negative, got {cents}")
 
@@ -68,7 +70,10 @@ async def do_nothing(session: AsyncSession, account: int, cents: int) -> None:
 
 
 class Transfers:
-    """Runs transfers in one transaction mode, by default as SQL in database sessions. Create it before entering the coordinator."""
+    """Runs money transfers in one transaction mode. By default, each half of a transfer is an SQL statement in a database session.
+
+    Create the instance before entering the coordinator's `async with` block.
+    """
 
     name: ClassVar[str]
     mode: ClassVar[Literal["xa", "local", "at"]] = "local"
@@ -105,7 +110,7 @@ class Transfers:
 
 
 class UncoordinatedTransfers(Transfers):
-    """Transfers as two consecutive local transactions, without coordination."""
+    """Runs each transfer as two consecutive local transactions, without coordination."""
 
     name = "none"
 
@@ -136,7 +141,7 @@ class ThreePhaseTransfers(Transfers):
 
 
 class TccTransfers(Transfers):
-    """Transfers in TCC mode. The bank reserves the money until the confirm phase, and the shop reserves nothing."""
+    """Runs transfers in TCC mode. The bank reserves the money until the confirm phase, and the shop reserves nothing."""
 
     name = "tcc"
 
@@ -152,7 +157,7 @@ class TccTransfers(Transfers):
 
 
 class SagaTransfers(Transfers):
-    """Transfers as a saga. Each step takes effect immediately and is compensated if a later step fails."""
+    """Runs each transfer as a saga. Each step takes effect immediately and is compensated if a later step fails."""
 
     name = "saga"
 
@@ -166,16 +171,16 @@ class SagaTransfers(Transfers):
 
 
 class AtTransfers(Transfers):
-    """Transfers in AT mode, in which each database commits immediately and keeps an undo log."""
+    """Runs transfers in AT mode, in which each database commits immediately and keeps an undo log."""
 
     name = "at"
     mode = "at"
 
 
 class MessageDrivenTransfers(Transfers):
-    """Transfers as a local transaction at the bank and a message that credits the shop.
+    """Runs each transfer as a local transaction at the bank, followed by a message that credits the shop.
 
-    The message may be delivered more than once. These modes do not use `credit`.
+    The message can be delivered more than once. Subclasses do not use the `credit` attribute.
     """
 
     async def receive(self, message: OutboxMessage | TopicMessage) -> None:
@@ -186,7 +191,7 @@ class MessageDrivenTransfers(Transfers):
 
 
 class OutboxTransfers(MessageDrivenTransfers):
-    """Transfers through an outbox table at the bank, from which a relay delivers the message to the shop."""
+    """Runs transfers with an outbox table in the bank's database. A relay delivers each message from the outbox to the shop."""
 
     name = "outbox"
 
@@ -204,7 +209,7 @@ class OutboxTransfers(MessageDrivenTransfers):
 
 
 class TransactionalMessageTransfers(MessageDrivenTransfers):
-    """Transfers through a transactional message, which the cluster's log stores and the bank's commit makes visible."""
+    """Runs transfers with a transactional message. The message is stored in the cluster's log and becomes visible when the bank commits."""
 
     name = "messages"
     topic = "compare.transfers"

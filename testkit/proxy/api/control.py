@@ -84,7 +84,7 @@ class Control:
         return web.json_response([transaction_view(each, self.network) for each in self.transactions.active.values()])
 
     async def _heal(self, request: web.Request) -> web.Response:
-        """Heals one transaction or all faults. Unless `verify` is false, it then probes every link that has no fault."""
+        """Heals one fault transaction, or all faults. Unless `verify` is false, every link without a fault is then probed."""
         payload = HealPayload.model_validate_json(await request.read() or b"{}")
         ended = await self.transactions.heal(payload.id)
         if payload.id is None:
@@ -110,7 +110,9 @@ class Control:
         return web.json_response(ports_view(self.network))
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        """Streams new events. With ?since=NUMBER or Last-Event-ID it starts after that event, and 0 returns all retained events."""
+        """Streams new events. With `?since=NUMBER` or a Last-Event-ID header, the stream starts after that event. `since=0` replays all
+        retained events.
+        """
         asked = request.query.get("since", request.headers.get("Last-Event-ID", ""))
         if asked and not (asked.isdecimal() and len(asked) <= DIGITS_MAX):
             raise BadRequest(f"since must be an event number, got {asked!r:.40}")
@@ -147,7 +149,7 @@ class Control:
         return web.json_response({})
 
     async def _frames(self, request: web.Request) -> web.Response:
-        """Returns the frames that were sent between ?from_ns and ?until_ns, which use the same clock as `now_ns`."""
+        """Returns the frames that were sent between the query parameters `from_ns` and `until_ns`, which use the same clock as `now_ns`."""
         tapped = self.network.tapped
         if tapped is None:
             raise BadRequest("frames are not being recorded; start recording with PUT /frames")

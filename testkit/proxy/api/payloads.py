@@ -1,7 +1,7 @@
-"""The request bodies of the control API. They are validated before any state changes.
+"""The request bodies of the control API. A request is fully validated before it changes anything.
 
-Faults and shapes have the same names as in the simulator. Times are in milliseconds, and rates are fractions from 0 to 1. Every validation
-error names the field and its valid values.
+Faults and partition shapes have the same names as in the simulator. Times are in milliseconds, and rates are fractions from 0 to 1. Every
+validation error names the field and its valid values.
 """
 
 from typing import Annotated, Literal
@@ -17,7 +17,7 @@ from quorate.testkit.proxy.framing import MESSAGES
 from quorate.testkit.proxy.tap import KEEP_MAX
 
 TTL_S_MAX = 3_600.0
-"""The maximum lifetime of a fault. Longer faults must be renewed, so that a forgotten fault cannot last forever."""
+"""The maximum lifetime of a fault. A fault that should last longer must be renewed, so that a forgotten fault cannot last forever."""
 DELAY_MS_MAX = 600_000.0
 FAULTS_MAX = 256
 NS_PER_US = 1_000
@@ -34,7 +34,7 @@ class Payload(BaseModel):
 
 
 class SlicePayload(Payload):
-    """Splits frames into slices that are sent separately."""
+    """The settings for splitting frames into slices that are sent separately."""
 
     average_bytes: int = Field(ge=1, le=1 << 20)
     variation_bytes: int = Field(default=0, ge=0, le=1 << 20)
@@ -42,14 +42,14 @@ class SlicePayload(Payload):
 
 
 class Isolate(Payload):
-    """Cuts one node off from all others."""
+    """A partition that cuts one node off from all other nodes."""
 
     kind: Literal["isolate"]
     node: str
 
 
 class Partition(Payload):
-    """Cuts two groups off from each other."""
+    """A partition that cuts two groups of nodes off from each other."""
 
     kind: Literal["partition", "halves"]
     left: Names
@@ -57,14 +57,14 @@ class Partition(Payload):
 
 
 class Minority(Payload):
-    """Cuts off the largest possible minority, which consists of `node` and other nodes chosen by the seed."""
+    """A partition that cuts off the largest possible minority, which consists of `node` and other nodes chosen by the seed."""
 
     kind: Literal["minority"]
     node: str = ""
 
 
 class OneWay(Payload):
-    """Cuts the links from the sources to the destinations, but not the reverse direction."""
+    """A partition that cuts the links from `sources` to `destinations`, but not the links in the reverse direction."""
 
     kind: Literal["one-way"]
     sources: Names
@@ -72,21 +72,21 @@ class OneWay(Payload):
 
 
 class Bridge(Payload):
-    """Splits the nodes into two halves that can communicate only through the node in the middle."""
+    """A partition that splits `nodes` into two halves that can communicate only through the node in the middle of the list."""
 
     kind: Literal["bridge"]
     nodes: list[str] = []
 
 
 class Ring(Payload):
-    """Lets every node reach a different majority. This requires at least four nodes."""
+    """A partition in which every node can reach a different majority. It requires at least four nodes."""
 
     kind: Literal["ring"]
     nodes: list[str] = []
 
 
 class Flapping(Payload):
-    """Cuts and heals the links `count` times, or until the fault ends if `count` is omitted."""
+    """A partition that cuts and heals the links `count` times, or until the fault ends if `count` is omitted."""
 
     kind: Literal["flapping"]
     links: Names
@@ -95,7 +95,7 @@ class Flapping(Payload):
 
 
 class Swizzle(Payload):
-    """Cuts the links one by one and heals them in a different order, repeating until the fault ends."""
+    """A partition that cuts the links one by one and heals them in a different order, repeating until the fault ends."""
 
     kind: Literal["swizzle"]
     links: Names = ["*"]
@@ -106,7 +106,7 @@ Shape = Annotated[Isolate | Partition | Minority | OneWay | Bridge | Ring | Flap
 
 
 class FaultPayload(Payload):
-    """One fault on the links that `links` or `shape` selects. A shape without other settings cuts its links."""
+    """One fault on the links that `links` or `shape` selects. If only `shape` is set, the fault cuts the selected links."""
 
     links: Names | None = None
     shape: Shape | None = None
@@ -146,7 +146,7 @@ class FaultPayload(Payload):
         if "client" not in self.model_dump_json(include={"links", "shape"}):
             for word in self.only:
                 if word not in known:
-                    raise ValueError(f"only: unknown message type {word!r}; the types are {', '.join(known)}")
+                    raise ValueError(f'unknown message type {word!r} in the "only" field; the types are {", ".join(known)}')
         return self
 
     def fault(self, mode: Mode) -> Fault:
@@ -186,13 +186,13 @@ class FaultPayload(Payload):
         """Raises BadRequest if this fault cannot be applied to the link."""
         if not is_peer_link and (self.mode == "message" or self.corrupt):
             raise BadRequest(
-                f"{link} is a client link and does not support corrupt or mode: message, because client frames have no checksum "
-                "and cannot be dropped individually; use a peer link"
+                f'{link} is a client link and does not support "corrupt" or mode "message", because client frames have no '
+                "checksum and cannot be dropped individually; use a peer link"
             )
         fault = self.fault(mode)
         if fault.rule.stream and (self.duplicate or self.reorder):
             raise BadRequest(
-                f"{link} is a stream, which cannot duplicate or reorder frames; set mode: message, or omit duplicate and reorder"
+                f'{link} is a stream, which cannot duplicate or reorder frames; set mode to "message", or omit duplicate and reorder'
             )
 
 

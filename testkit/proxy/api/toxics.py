@@ -1,8 +1,8 @@
-"""Toxics: the faults of Toxiproxy's HTTP API, applied to this proxy's links.
+"""Toxics, which are the faults of Toxiproxy's HTTP API, applied to this proxy's links.
 
-`upstream` is the direction from a port's client to its destination, and `downstream` is the reverse. A toxic acts on streams, and affects
-each connection with the probability `toxicity`. Several toxics in one direction are combined. Toxics have no effect on a link while a fault
-transaction applies to it. Like every fault, a toxic expires after TTL_S_MAX.
+`upstream` is the direction from a port's client to its destination, and `downstream` is the reverse. A toxic treats a connection as a TCP
+stream, and affects each connection with the probability `toxicity`. Several toxics in one direction are combined. While a fault transaction
+applies to a link, toxics have no effect on that link. Like every fault, a toxic expires after `TTL_S_MAX`.
 """
 
 from collections.abc import Iterable
@@ -179,7 +179,11 @@ class Toxics:
             gone.timer.cancel()
 
     def _apply(self, port: Port) -> None:
-        """Updates the links of a port. A link carries frames for the ports of both directions, so the toxics of both ports apply to it."""
+        """Applies the current toxics to both links of a port.
+
+        The link from a to b carries requests for the port from a to b and responses for the port from b to a, so the toxics of both ports
+        apply to it.
+        """
         back = self.network.ports.get(port.backward.pair)
         for link, stream, other in ((port.forward, "upstream", "downstream"), (port.backward, "downstream", "upstream")):
             toxics = [toxic for toxic in self.of(port).values() if toxic.stream == stream]

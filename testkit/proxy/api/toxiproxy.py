@@ -1,7 +1,8 @@
 """Implements Toxiproxy's documented HTTP API on this proxy's links, so that existing Toxiproxy clients work with it.
 
-Every port appears as a Toxiproxy proxy, such as `n1_to_n2` or `client_to_n1`. These proxies belong to the cluster, so they cannot be
-deleted and their addresses cannot be changed. Proxies that a client creates relay arbitrary bytes between any two addresses.
+Every port appears as a Toxiproxy proxy with a name such as `n1_to_n2` or `client_to_n1`. These proxies belong to the cluster, so they
+cannot be deleted and their addresses cannot be changed. A client can also create its own proxies, which relay arbitrary bytes between any
+two addresses.
 """
 
 import json
@@ -114,7 +115,7 @@ class Toxiproxy:
         if not payload.name or not payload.upstream:
             raise _Refused(400, f"missing required field: {'upstream' if payload.name else 'name'}")
         if len(self._created) >= CREATED_MAX:
-            raise _Refused(400, f"at most {CREATED_MAX} proxies may be created")
+            raise _Refused(400, f"cannot create another proxy, because the limit of {CREATED_MAX} proxies has been reached")
         listen = payload.listen or "127.0.0.1:0"
         try:
             split_address(payload.upstream)
