@@ -275,7 +275,7 @@ async def test_a_key_that_stays_locked_until_the_deadline_names_the_transaction(
     await client.propose(encode(prepare("t1", 1, [], [], [(b"x", b"prepared", 0)])), timeout=1)
     began_ms = cluster.timing.now_ms()
 
-    with pytest.raises(KeyLocked, match="locked by t1") as error:
+    with pytest.raises(KeyLocked, match="locked by branch t1 of an unfinished transaction") as error:
         await cluster.finish(client.put("x", "1", timeout=1))
     assert error.value.definite
     assert cluster.timing.now_ms() <= began_ms + 1_000
