@@ -1,4 +1,4 @@
-"""A deterministic simulator that runs any consensus core from a seed.
+"""A deterministic simulator for consensus engines, in which a seed determines the entire run.
 
 It provides simulated time, network, disks and clocks, together with fault injection, clients, invariant checks and scripted scenarios.
 """

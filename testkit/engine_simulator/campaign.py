@@ -1,11 +1,11 @@
-"""Runs one seed: a safety phase in which anything may fail, followed by a liveness phase in which the cluster must make progress.
+"""Runs one seed: a safety phase in which anything can fail, followed by a liveness phase in which the cluster must make progress.
 
 Liveness is checked only where consensus guarantees it. Once a quorum of voters is running, is fully connected and has working disks, a
-proposal must commit within LIVENESS_TIMEOUTS election timeouts, regardless of the other nodes and links. If the other nodes can only send
+proposal must commit within `LIVENESS_TIMEOUTS` election timeouts, regardless of the other nodes and links. If the other nodes can only send
 to the quorum, or only receive from it, the quorum must also keep its leader.
 
-Finally, all faults are healed and the clients stop. The members must then advance at least once every CONVERGENCE_TIMEOUTS election
-timeouts until they all agree.
+Finally, all faults are healed and the clients stop. Until all members have applied the same entries, they must then apply at least one more
+entry every `CONVERGENCE_TIMEOUTS` election timeouts.
 """
 
 from collections.abc import Callable
@@ -55,7 +55,7 @@ class Result:
     settings: Settings
     omitted: frozenset[int] = frozenset()
     events: int = 0
-    """The number of events that ran. After a violation, this is the event at which it was detected."""
+    """The number of events that ran. If an invariant was violated, this is the number of the event at which the violation was detected."""
     steps: int = 0
     """The number of events in the safety phase."""
     fingerprint: int = 0
@@ -70,15 +70,16 @@ class Result:
     coverage: dict[tuple[str, str, str], int] = field(default_factory=dict)
     """The number of injected faults, by (fault, role of the affected node, phase of the cluster)."""
     sometimes: dict[str, int] = field(default_factory=dict)
-    """The number of times that each recovery branch and engine branch was taken."""
+    """The number of times that each notable code path in recovery and in the engine was taken."""
     counts: dict[str, int] = field(default_factory=dict)
     lines: list[str] = field(default_factory=list)
 
 
 class Campaign:
-    """One simulated world with its clients and its nemesis.
+    """One simulator run, which consists of a simulated cluster, its clients and a fault injector.
 
-    Faults whose numbers are in `omitted` are not injected. Omitting a fault does not affect the others.
+    Faults are numbered in order, and those whose numbers are in `omitted` are not injected. Omitting a fault does not affect the other
+    faults.
     """
 
     def __init__(
@@ -141,7 +142,7 @@ class Campaign:
             self.world.checker.full_check()
         except Violation as violation:
             result.violation = violation
-        # A core can also raise outside a step, when it is started at the beginning or during the final healing.
+        # A core can also raise outside `World.step`, when its node is started at the beginning of the run or while faults are healed.
         except Exception as problem:
             result.violation = Violation(CORE_ASSERTION, f"{type(problem).__name__}: {problem}")
         result.events = self.world.events
@@ -191,7 +192,7 @@ class Campaign:
             self._stability(quorum)
 
     def _isolate_rest(self, quorum: list[NodeId]) -> bool:
-        """Applies a randomly chosen permanent partition, or none, to the nodes outside the quorum.
+        """Applies a randomly chosen permanent partition to the nodes outside the quorum, or leaves their links as they are.
 
         Returns True if the partition cuts exactly one direction between those nodes and the quorum.
         """
@@ -212,14 +213,16 @@ class Campaign:
         return True
 
     def _rearrange(self, quorum: list[NodeId], cut: list[Pair]) -> None:
-        """Heals all links that are not inside the quorum, then cuts those of them that are listed in `cut`."""
+        """Heals every link that has at least one end outside the quorum, and then cuts such a link again if it is listed in `cut`."""
         names = list(self.world.nodes)
         others = [(one, other) for one in names for other in names if one != other and not (one in quorum and other in quorum)]
         self.world.network.heal(others)
         self.world.network.cut([pair for pair in cut if pair in others])
 
     def _stability(self, quorum: list[NodeId]) -> None:
-        """Checks that no new term starts in the quorum: a node that cannot receive from it must not depose the leader by campaigning."""
+        """Checks that no new term starts in the quorum. A node that cannot hear from the quorum must not depose the leader by
+        campaigning.
+        """
         world = self.world
         self.workload.on = False
         self._pass(SETTLING_TIMEOUTS)
@@ -235,7 +238,7 @@ class Campaign:
             self.world.step()
 
     def _convergence(self) -> None:
-        """Heals all faults and checks that all members of the last configuration apply everything that was committed by then."""
+        """Heals all faults, and checks that all members of the last configuration apply every entry that has been committed so far."""
         world = self.world
         world.trace.record("--", "all faults are healed")
         self._heal(list(world.nodes))
@@ -250,7 +253,7 @@ class Campaign:
             if all(index >= goal for index in applied):
                 return
             if sum(applied) > before:
-                # The total time depends on the lag and on the engine's windows, so only steady progress is required.
+                # The total time depends on the lag and on the engine's flow control, so only steady progress is required.
                 before, limit = sum(applied), self._timeouts(CONVERGENCE_TIMEOUTS)
             if world.schedule.now > limit:
                 raise Violation(
@@ -270,7 +273,7 @@ class Campaign:
         return self.world.schedule.now + count * self.world.engine.election_ticks * self.settings.tick_ns
 
     def _quorum(self) -> list[NodeId]:
-        """Returns randomly chosen nodes that form a majority of every configuration that may be in effect.
+        """Returns randomly chosen nodes that form a majority in every configuration that could be in effect.
 
         The list is empty if too many disks have been lost.
         """

@@ -1,7 +1,7 @@
-"""A simulator run as it is specified on the command line: a seed, plus the overrides that shrinking has applied.
+"""A test case, which is a simulator run as specified on the command line: a seed, plus the overrides that shrinking has applied.
 
-A run depends only on its case. Equal cases produce the same events for a given engine, so a case reproduces a failure and the shrinker can
-cache its results.
+A run depends only on its test case. Equal test cases produce the same events for a given engine, so a test case reproduces a failure and
+the shrinker can cache the results of runs.
 """
 
 import re
@@ -18,7 +18,7 @@ from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node
 
 FAULT_NUMBER_MAX = 1_000_000
-"""The highest accepted fault number. No practical run injects this many faults."""
+"""The highest sequence number of a fault that `--only` accepts. No practical run injects this many faults."""
 NONE = "none"
 """The text form of an empty set of fault numbers."""
 
@@ -32,7 +32,7 @@ class Case:
     nodes: int | None = None
     clients: int | None = None
     only: frozenset[int] | None = None
-    """The numbers of the faults to inject, or None for all of them."""
+    """The sequence numbers of the faults to inject, or None to inject all faults."""
 
     def options(self) -> str:
         """Returns the `quorate sim` options that run this case."""

@@ -1,6 +1,6 @@
-"""Coverage of a run: which fault hit which role in which phase, and which recovery branches were taken.
+"""The coverage of a run: which faults hit nodes in which role and cluster phase, and which recovery code paths were taken.
 
-A run proves nothing about branches that it never reached. Only injected faults and rare events are counted, to keep the steps fast.
+A run proves nothing about code paths that it never reached. Only injected faults and rare events are counted, to keep the simulation fast.
 """
 
 from quorate.protocols.core import Configuration, Recovered
@@ -17,17 +17,19 @@ PHASES = ("forming", "electing", "changing members", "snapshot under way", "catc
 """
 
 ROLES = ("leader", "candidate", "follower", "learner", "outsider", "down")
-"""The roles of a node. An outsider is running but is not a member of any configuration that it knows."""
+"""The roles of a node. An "outsider" is a running node that is not a member of the configuration that it knows."""
 
 
 class Coverage:
-    """The coverage counters of one world."""
+    """The coverage counters of one simulator run."""
 
     def __init__(self) -> None:
         self.faults: dict[tuple[str, str, str], int] = {}
         """The number of injected faults, by (fault, role of the affected node, phase)."""
         self.sometimes: dict[str, int] = {}
-        """The number of times that each branch was taken. The keys are the kinds of the cores' notes and node, disk and transfer events."""
+        """The number of times that each notable code path was taken. A key is either a `Note.kind` that a core reported, or the name of a
+        node, disk or snapshot transfer event.
+        """
 
     def hit(self, fault: str, role: str, phase: str) -> None:
         self.faults[fault, role, phase] = self.faults.get((fault, role, phase), 0) + 1
@@ -43,6 +45,6 @@ class Coverage:
             self.reach("recovered: entries" if recovered.entries else "recovered: nothing")
 
     def truncated(self, configuration: Configuration | None, index: int) -> None:
-        """Records that a node whose latest configuration is `configuration` truncated its log above `index`."""
+        """Records a log truncation after `index` if it removes `configuration`, which is the node's latest configuration."""
         if configuration is not None and configuration.index > index:
             self.reach("configuration taken back")

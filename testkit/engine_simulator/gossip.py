@@ -1,7 +1,7 @@
 """Runs gossip nodes in virtual time on the simulated network, with lossy datagrams and reliable streams.
 
-Packets for a paused node wait in a buffer of INBOX_MAX packets, as they would in the kernel. When the node resumes, its timers fire before
-it receives them.
+Packets for a paused node wait in a buffer of `INBOX_MAX` packets, as they would in the kernel. When the node resumes, its timers fire
+before it receives the buffered packets.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -24,7 +24,7 @@ MakeNode = Callable[..., GossipNode]
 
 @dataclass(slots=True)
 class Host:
-    """A live process, which may be paused."""
+    """The simulated process of a gossip node, which is either running or paused."""
 
     node: GossipNode
     is_paused: bool = False

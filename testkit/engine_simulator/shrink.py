@@ -14,10 +14,10 @@ from itertools import pairwise
 from quorate.testkit.engine_simulator.campaign import SAFETY, Result
 from quorate.testkit.engine_simulator.case import Case
 
-# A run takes about 50 ms, so this is half a minute. Most cases need a quarter of the budget.
+# A run takes about 50 ms, so this many runs take half a minute. Most cases need only a quarter of this limit.
 RUNS_MAX = 600
 
-# If only a later phase fails, the number of necessary steps is unknown. It is found by bisection, down to this granularity.
+# If the violation occurs after the safety phase, the number of necessary steps is unknown. Bisection finds it, to this granularity.
 STEPS_GRANULARITY = 16
 
 Run = Callable[[Case], Result]
@@ -41,7 +41,7 @@ class ShrinkResult:
 
 
 class _BudgetExhausted(Exception):
-    """The run budget is exhausted."""
+    """The shrinker has reached its maximum number of runs."""
 
 
 def shrink(case: Case, run: Run, *, runs_max: int = RUNS_MAX, progress: Progress = lambda runs, case: None) -> ShrinkResult:
@@ -59,7 +59,7 @@ def shrink(case: Case, run: Run, *, runs_max: int = RUNS_MAX, progress: Progress
 
 
 class _Shrinker:
-    """The state of a shrink: the smallest case so far and the cases that have been tried."""
+    """The state of a shrinking search: the smallest failing case so far, and the cases that have been tried."""
 
     def __init__(self, case: Case, run: Run, runs_max: int, progress: Progress) -> None:
         self._run = run
@@ -76,7 +76,7 @@ class _Shrinker:
         self._whole = self.best
 
     def go(self) -> None:
-        """Shrinks repeatedly until a full round makes no progress."""
+        """Applies all reductions repeatedly until none of them makes the case smaller."""
         before = None
         while before != self.best:
             before = self.best
@@ -138,9 +138,10 @@ class _Shrinker:
                 return
 
     def _fewer_nodes(self) -> None:
-        """Tries smaller clusters.
+        """Tries clusters with fewer nodes.
 
-        Faults hit different nodes in a smaller cluster, so the full set of faults may be needed again. The next round minimizes it.
+        Faults hit different nodes in a smaller cluster, so the full set of faults may be needed again. The next pass minimizes the faults
+        again.
         """
         for nodes in range(1, self.result.settings.nodes):
             if self._fails(replace(self.best, nodes=nodes)) or self._fails(replace(self._whole, nodes=nodes, clients=self.best.clients)):
@@ -148,7 +149,10 @@ class _Shrinker:
 
 
 def candidates(kept: list[int], parts: int) -> Iterator[tuple[list[int], int]]:
-    """Yields the ddmin candidates with their next granularity: first each part alone, then the complement of each part."""
+    """Yields the ddmin candidates: first each of the `parts` subsets of `kept`, and then the complement of each subset.
+
+    Each candidate is paired with the number of subsets to use next if that candidate fails.
+    """
     cuts = list(pairwise(len(kept) * part // parts for part in range(parts + 1)))
     for first, end in cuts:
         yield kept[first:end], 2

@@ -26,29 +26,29 @@ PROFILES: dict[str, frozenset[str]] = {
     "disks": frozenset({"slow-disk", "stall-disk", "fail-disk", "kill at step", "kill soon", "isolate leader", "partition", "heal"}),
     "members": frozenset({"learner", "promote", "remove", "transfer", "wipe-disk", "isolate leader", "kill", "heal"}),
 }
-"""The faults that each profile injects most often. Combining related faults finds rare bugs."""
+"""The faults that each profile injects most often. Combining related faults helps to find rare bugs."""
 
 QUIET = Rule(delay_ns=200 * MICROSECOND)
 
 
 @dataclass(slots=True)
 class Settings:
-    """The configuration of one world. The defaults describe a world without faults."""
+    """The configuration of one simulator run. The defaults describe a run without faults."""
 
     nodes: int = 3
     tick_ns: int = TICK_NS
     rule: Rule = QUIET
     turn_ns: int = 0
-    """The maximum delay between waking a node and its turn, in which it handles all input that has arrived."""
+    """The maximum delay between the arrival of input at a node and the moment when the node handles all of its pending input."""
     fsync_ns: int = 300 * MICROSECOND
     slow_fsync_ns: int = 200 * MILLISECOND
     slow_fsync_ppm: int = 0
     apply_slice: int = 0
-    """The maximum number of entries applied in one turn, or 0 for no limit."""
+    """The maximum number of entries that a node applies at a time, or 0 for no limit."""
     compact_every: int = 20
     """The number of entries applied between snapshots, or 0 to disable snapshots."""
     snapshot_ns: int = 20 * MILLISECOND
-    """The minimum duration of a snapshot transfer. The maximum is ten times as long."""
+    """The minimum duration of a snapshot transfer. The maximum duration is ten times this value."""
     snapshot_break_ppm: int = 0
     hint_ppm: int = 1_000_000
     """The probability that a peer is notified promptly of a broken connection."""
@@ -63,13 +63,13 @@ class Settings:
     two_nodes_ppm: int = 0
     """The probability that a write is sent to two nodes at once."""
     short_timeout_ppm: int = 0
-    """The probability that a client waits only a tenth of `timeout_ns`, and so retries while the first request is still in flight."""
+    """The probability that a client times out after `timeout_ns` / 10, and so retries while the first request is still in flight."""
     delayed_ppm: int = 0
     """The probability that a request reaches its node very late."""
     idle_ppm: int = 0
     """The probability that a client becomes idle after a call, possibly for longer than its session's time to live."""
     read_back_ppm: int = 0
-    """The probability that an acknowledged write is immediately followed by another client's read on any node."""
+    """The probability that an acknowledged write is immediately followed by a read from another client, on any node."""
     fault_ns: int = 0
     """The mean time between faults, or 0 to disable faults."""
     profile: str = "anything"
@@ -148,7 +148,7 @@ def _weights(favoured: frozenset[str], rng: Random) -> tuple[int, ...]:
     if not favoured:
         return tuple(0 if rng.random() < 0.4 else rng.randint(1, 8) for _ in ENGINE_FAULTS)
     rare = tuple(rng.randint(1, 2) if rng.random() < 0.3 else 0 for _ in ENGINE_FAULTS)
-    # Clock jumps rule out leases entirely, so only the profile `anything` includes them.
+    # Clock jumps make leases unsafe and so disable lease reads. Only the profile "anything" includes them.
     return tuple(rng.randint(4, 16) if name in favoured else 0 if name == "clock" else few for name, few in zip(ENGINE_FAULTS, rare))
 
 

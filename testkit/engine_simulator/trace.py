@@ -18,7 +18,10 @@ from quorate.text import counted
 
 
 def describe_entry(entry: Entry) -> str:
-    """Formats an entry as index/term and content, such as `8/2 no-op`. `9/4 of 2 no-op` means that it was first proposed in term 2."""
+    """Formats an entry as its index, term and content, for example `8/2 no-op`.
+
+    `9/4 of 2 no-op` is an entry at index 9 in term 4 that was first proposed in term 2.
+    """
     ballot, entry = entry.term, original(entry)
     match entry.kind:
         case Kind.COMMAND:
@@ -36,7 +39,7 @@ def describe_entries(entries: Iterable[Entry]) -> str:
 
 
 def describe(message: Message) -> str:
-    """Formats a message as `Name(field=value, ...)`. Blobs are shown as the entries that they hold, and empty fields are omitted."""
+    """Formats a message as `Name(field=value, ...)`. Packed entries are decoded, and empty fields are omitted."""
     shown = []
     for field in fields(message):  # type: ignore[arg-type]  # the decorator makes every message a dataclass
         value = getattr(message, field.name)
@@ -73,7 +76,7 @@ def describe_settings(settings: Settings) -> str:
 
 
 def describe_rule(rule: Rule) -> str:
-    """Describes the rule with which every link starts."""
+    """Describes the delay and fault settings with which every link starts."""
     parts = [f"{ms(rule.delay_ns)} delay with {ms(rule.jitter_ns)} {rule.jitter.value} jitter"]
     rates = ((rule.drop_ppm, "lost"), (rule.duplicate_ppm, "duplicated"), (rule.corrupt_ppm, "damaged"))
     parts += [f"{percent(rate)} {what}" for rate, what in rates if rate]
@@ -93,7 +96,8 @@ def percent(ppm: int) -> str:
 class Trace:
     """Collects trace lines while `on` is True. Callers check `on` first, because formatting an event costs more than running it.
 
-    A `timed` trace also includes timestamps, message arrivals and syncs. Scenarios omit these, because their commands already imply them.
+    If `timed` is True, the trace also includes timestamps, message arrivals and syncs. Scenarios omit these details, because the scenario's
+    commands already imply them.
     """
 
     def __init__(self, schedule: Schedule, on: bool = False, timed: bool = True) -> None:

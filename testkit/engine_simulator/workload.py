@@ -1,7 +1,8 @@
-"""Simulated clients. They send unique writes in sessions, linearizable reads and lease reads to any node, and sometimes to two at once.
+"""Simulated clients, which send writes, linearizable reads and lease reads to any node.
 
-A client knows only what the nodes have returned. It retries a write with an unknown outcome under the same (session, sequence), possibly on
-another node. The outcome stays unknown if the client gives up on a write or if a read times out.
+Each write has a unique value and belongs to a session, and is sometimes sent to two nodes at once. A client knows only what the nodes have
+returned. If the outcome of a write is unknown, the client retries it with the same session and sequence number, possibly on another node.
+The outcome stays unknown if the client gives up on a write or if a read times out.
 """
 
 from collections.abc import Callable
@@ -24,12 +25,13 @@ LEADERLESS_PAUSE_NS = 60 * MILLISECOND
 # Some clients wait only a fraction of the timeout. In the liveness phase, all clients wait a multiple of it.
 SHORT_TIMEOUT_DIVISOR = 10
 LONG_TIMEOUT_FACTOR = 5
-# This is much longer than any client's timeout.
+# The maximum delay of a late request. It is much longer than any client's timeout.
 LATE_NS_MAX = 3 * SECOND
-# These are short enough for the sessions of idle clients to expire during a run.
+# The TTLs are short enough for the sessions of idle clients to expire during a run.
 TTL_MS = (1_000, 3_000)
 IDLE_NS = (500 * MILLISECOND, 6 * SECOND)
-# A client's low-water mark may lag. More results are then cached, and duplicates of older commands can still be recognized.
+# The number of commands by which a client's low-water mark lags. With a lag, more results stay cached, so duplicates of older commands can
+# still be recognized.
 MARK_LAGS = (0, 0, 0, 5)
 
 
@@ -47,7 +49,10 @@ Settle = Callable[["Operation", Outcome, NodeId | None], None]
 
 @dataclass(slots=True)
 class Operation:
-    """One request to one node. `floor` is the highest index acknowledged to any client when the request reached the node's core."""
+    """One request to one node.
+
+    The `floor` field is the highest index that had been acknowledged to any client when the request reached the node's core.
+    """
 
     kind: str
     """One of "write", "read", "lease", "change" and "transfer"."""
@@ -80,7 +85,8 @@ class Servers(Protocol):
 class Observer(Protocol):
     """Receives every call and its outcome with virtual timestamps, which is enough to build a history.
 
-    A process whose call has an unknown outcome makes no more calls. Its client continues under a new process number.
+    As in Jepsen, a logical process makes no more calls after a call with an unknown outcome. The client continues under a new process
+    number.
     """
 
     def called(self, process: int, call: Call, now_ns: int) -> None: ...
@@ -89,7 +95,7 @@ class Observer(Protocol):
 
 
 class Client:
-    """A client that makes one call at a time, waits after each, and switches nodes after a refusal or a timeout."""
+    """A client that makes one call at a time, pauses between calls, and switches nodes after a refusal or a timeout."""
 
     def __init__(self, number: int, workload: "Workload") -> None:
         self._workload = workload
@@ -102,7 +108,7 @@ class Client:
         self._call: Call | None = None
         self._kind = ""
         self._uncertain = False
-        """True if an earlier attempt of the call may have taken effect, or still may."""
+        """True if an earlier attempt of the current call may have taken effect or could still take effect."""
         self._tries = 0
         self._pending: list[Operation] = []
         """The requests that are awaiting a response."""
@@ -229,7 +235,9 @@ class Client:
             )
 
     def _on_response(self, payload: bytes) -> None:
-        """Handles the state machine's response. It belongs to this call unless the session ID has been reused by another client."""
+        """Handles the state machine's response. The response belongs to the current call unless another client has reused the
+        session ID.
+        """
         workload, call = self._workload, self._call
         assert call is not None, self
         try:
@@ -268,7 +276,7 @@ class Client:
 
 
 class Workload:
-    """The clients of one world."""
+    """The clients of one simulated cluster."""
 
     def __init__(
         self,
@@ -286,15 +294,17 @@ class Workload:
         self.application = application
         self.observer = observer
         self.on = True
-        """Clients send no new requests while this is False."""
+        """True while the clients are allowed to send new requests."""
         self.history_may_change = False
-        """True if sessions can be lost with an abandoned history and their IDs reused. Exactly-once semantics do not hold in that case."""
+        """True if a failover can discard committed entries, so that sessions are lost and their IDs are reused. Exactly-once semantics do
+        not hold in that case.
+        """
         self.long_timeouts = False
         """True if clients use long timeouts and are never idle. On a slow network, short timeouts would fill the log with retries."""
         self.counts: dict[str, int] = {}
-        """The number of completed attempts, keyed by "kind outcome"."""
+        """The number of completed attempts by kind and outcome, with keys such as "write done"."""
         self.processes = settings.clients
-        """The number of process numbers that have been allocated."""
+        """The number of logical process numbers that have been assigned to clients."""
         self._clients = [Client(number, self) for number in range(1, settings.clients + 1)]
 
     def next_timeout_ns(self) -> int:
@@ -312,7 +322,7 @@ class Workload:
             self.schedule.after(self.rng.randrange(self.settings.timeout_ns), client.act)
 
     def acknowledged(self) -> None:
-        """Called when a write is acknowledged. May schedule an immediate read on any node to check that the write is visible."""
+        """Called when a write is acknowledged. Sometimes schedules an immediate read on any node, to check that the write is visible."""
         if self.rng.randrange(PPM) < self.settings.read_back_ppm:
             self.schedule.after(self.rng.randrange(self.settings.think_ns), self._read_back)
 

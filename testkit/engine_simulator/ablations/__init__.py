@@ -1,4 +1,4 @@
-"""Ablations: each one removes a single safeguard to show that the simulator detects the resulting bug.
+"""Ablations, which are variants of an engine with a single safeguard removed. They show that the simulator detects the resulting bugs.
 
 FOR TESTS ONLY: this code is broken on purpose. It ships so that `quorate sim --ablations` works in an installed package. No node
 configuration can enable it, and nothing under cluster/node imports it.

@@ -1,4 +1,4 @@
-"""Ablations of the engine interface rules that the driver, the disk, the sessions and the in-memory log enforce for every engine.
+"""Ablations of the safeguards that all engines share: those in the driver, the disk, the session layer and the in-memory log.
 
 FOR TESTS ONLY: no node configuration can enable this code.
 """
@@ -17,7 +17,7 @@ from quorate.testkit.engine_simulator.world.requests import Requests
 
 
 class SendsTooEarly(Node):
-    """Sends messages immediately even if they must wait for the sync."""
+    """Sends all messages immediately, including those that must wait until the log has been synced."""
 
     def execute(self, effects: Effects) -> None:
         effects.sends = [*effects.sends, *effects.sends_after_sync]
@@ -45,7 +45,7 @@ class TearsBatches(SimulatedDisk):
 
 
 class ForgetsToClip(Log):
-    """Marks newer entries as durable when the sync of a batch that they have overwritten completes."""
+    """Wrongly marks new entries as durable when a sync completes for the older entries that they replaced."""
 
     def clip(self, index: int) -> None: ...
 
@@ -66,7 +66,7 @@ class ResolvesByPosition(Node):
 
 
 class ForgetsItsIncarnation(Node):
-    """Reuses origins after a restart."""
+    """Reuses proposal IDs (`Entry.origin`) after a restart."""
 
     def _next_incarnation(self) -> int:
         return self.uncounted + 1
@@ -76,7 +76,7 @@ class ForgetsItsIncarnation(Node):
 
 
 class FeedsBeforeTicking(Node):
-    """Passes the reads of a turn to the core before reading the clock."""
+    """Passes read requests to the core before it tells the core how much time has elapsed."""
 
     def turn(self) -> None:
         assert self.core is not None
@@ -89,7 +89,7 @@ class FeedsBeforeTicking(Node):
 
 
 class CountsOneTickATurn(Node):
-    """Reports only one tick to the core, however many elapsed during a stall."""
+    """Reports only one tick to the core, no matter how many ticks elapsed during a stall."""
 
     def _tick(self, core: Core) -> None:
         now = self.clock.ticks(self.host.schedule.now)
@@ -118,7 +118,7 @@ class FreezesAhead(Node):
 
 
 class CountsWipedDisks(Node):
-    """Accepts any node that has a member's name, regardless of its disk."""
+    """Accepts any node that has a member's name, even if the node's disk has been replaced."""
 
     def accepts_disk(self, peer: NodeId, storage: str, claim: tuple[int, ...] = ()) -> bool:
         return True
@@ -138,7 +138,7 @@ class AppliesEveryCopy(Sessions):
 
 
 class ForgetsTheMark(Sessions):
-    """Drops the low-water mark along with the results below it, so a late duplicate is applied again."""
+    """Resets a session's low-water mark when it discards the results below the mark, so a late duplicate is applied again."""
 
     def _forget(self, session: Session, low_water: int) -> None:
         super()._forget(session, low_water)

@@ -1,6 +1,6 @@
-"""Ablations of the safeguards that Fast Paxos adds to Multi-Paxos, each with a seed at which the standard random workload detects it.
+"""Ablations of the safeguards that Fast Paxos adds to Multi-Paxos.
 
-Each ablation overrides one method of `FastRules`.
+Each ablation overrides one method of `FastRules`, and has a seed with which the standard random workload finds the resulting violation.
 
 FOR TESTS ONLY: no node configuration can enable this code.
 """
@@ -33,7 +33,7 @@ class MajorityAsFastQuorum(FastRules):
 
 
 class RecoversAlone(FastRules):
-    """Treats the coordinator's own report as a recovery quorum."""
+    """Starts recovery with only the coordinator's own votes, without waiting for a quorum."""
 
     def recovery_quorum(self, count: int) -> int:
         return 1
@@ -52,7 +52,7 @@ class StageNotPersisted(FastRules):
 
 
 class EntersAnyRound(FastRules):
-    """Enters a fast round even if it has closed that round, or voted in it before a crash."""
+    """Lets an acceptor enter a fast round even if the acceptor has closed that round or voted in it before a crash."""
 
     def may_enter(self, stage: int, promised: int) -> bool:
         return True
@@ -74,7 +74,7 @@ class VotedBeforeSync(FastRules):
 
 
 class AnyBeforeTakingOver(FastRules):
-    """Starts a fast round over slots that were reported in phase 1 and have no proposal yet."""
+    """Starts a fast round that includes slots for which phase 1 reported votes, before the leader has proposed values for those slots."""
 
     def may_begin(self, opened: int, end: int) -> bool:
         return True
@@ -145,15 +145,21 @@ ROWS: tuple[Row, ...] = (
         *WRONG,
     ),
     _row(VotesTwiceInASlot, 0, "Fast Paxos 2.2", "an acceptor votes once per slot in each fast round", *WRONG),
-    _row(VotesForAnOriginTwice, 0, "protocols/fastpaxos", "an acceptor votes once per origin in each fast round", *WRONG),
+    _row(VotesForAnOriginTwice, 0, "protocols/fastpaxos", "an acceptor votes for a proposal at most once in each fast round", *WRONG),
     _row(VotedBeforeSync, 0, "Fast Paxos 2.2", "a fast vote is reported only after it is durable", *WRONG),
     # The coordinator
-    _row(AnyBeforeTakingOver, 0, "Fast Paxos 2.2", "Any is sent only for slots in which every value is safe", *WRONG),
+    _row(
+        AnyBeforeTakingOver,
+        0,
+        "Fast Paxos 2.2",
+        "the Any message, which opens a fast round, covers only slots in which every value is safe",
+        *WRONG,
+    ),
     _row(BeginsAboveItsOwn, 2, "Fast Paxos 2.2", "a fast round is decided before the next one begins", *WRONG),
     _row(PicksAnyValue, 2, "Fast Paxos 2.2, O4", "recovery picks the value that a fast quorum may have chosen", *WRONG),
-    # One slot per origin
-    _row(GivesAnOriginTwoSlots, 8, "protocols/fastpaxos", "an origin is chosen in at most one slot", *WRONG),
-    _row(ProposesAgainTooSoon, 0, "protocols/fastpaxos", "a value is proposed again only when it is known to have lost", *WRONG),
+    # One slot per proposal
+    _row(GivesAnOriginTwoSlots, 8, "protocols/fastpaxos", "a proposal is chosen in at most one slot", *WRONG),
+    _row(ProposesAgainTooSoon, 0, "protocols/fastpaxos", "a value is proposed again only when it is known not to have been chosen", *WRONG),
     # Reads
     _row(ReadsWhatTheLeaderKnows, 8, "protocols/fastpaxos", "a read waits for slots that other nodes may have chosen", *STALE),
     _row(LeaseInFastRounds, 8, "protocols/fastpaxos", "leases are not used during fast rounds", *STALE),

@@ -1,7 +1,7 @@
-"""Ablations of KRaft's safeguards, each with a seed at which the standard random workload detects it.
+"""Ablations of KRaft's safeguards.
 
-The table includes the safeguards that KRaft shares with Raft. Those of the driver, the disk and the sessions are in Raft's table. Each
-ablation overrides one method of `Rules`.
+Each ablation overrides one method of `Rules`, and has a seed with which the standard random workload finds the resulting violation. The
+table includes the safeguards that KRaft shares with Raft. The ablations of the driver, the disk and the session layer are in Raft's table.
 
 FOR TESTS ONLY: no node configuration can enable this code.
 """
@@ -17,7 +17,7 @@ from quorate.testkit.engine_simulator.invariants.consensus import ONE_CHANGE, ON
 
 
 def as_in_raft(broken: type[TermRules]) -> type[Rules]:
-    """Returns KRaft rules with the same overrides as `broken`, which may override only rules that both engines share."""
+    """Returns a KRaft `Rules` class with the same overrides as the Raft ablation `broken`, which must override only shared methods."""
     overridden = {name: value for name, value in vars(broken).items() if not name.startswith("_")}
     assert overridden.keys() <= set(dir(TermRules)), broken
     return type(broken.__name__, (Rules,), overridden)
@@ -54,7 +54,7 @@ class TruncatesToTheEndThere(Rules):
 
 
 class TruncatesToTheEpochThere(Rules):
-    """Truncates to the local start of the diverging epoch, which removes more entries than necessary."""
+    """Truncates the log to the first local entry of the diverging epoch, and so removes more entries than necessary."""
 
     def truncation_point(self, log: Log, diverging_epoch: int, end_offset: int) -> int:
         return log.last_at_most(diverging_epoch - 1, end_offset)

@@ -1,7 +1,8 @@
-"""Ablations of the safeguards of log shipping, each with a seed at which the standard random workload detects it.
+"""Ablations of the safeguards of log shipping.
 
-Each ablation overrides one method of `Rules`. `commit_to_believe` has no ablation: a message rarely ends below the point where the logs
-diverge, and 150 standard seeds did not detect its removal.
+Each ablation overrides one method of `Rules`, and has a seed with which the standard random workload finds the resulting violation.
+`Rules.commit_to_believe` has no ablation. A message rarely ends before the point where the logs diverge, and 150 standard seeds did not
+detect the removal of that safeguard.
 
 FOR TESTS ONLY: no node configuration can enable this code.
 """

@@ -1,6 +1,6 @@
-"""Ablations of the safeguards of Multi-Paxos, each with a seed at which the standard random workload detects it.
+"""Ablations of the safeguards of Multi-Paxos.
 
-Each ablation overrides one method of `Rules`.
+Each ablation overrides one method of `Rules`, and has a seed with which the standard random workload finds the resulting violation.
 
 FOR TESTS ONLY: no node configuration can enable this code.
 """
@@ -81,7 +81,7 @@ class BelievesEveryCommit(Rules):
 
 
 class GovernedAtOnce(Rules):
-    """Ignores alpha and uses the latest configuration below the slot, whether or not it has been chosen."""
+    """Uses the latest configuration before the slot, even if that configuration is not chosen yet, instead of waiting `alpha` slots."""
 
     def governing(self, configurations: Sequence[Configuration], slot: int, alpha: int) -> Configuration:
         return next((one for one in reversed(configurations) if one.index < slot), configurations[0])
@@ -184,7 +184,7 @@ ROWS: tuple[Row, ...] = (
         ReportsWhatItDropped,
         5,
         "Paxos Made Simple 3",
-        "an acceptor makes no promise to a proposer that lacks slots it has compacted",
+        "an acceptor makes no promise to a proposer that lacks slots which the acceptor has compacted",
         *WRONG,
     ),
     _row(LeadsUnprepared, 2, "Paxos Made Simple 2.2", "a leader proposes only after a quorum has promised", *WRONG),
@@ -208,7 +208,7 @@ ROWS: tuple[Row, ...] = (
         consensus.COMMIT_GROWS,
         *WRONG,
     ),
-    # The window
+    # The window of open slots
     _row(GovernedAtOnce, 59, "Paxos Made Simple 3", "a configuration takes effect alpha slots after its own slot", *WRONG),
     _row(OpensEverySlot, 0, "Paxos Made Simple 3", "at most alpha slots are open", WINDOW, *WRONG),
     _row(

@@ -1,8 +1,10 @@
-"""Ablations of Raft's safeguards, each with a seed at which the standard random workload detects it.
+"""Ablations of Raft's safeguards.
 
-Each ablation overrides one method of `Rules`. `Rules.commit_to_believe` has no ablation, because its removal cannot be detected. The hint
-in a rejection makes the leader's appends begin where the logs diverge. An accepted append therefore either truncates the conflicting
-entries or ends at the end of the log, and the commit index never passes that point.
+Each ablation overrides one method of `Rules`, and has a seed with which the standard random workload finds the resulting violation.
+
+`Rules.commit_to_believe` has no ablation, because the removal of that safeguard cannot be detected. The conflict hint in a rejection makes
+the leader's appends begin where the logs diverge. An accepted append therefore either truncates the conflicting entries or ends at the end
+of the log, and the commit index never passes that point.
 
 FOR TESTS ONLY: no node configuration can enable this code.
 """
@@ -44,7 +46,7 @@ class CountsItselfBeforeSync(Rules):
 
 
 class LeadsBeforeItsVoteIsDurable(Rules):
-    """Breaks the Sends rule by sending appends in a term that this node created and could still lose in a crash."""
+    """Sends appends in a new term before that term is durable. This breaks the "Sends" rule of the engine interface."""
 
     def own_vote_counts(self, *, durable: bool) -> bool:
         return True
@@ -324,7 +326,7 @@ ROWS: tuple[Row, ...] = (
         driver.ResolvesByPosition,
         0,
         "interface: Outcomes",
-        "a request is matched to its entry by origin",
+        "a request is matched to its log entry by proposal ID",
         consensus.ANSWER_TRUE,
         consensus.REAL_TIME,
         SAME_ANSWER,
@@ -333,7 +335,7 @@ ROWS: tuple[Row, ...] = (
         driver.ForgetsItsIncarnation,
         0,
         "interface: Outcomes",
-        "origins are never reused",
+        "proposal IDs are never reused",
         REFUSED_IS_DEFINITE,
         APPLIED_ONCE,
         consensus.ANSWER_TRUE,

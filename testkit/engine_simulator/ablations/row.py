@@ -1,6 +1,6 @@
 """One row of an ablation table: the removed safeguard, the source that requires it, and a seed that detects its removal.
 
-A row does not alter the simulation that its seed defines. The faults, clients and rates are the standard ones.
+An ablation runs in the standard simulation for its seed, with the standard faults, clients and rates.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,9 @@ SEEDS_MAX = 2_000
 """The number of seeds to try before an ablation counts as undetected."""
 
 STEPS = EVENTS
-"""The number of events in the safety phase. It equals the default, so that every row's seed can also be run with the safeguard in place."""
+"""The number of events in the safety phase. It equals the simulator's default, so that an ablation's seed gives a comparable run with the
+safeguard in place.
+"""
 
 SAFETY = "safety"
 LIVENESS = "liveness"
@@ -40,15 +42,16 @@ class Row:
     source: str
     """The source that requires the safeguard: a section of a paper, a design document, or a rule of the engine interface."""
     invariants: tuple[str, ...]
-    """The invariants whose violation may be detected first. Violating one of them usually violates others too."""
+    """The invariants that the ablation can be the first to violate. There are several, because one bug usually violates many invariants."""
     seed: int | None
     """A seed that detects the ablation, or None if no such seed is known.
 
-    Without a seed, a fixed schedule demonstrates the bug (tests/deterministic/protocols/test_ablations_on_schedules.py).
+    If there is no seed, a test with a hand-written event order demonstrates the bug
+    (tests/deterministic/protocols/test_ablations_on_schedules.py).
     """
     engine: Engine
     kind: str = SAFETY
-    """SAFETY, or LIVENESS if the safeguard is needed only for progress, so that only a time limit detects its absence."""
+    """`SAFETY` or `LIVENESS`. A liveness safeguard is needed only for progress, so only a time limit can detect its absence."""
     node_class: type[Node] = Node
     disk_class: type[SimulatedDisk] = SimulatedDisk
     sessions: Callable[[StateMachine], StateMachine] = Sessions
@@ -69,7 +72,10 @@ def with_rules(engine: Engine, core: type, rules: object) -> Engine:
 def make_row(
     engine: Engine, core: type, broken: type, seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY
 ) -> Row:
-    """Returns a row in which `broken` replaces the driver, the disk, the sessions or the rules of `core`, depending on its base class."""
+    """Returns an ablation that uses the class `broken`.
+
+    Depending on its base class, `broken` replaces the driver, the disk, the session layer or the rules of `core`.
+    """
     row = Row(broken.__name__, safeguard, source, invariants, seed, engine, kind)
     if issubclass(broken, Node):
         return replace(row, node_class=broken)

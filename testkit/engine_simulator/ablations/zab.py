@@ -1,6 +1,6 @@
-"""Ablations of ZAB's safeguards, each with a seed at which the standard random workload detects it.
+"""Ablations of ZAB's safeguards.
 
-Each ablation overrides one method of `Rules`.
+Each ablation overrides one method of `Rules`, and has a seed with which the standard random workload finds the resulting violation.
 
 FOR TESTS ONLY: no node configuration can enable this code.
 """
@@ -43,7 +43,7 @@ class AcksProposalsBeforeSync(Rules):
 
 
 class TellsEpochBeforeSync(Rules):
-    """Breaks the Sends rule by sending LEADERINFO in an epoch that this node created and could still lose in a crash."""
+    """Sends LEADERINFO in a new epoch before that epoch is durable. This breaks the "Sends" rule of the engine interface."""
 
     def announces_epoch_after_sync(self) -> bool:
         return False
@@ -55,7 +55,7 @@ class CountsItselfBeforeSync(Rules):
 
 
 class NeglectsHistory(Rules):
-    """Ignores the logs in both the election and the discovery check, so that the node with the highest number becomes leader."""
+    """Ignores the logs in both the election and the discovery check, so that the node with the highest numeric ID becomes leader."""
 
     def history_order(self, epoch: int, last_term: int, last_index: int) -> tuple[int, int, int]:
         return 0, 0, 0
@@ -157,7 +157,7 @@ ROWS: tuple[Row, ...] = (
     _row(CurrentNotPersisted, 0, SYNCHRONIZATION, "the current epoch is durable before NEWLEADER is acknowledged", *WRONG_LOG),
     _row(AcksNewLeaderBeforeSync, 1, SYNCHRONIZATION, "NEWLEADER is acknowledged only after the history is durable", *WRONG_LOG),
     _row(AcksProposalsBeforeSync, 0, BROADCAST, "a proposal is acknowledged only after it is durable", *WRONG_LOG),
-    _row(TellsEpochBeforeSync, 18, DISCOVERY, "a leader announces an epoch only after it is durable", *TWO_LEADERS),
+    _row(TellsEpochBeforeSync, 18, DISCOVERY, "a leader announces an epoch only after the epoch is durable", *TWO_LEADERS),
     _row(CountsItselfBeforeSync, 0, BROADCAST, "the leader counts only the durable part of its own log", *WRONG_LOG),
     # Discovery
     _row(NeglectsHistory, 2, DISCOVERY, "a node does not lead if a follower in its quorum has a more recent history", *WRONG_LOG),

@@ -24,19 +24,22 @@ class Engine(EngineTraits):
     name: str
     factory: CoreFactory
     options: Callable[[Settings], object]
-    """Returns the engine's options for a world. `settings.variant` selects one of the combinations to be tested."""
+    """Returns the engine's options for one simulator run. `settings.variant` selects one of the option combinations to be tested."""
     configure: Callable[..., object]
-    """Builds options from the keyword arguments that a scenario gives, as in `configure(election_ticks=10)`."""
+    """Builds options from the keyword arguments in a scenario, for example `configure(election_ticks=10)`."""
     election_ticks: int
     """The maximum time that a follower waits for a leader. Liveness limits are multiples of this value."""
     messages: tuple[str, ...] = ()
     """The names of the engine's message types, for faults that target specific types."""
     alpha: Callable[[object], int] | None = None
-    """Returns, for the given options, how many slots after its own slot a configuration takes effect. None means immediately."""
+    """Returns the number of slots by which a membership change is delayed under the given options. This attribute is None if changes take
+    effect immediately.
+    """
     known: Callable[[LogContents], int] | None = None
-    """Returns the index up to which a disk records all entries as committed. Only engines with an alpha set this.
+    """Returns the index up to which a log on disk records all entries as committed. Only engines that set `alpha` set this attribute.
 
-    A configuration no longer needs its predecessor once a quorum has durably recorded that the predecessor has nothing left to decide.
+    A configuration stops depending on the previous configuration once a quorum has durably recorded that all slots of the previous
+    configuration are decided.
     """
     manual_failover: bool = False
     """True if only an operator can promote a new primary. The simulator then simulates an operator, and committed entries may be lost."""

@@ -17,7 +17,9 @@ MESSAGES = names_of(messages, classic, reads, but=(Promised, FastPromised))
 
 
 class FastPaxosView(MultiPaxosView):
-    """The view of Fast Paxos. A fast round belongs to its ballot and has no leader of its own."""
+    """Exposes the state of Fast Paxos to the invariant checker. A fast round is treated as part of its ballot and has no leader
+    of its own.
+    """
 
     def promised(self, promise: Message) -> tuple[int, NodeId | None]:
         assert isinstance(promise, FastPromised), promise

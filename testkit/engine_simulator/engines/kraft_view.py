@@ -1,4 +1,4 @@
-"""The simulator's adapter for KRaft. This module chooses the options to test; the view is in terms_view.py."""
+"""The simulator's adapter for KRaft. This module chooses the options to test. `TermView` in terms_view.py reads the engine's state."""
 
 from quorate.protocols.kraft import HardState, KRaftOptions, kraft, messages
 from quorate.protocols.shared import reads

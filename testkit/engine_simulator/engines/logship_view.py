@@ -31,7 +31,9 @@ class LogshipView(RoleView):
 
 
 def options(settings: Settings) -> LogshipOptions:
-    """Chooses options from the world's variant. The choices cover both replication modes, small windows and small margins."""
+    """Chooses options based on `settings.variant`. The choices cover both replication modes, small flow-control windows and short log
+    retention.
+    """
     pick = Variant(settings).pick
     return LogshipOptions(
         semisync=bool(pick((0, 1, 1))),

@@ -16,7 +16,10 @@ MESSAGES = names_of(messages, reads, but=(Promised,))
 
 
 class MultiPaxosView(RoleView):
-    """The view of Multi-Paxos. The promised ballot counts as the term, and a promise counts as a vote for the ballot's owner."""
+    """Exposes the state of Multi-Paxos to the invariant checker.
+
+    The promised ballot counts as the term, and a promise counts as a vote for the ballot's owner.
+    """
 
     leader, candidates = Leader, (PreCandidate, Preparing)
 

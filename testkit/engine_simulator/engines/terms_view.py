@@ -1,4 +1,7 @@
-"""The simulator's view of Raft and KRaft. KRaft's epochs count as terms, and its high watermark counts as the commit index."""
+"""Exposes the state of Raft and KRaft to the invariant checker.
+
+KRaft's epochs count as terms, and its high watermark counts as the commit index.
+"""
 
 from functools import partial
 
@@ -32,7 +35,11 @@ def vote_request(message: Message) -> tuple[int, int, int] | None:
 
 
 def is_quick(settings: Settings, pick: Pick) -> bool:
-    """Chooses whether to halve the timeouts. Half is enough on a fast network, and it doubles the number of elections in a run."""
+    """Returns True if this run should use halved timeouts.
+
+    Halved timeouts are chosen at random, and only if the network and disks are fast enough for them. They double the number of elections in
+    a run.
+    """
     return settings.rule.delay_ns + settings.rule.jitter_ns + settings.fsync_ns < settings.tick_ns and bool(pick((0, 1)))
 
 

@@ -14,13 +14,16 @@ from quorate.testkit.engine_simulator.world.observed import ObservedNode
 
 
 class View(Protocol):
-    """Reads an engine's cores, promises and messages. Implementations must be fast, because some methods run after every step."""
+    """Gives the invariant checker uniform access to the state, persisted votes and messages of any engine.
+
+    Implementations must be fast, because some methods run after every event.
+    """
 
     def summary(self, core: Core) -> tuple[int, bool, int, int]:
         """Returns (term, whether the core leads that term, commit index, last index)."""
 
     def promised(self, promise: Message) -> tuple[int, NodeId | None]:
-        """Returns the (term, vote) that a durable promise records."""
+        """Returns the (term, vote) that are recorded in `promise`, the engine's persistent election state."""
 
     def granted(self, message: Message) -> tuple[int, NodeId | None] | None:
         """Returns the (term, candidate) for which `message` grants a vote, or None. A candidate of None stands for the recipient."""
@@ -39,7 +42,9 @@ class EngineInvariants(Protocol):
     """Engine-specific invariants, which are checked in addition to the common ones."""
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """Called when the node's batch is in its log but not yet durable, before any message that waits for the sync is sent."""
+        """Called when the node's batch has been written to the log but is not yet durable. No message that depends on the batch has been
+        sent.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,21 +55,21 @@ class EngineTraits:
     votes: bool = False
     """True if a leader is elected by a majority of the votes that `view.granted` reports."""
     keeps_votes: bool = True
-    """True if a promise records which node received the vote. Otherwise the term alone prevents a second vote."""
+    """True if the persistent election state records which node received the vote. If False, the term alone prevents a second vote."""
     own_term: bool = True
-    """True if a leader commits only entries of its own term by counting, and changes the membership only after committing one."""
+    """True if a leader counts replicas only for entries of its own term, and changes the membership only after committing such an entry."""
     slots: bool = False
     """True if the log consists of slots that are decided in any order and rewritten in later ballots.
 
-    Such logs can have gaps and need not match, and a new leader may lack entries that were already decided. The engine's own invariants
-    replace the common ones.
+    Such logs can have gaps and need not match, and a new leader can lack entries that were already decided. The engine's own invariants
+    replace the common invariants about logs.
     """
     invariants: Callable[[Mapping[NodeId, ObservedNode], CommittedLog], EngineInvariants] | None = None
-    """Creates the engine-specific invariants for a world with the given nodes."""
+    """Creates the engine-specific invariants for a simulated cluster with the given nodes."""
     lease: Callable[[Core], bool] | None = None
     """Returns whether the core currently relies on a lease. This is None for engines without leases."""
     asks: Callable[[Message], tuple[int, int, int] | None] | None = None
     """Returns the (term, last index, last term) of a vote request, or None for any other message.
 
-    Only engines whose candidates must request votes with durable state set this.
+    This attribute is set only for engines in which a candidate's state must be durable before the candidate requests votes.
     """

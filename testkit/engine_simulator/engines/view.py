@@ -1,4 +1,4 @@
-"""Code that all engine adapters share: the base class of their views, and the choice of common options."""
+"""Code that all engine adapters share: the base class of their `View` implementations, and the choice of common options."""
 
 from collections.abc import Callable, Mapping
 from types import ModuleType
@@ -14,11 +14,16 @@ Pick = Callable[[tuple[int, ...]], int]
 Options = dict[str, Any]
 """Keyword arguments for an engine's options class."""
 EngineCore = Any
-"""The core of a built-in engine. Every core has `state.role`, `state.log` and `state.node`, but no common type declares them."""
+"""The core (protocol state machine) of a built-in engine. Every core has `state.role`, `state.log` and `state.node`, but no common type
+declares these attributes.
+"""
 
 
 class RoleView:
-    """The part of a `View` that depends only on an engine's role classes. It reads the state directly, because it runs after every step."""
+    """Implements the `View` methods that depend only on an engine's role classes.
+
+    These methods read the core's state directly, because they run after every event.
+    """
 
     leader: ClassVar[type[Any]]
     candidates: ClassVar[tuple[type, ...]]
@@ -46,9 +51,10 @@ def has_lease(core: EngineCore) -> bool:
 
 
 class Variant:
-    """Chooses an engine's options for one world. Equal variants choose the same options, and the variants together cover every choice.
+    """Chooses an engine's options for one run from the random bits in `Settings.variant`.
 
-    Each choice consumes some of the variant's bits, so reordering the choices changes the run of every seed.
+    The same bits always give the same options, and every combination of options is possible. Each choice consumes some of the bits, so
+    reordering the choices changes the run of every seed.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -72,6 +78,9 @@ def limits(pick: Pick) -> Options:
 
 
 def names_of(*modules: ModuleType, but: tuple[type[Message], ...]) -> tuple[str, ...]:
-    """Returns the names of the messages that the modules define, in tag order. `but` lists types that are persisted and never sent."""
+    """Returns the names of the message types that `modules` define, ordered by wire tag.
+
+    The types in `but` are excluded, because they are only persisted and never sent.
+    """
     speaking = {module.__name__ for module in modules}
     return tuple(one.__name__ for _, one in sorted(TAGS.items()) if one.__module__ in speaking and one not in but)

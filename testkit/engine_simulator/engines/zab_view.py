@@ -14,9 +14,10 @@ MESSAGES = names_of(messages, reads, but=(Epochs,))
 
 
 class ZabView(RoleView):
-    """The view of ZAB, in which the accepted epoch counts as the term.
+    """Exposes the state of ZAB to the invariant checker.
 
-    A valid epoch acknowledgement counts as a vote. A node leads an epoch once a quorum has acknowledged it.
+    The accepted epoch counts as the term, and a valid epoch acknowledgement counts as a vote. A node leads an epoch once a quorum has
+    acknowledged the epoch.
     """
 
     leader, candidates = Leader, (Looking,)

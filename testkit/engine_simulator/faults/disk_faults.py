@@ -1,4 +1,4 @@
-"""Disk faults (slow, stalled, failing, full, corrupted and wiped disks) and the operator's response to each.
+"""Disk faults (slow, stalled, failing, full, corrupted and wiped disks) and the simulated operator's response to each fault.
 
 A disk is permanently lost only if the other nodes still form a quorum, because data that a majority has lost cannot be recovered.
 """
@@ -108,8 +108,9 @@ class DiskFaults:
         return node
 
     def _choose_expendable(self, injection: Injection) -> Node | None:
-        """Chooses a member whose disk can be lost without the others losing their quorum. Returns None if the chosen node does
-        not qualify.
+        """Chooses a random node whose disk is to be lost.
+
+        Returns None if the chosen node is not a member, or if the other nodes would not form a quorum without it.
         """
         node = injection.choose_node()
         world = self._world

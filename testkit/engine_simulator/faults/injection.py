@@ -1,6 +1,6 @@
 """The random choices of one fault injection, and the nodes that it affects.
 
-Every choice depends only on the seed, the fault's number and the available nodes. It never depends on other faults.
+Every choice depends only on the seed, the fault's sequence number and the available nodes. A choice never depends on other faults.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,9 +25,9 @@ class Injection:
         self._key = self.rng.getrandbits(64)
         self._mostly_leader = self.rng.random()
         self.hit: list[tuple[str, str]] = []
-        """Each affected node with its role at the time of the fault, for the coverage and the report."""
+        """The (name, role) of each affected node at the time of the fault. Coverage statistics and the report use this list."""
         self.detail = ""
-        """A description of the fault beyond the names of the affected nodes."""
+        """Additional details about the fault, such as the links that it cut."""
 
     def add_hits(self, *nodes: Node) -> None:
         """Records the affected nodes and their current roles. Call this before the fault changes the nodes."""
@@ -42,7 +42,7 @@ class Injection:
         return [node.name for node in nodes]
 
     def choose(self, names: Sequence[NodeId]) -> NodeId:
-        """Returns the name that comes first in this injection's random order."""
+        """Returns the one of `names` that comes first in this injection's random order of nodes."""
         return min(names, key=lambda name: mix(self._key, self._world.nodes[name].number))
 
     def choose_node(self) -> Node | None:

@@ -118,7 +118,7 @@ class LinkFaults:
         return bool(steps)
 
     def _change(self, injection: Injection, rule: Rule) -> bool:
-        """Applies `rule` to one randomly chosen link."""
+        """Applies the delay and loss settings in `rule` to one randomly chosen link."""
         names = injection.shuffled()[:2]
         if len(names) < 2:
             return False
@@ -134,7 +134,7 @@ class LinkFaults:
         return self._change(injection, Rule(injection.rng.choice((100, 1_000)) * MILLISECOND, 300 * MILLISECOND))
 
     def _bandwidth(self, injection: Injection) -> bool:
-        """Limits the bandwidth of a link so much that it falls behind when it is busy."""
+        """Limits the bandwidth of a link so severely that a backlog builds up under load."""
         return self._change(injection, replace(self._world.settings.rule, bytes_per_s=injection.rng.choice((5_000, 50_000))))
 
     def _corrupt(self, injection: Injection) -> bool:

@@ -15,13 +15,13 @@ DEPARTURE_TICKS_MAX = 3
 
 
 class MembershipFaults:
-    """Injects operator requests. They are not faults, but they are scheduled at the same random times."""
+    """Injects membership changes and leadership transfers. These requests are not faults, but they are scheduled in the same way."""
 
     def __init__(self, world: World, repairs: Repairs) -> None:
         self._world = world
         self._repairs = repairs
         self.outcomes: dict[str, int] = {}
-        """The number of completed requests, keyed by "kind outcome"."""
+        """The number of completed requests by kind and outcome, with keys such as "transfer done"."""
         self.faults: dict[str, Fault] = {
             "transfer": self._transfer,
             "learner": self._add_learner,
@@ -88,7 +88,7 @@ class MembershipFaults:
         return bool(learners) and self._change(injection, PromoteLearner(injection.choose(learners)))
 
     def _remove(self, injection: Injection) -> bool:
-        """Removes a member, unless a voter's disk is lost, in which case the remaining voters might not form a quorum."""
+        """Removes a random member. Does nothing if any voter has lost its disk, because the remaining voters might not form a quorum."""
         configuration = self._configuration()
         if len(configuration.names) < 2 or not all(self._world.nodes[name].votes_in(configuration) for name in configuration.voters):
             return False
@@ -113,7 +113,7 @@ class MembershipFaults:
         if known is not None and known.storage == storage:
             self._world.coverage.reach("a lost disk was replaced")
             return
-        if node.number in configuration.former:  # it was added and then removed again
+        if node.number in configuration.former:  # the member was added and then removed again
             node.number = self._world.next_number()
         joining = Member(node.name, node.number, storage, voter=False, promote=True)
         change: MembershipChange = AddLearner(joining) if known is None else RemoveMember(node.name)

@@ -1,7 +1,7 @@
-"""The nemesis: injects numbered faults at the rates given by the swarm settings.
+"""The nemesis (fault injector), which injects sequentially numbered faults at the rates given in `Settings`.
 
-The time of a fault depends only on the seed and the fault's number. Its effect also depends on the state of the cluster. Omitting a fault
-changes neither the times nor the random choices of the others, so the shrinker can omit any of them.
+The time of a fault depends only on the seed and the fault's sequence number. The effect of a fault also depends on the state of the
+cluster. Omitting a fault changes neither the times nor the random choices of other faults, so the shrinker can omit any fault.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,9 @@ from quorate.testkit.fault_names import ENGINE_FAULTS
 
 MANUAL_PROMOTION = "promote-by-hand"
 MANUAL_PROMOTION_FIRST_NUMBER = 500_000
-"""The first number of the operator's manual promotions. It exceeds the number of other faults in any practical run."""
+"""The sequence number of the simulated operator's first manual promotion. No practical run injects this many ordinary faults, so the
+numbers never collide.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +38,7 @@ class InjectedFault:
 
 
 class Nemesis:
-    """Injects faults at random times until `stop` is called, skipping those whose numbers are in `omitted`."""
+    """Injects faults at random times until `stop` is called. Faults whose sequence numbers are in `omitted` are skipped."""
 
     def __init__(self, world: World, omitted: frozenset[int] = frozenset()) -> None:
         self._world = world
@@ -73,7 +75,10 @@ class Nemesis:
                 self._schedule_check()
 
     def keep_primary(self, names: Sequence[NodeId]) -> bool:
-        """Makes the operator keep one of `names` primary, if the engine has manual failover. Returns False if none of them is eligible."""
+        """Makes the simulated operator ensure that one of `names` is the primary, if the engine has manual failover.
+
+        Returns False if none of those nodes can be promoted.
+        """
         return self._operator is None or self._operator.keep_primary(names)
 
     def stop(self) -> None:
@@ -92,7 +97,10 @@ class Nemesis:
         self._next()
 
     def _schedule_check(self) -> None:
-        """Schedules the operator's next check. Checks have their own times and numbers, so they do not affect the runs of other engines."""
+        """Schedules the simulated operator's next health check.
+
+        Checks have their own random times and sequence numbers, so they do not affect the runs of engines with automatic failover.
+        """
         delay = self._check_times.randrange(4 * self._world.settings.repair_ns) + 1
         self._world.schedule.after(delay, self._check, MANUAL_PROMOTION_FIRST_NUMBER + self._check_count)
         self._check_count += 1

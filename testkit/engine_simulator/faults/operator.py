@@ -1,6 +1,7 @@
-"""A simulated operator for engines with manual failover. It promotes a replica when the primary is unreachable, and sometimes by mistake.
+"""A simulated operator for engines with manual failover.
 
-Only an operator can promote a new primary. Without one, a cluster that has lost its primary commits nothing.
+The operator promotes a replica when the primary is unreachable, and sometimes promotes one by mistake. Only an operator can promote a new
+primary, so without an operator, a cluster that has lost its primary commits nothing.
 """
 
 from collections.abc import Sequence
@@ -28,7 +29,7 @@ class Operator:
         self._keeping = False
 
     def promote(self, injection: Injection) -> bool:
-        """Checks the cluster once from the replicas' point of view, and promotes a replica if that appears necessary."""
+        """Promotes a replica that cannot reach the primary or, occasionally, any replica. Returns False if no promotion was requested."""
         world = self._world
         primary = world.leader()
         replicas = [node for node in world.nodes.values() if node.core is not None and not node.paused and not node.leads]
@@ -46,7 +47,7 @@ class Operator:
         return primary.paused or network.is_cut(primary.name, replica.name) or network.is_cut(replica.name, primary.name)
 
     def _best(self, replicas: Sequence[Node]) -> Node:
-        """Returns the replica with the newest generation. Ties go to the longest log, then to the highest number."""
+        """Returns the replica with the newest generation. Ties are broken by the longest log, and then by the highest numeric ID."""
         return max(replicas, key=lambda node: (node.term, node.written.last, node.number))
 
     def _request(self, node: Node) -> bool:
@@ -55,9 +56,9 @@ class Operator:
     # --- liveness phase ---
 
     def keep_primary(self, names: Sequence[NodeId]) -> bool:
-        """Periodically checks that one of `names` is primary, and promotes the best of them if none is.
+        """Periodically checks that one of `names` is the primary. If none is, promotes the most up-to-date of those nodes.
 
-        Returns False if none of them has a log to serve.
+        Returns False if none of those nodes can be promoted.
         """
         self._kept = list(names)
         if not self._keeping:
@@ -72,7 +73,8 @@ class Operator:
     def _eligible(self) -> list[Node]:
         """Returns the voters that can be promoted.
 
-        A replica that discarded its log to follow a primary that was then lost refuses promotion, regardless of its generation.
+        A replica cannot be promoted if it discarded its log to follow a new primary and has received no entries since, regardless of its
+        generation.
         """
         return [node for node in self._voters() if node.written.last > 0 or not node.term]
 

@@ -11,9 +11,10 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.engine_simulator.world.world import World
 
-# This is about the number of steps in a busy turn. A larger count would usually crash the node in a later turn.
+# This is about the number of steps that a busy node takes for one batch of inputs. A larger count would usually move the crash to a later
+# batch.
 CRASH_STEPS_MAX = 24
-# A lower limit is enough for steps of one kind. For example, an election involves only a few votes.
+# A lower limit is enough when only one kind of step is counted. For example, an election involves only a few votes.
 SAME_STEP_MAX = 3
 CRASHES_IN_A_ROW_MAX = 5
 PAUSE_NS_MAX = 1_500 * MILLISECOND
@@ -53,7 +54,10 @@ class ProcessFaults:
         return True
 
     def _kill_at_step(self, injection: Injection) -> bool:
-        """Crashes one node, or every node, at a step of one kind. Usually the node restarts before its peers notice."""
+        """Crashes one node or all nodes at a randomly chosen kind of step, such as a send or a sync.
+
+        A crashed node usually restarts before its peers notice the crash.
+        """
         node = injection.choose_node()
         if node is None:
             return False
@@ -87,9 +91,9 @@ class ProcessFaults:
         return True
 
     def _kill_all(self, injection: Injection) -> bool:
-        """Simulates a power failure of all nodes, or of all nodes except the leader, which may then also be cut off.
+        """Simulates a power failure of all nodes, or of all nodes except the leader. A leader that is spared is sometimes isolated.
 
-        Power returns either to all nodes at once, immediately or later, or to each node at a different time.
+        Power returns either to all nodes at once (immediately or later), or to each node at a different time.
         """
         leader = self._world.leader()
         spared = leader if leader is not None and injection.rng.random() < 0.4 else None
@@ -159,8 +163,8 @@ class ProcessFaults:
         return True
 
     def _jump(self, injection: Injection) -> bool:
-        """Makes a clock jump, as when an operator sets it. Worlds with this fault have no lease reads, which require clocks that do not
-        jump.
+        """Makes a clock jump, as if an operator had set it. Runs with this fault have no lease reads, because clock jumps make leases
+        unsafe.
         """
         node = injection.choose_node()
         if node is None:

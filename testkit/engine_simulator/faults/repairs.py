@@ -1,6 +1,6 @@
 """Delayed repairs of injected faults: restarting crashed nodes and healing cut links.
 
-Nothing is repaired once `on` is False.
+Nothing is repaired once `Repairs.on` is False.
 """
 
 from quorate.testkit.engine_simulator.faults.injection import Injection
@@ -24,7 +24,7 @@ class Repairs:
             self._world.run_clock(node)
 
     def replace_process(self, injection: Injection, node: Node, incarnation: int) -> None:
-        """Kills the node if it is still in `incarnation`, and restarts it later."""
+        """Kills the node and restarts it later, unless the node has already restarted since the given `incarnation`."""
         if node.incarnation == incarnation:
             self._world.crash(node)
             self.restart_later(injection, node)

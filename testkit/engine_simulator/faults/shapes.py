@@ -22,7 +22,9 @@ def halves(left: Sequence[str], right: Sequence[str]) -> list[Pair]:
 
 
 def minority(names: Sequence[str]) -> list[Pair]:
-    """Returns the links between the largest minority at the start of `names` and the remaining nodes."""
+    """Returns the links between a minority and the remaining nodes. The minority is as large as possible and is taken from the start of
+    `names`.
+    """
     count = (len(names) - 1) // 2
     return halves(names[:count], names[count:])
 

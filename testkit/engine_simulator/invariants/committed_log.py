@@ -1,4 +1,4 @@
-"""The committed log of a world. Each entry is recorded when the first node commits it.
+"""The checker's record of the committed log. Each entry is recorded the first time that any node commits it.
 
 An index is decided only once. Every later commit, snapshot, read and acknowledgement is compared with this log, so agreement between the
 committed prefixes of all nodes can be checked one entry at a time.
@@ -11,7 +11,7 @@ from quorate.testkit.engine_simulator.world.machine import chain
 
 
 class Violation(AssertionError):
-    """An invariant was violated. `invariant` is its name, and two violations with the same name count as the same failure."""
+    """An invariant was violated. `invariant` is the invariant's name. Two violations of the same invariant count as the same failure."""
 
     def __init__(self, invariant: str, detail: str) -> None:
         super().__init__(f"{invariant}: {detail}")
@@ -25,7 +25,7 @@ REFUSED_IS_DEFINITE = "a refused proposal is never committed"
 
 
 class CommittedLog:
-    """The terms, origins and digests of the committed entries, by index. Position 0 stands for the empty history."""
+    """The terms, proposal IDs and digests of the committed entries, by index. Index 0 stands for the empty log."""
 
     def __init__(self, bootstrap: Configuration) -> None:
         self.terms = [0]
@@ -42,14 +42,14 @@ class CommittedLog:
         """The last committed configuration."""
         self._earlier: list[Configuration] = []
         self.alpha = 0
-        """The number of slots after its own slot at which a configuration takes effect."""
+        """The number of slots between a configuration entry and the first slot in which that configuration takes effect."""
 
     @property
     def end(self) -> int:
         return len(self.terms) - 1
 
     def governing(self, index: int) -> Configuration:
-        """Returns the configuration that decides `index`, based on what has been committed so far."""
+        """Returns the configuration that is in effect at `index`, based on the entries that have been committed so far."""
         configuration = self.configuration
         for earlier in reversed(self._earlier):
             if configuration.index + self.alpha <= index:
@@ -58,12 +58,14 @@ class CommittedLog:
         return configuration
 
     def replacements(self) -> list[tuple[Configuration, Configuration, int]]:
-        """Returns each superseded configuration, its successor, and the last index that the superseded one decides."""
+        """Returns a triple for each superseded configuration: the configuration, its successor, and the last index at which it is in
+        effect.
+        """
         all_of_them = [*self._earlier, self.configuration]
         return [(one, following, following.index + self.alpha - 1) for one, following in pairwise(all_of_them)]
 
     def origin(self, index: int) -> int:
-        """Returns the origin of the entry that is committed at `index`."""
+        """Returns the proposal ID (`Entry.origin`) of the entry that is committed at `index`."""
         return self._entries[index][0]
 
     def commit(self, entry: Entry, who: str, term: int) -> bool:
@@ -85,10 +87,13 @@ class CommittedLog:
             first = self._origins.setdefault(entry.origin, index)
             if first != index:
                 raise Violation(
-                    APPLIED_ONCE, f"{who} commits origin {entry.origin:x} at index {index}, but it is already committed at index {first}"
+                    APPLIED_ONCE,
+                    f"{who} commits proposal {entry.origin:x} at index {index}, but that proposal is already committed at index {first}",
                 )
             if entry.origin in self._refused:
-                raise Violation(REFUSED_IS_DEFINITE, f"{who} commits origin {entry.origin:x} at index {index} after it was refused")
+                raise Violation(
+                    REFUSED_IS_DEFINITE, f"{who} commits proposal {entry.origin:x} at index {index} after that proposal was refused"
+                )
         self.terms.append(entry.term)
         self.decided_in.append(max(term, self.decided_in[-1]))
         self._entries.append(known)
@@ -99,7 +104,7 @@ class CommittedLog:
         return True
 
     def refused(self, origin: int, who: str) -> None:
-        """Records that a proposal was refused, which guarantees that it will never be committed."""
+        """Records that a proposal was refused. A refused proposal must never be committed."""
         if origin in self._origins:
-            raise Violation(REFUSED_IS_DEFINITE, f"{who} refuses origin {origin:x}, which is committed at index {self._origins[origin]}")
+            raise Violation(REFUSED_IS_DEFINITE, f"{who} refuses proposal {origin:x}, which is committed at index {self._origins[origin]}")
         self._refused.add(origin)

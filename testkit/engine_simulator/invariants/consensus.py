@@ -1,4 +1,4 @@
-"""The consensus invariants, which are checked while a world runs.
+"""The consensus invariants, which are checked throughout a simulator run.
 
 Each check is incremental, looks only at the node that changed and costs O(1), so the checks are always enabled. A full check runs
 periodically. The engine's `View` supplies the terms, votes and match indexes.
@@ -44,7 +44,7 @@ MATCH_CHECK_STEPS = 16
 
 
 class InvariantChecker:
-    """Checks every action of the nodes in one world, and raises `Violation` if an invariant is broken."""
+    """Checks every action of the nodes in one simulated cluster, and raises `Violation` if an invariant is broken."""
 
     def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         self._engine = engine
@@ -63,7 +63,7 @@ class InvariantChecker:
         self._matches: dict[NodeId, tuple[int, dict[int, int]]] = {}
         self._steps = 0
         self.fingerprint = 0
-        """A digest of every step of every node. It differs between two runs of one seed if they diverge in any way."""
+        """A digest of every step of every node. If two runs of the same seed diverge in any way, their digests differ."""
 
     # --- hooks, in the order in which a node calls them ---
 
@@ -122,7 +122,8 @@ class InvariantChecker:
         if node.leads != term:
             self._begins_to_lead(node, core, term)
         lease = self._engine.lease
-        # A core that was paused does not know the time until its next turn, and it serves no read before then.
+        # A core that was paused does not know the current time until it handles its next batch of inputs, and it serves no read before
+        # then.
         if term < self._newest and lease is not None and node.on_time and lease(core):
             raise Violation(ONE_LEASE, f"{node} relies on its lease while {self._leaders[self._newest]} leads term {self._newest}")
         self._steps += 1
@@ -130,7 +131,7 @@ class InvariantChecker:
             self._compare_matches(node, core, term)
 
     def synced(self, node: ObservedNode, core: Core) -> None:
-        """Called when the core has been notified of a sync and has received no other input since its last turn."""
+        """Called when the core has been notified of a completed sync and has no other input pending."""
         index = self._view.durable(core)
         entry = node.written.entries.get(index)
         if entry is not None and not node.disk.durable.holds(index, first_term(entry)):
@@ -204,7 +205,9 @@ class InvariantChecker:
         self.acknowledged = max(self.acknowledged, applied)
 
     def floor(self, node: ObservedNode) -> int:
-        """Returns the highest index acknowledged to any client, which a request that now arrives at `node` must observe."""
+        """Returns the highest index that has been acknowledged to any client. A request that arrives at `node` now must observe
+        this index.
+        """
         return self.acknowledged
 
     def goal(self) -> int:
@@ -224,7 +227,7 @@ class InvariantChecker:
         if self.committed_log.origin(index) != operation.token:
             raise Violation(
                 ANSWER_TRUE,
-                f"{node} acknowledges {operation.data!r} at index {index}, but origin {self.committed_log.origin(index):x} is "
+                f"{node} acknowledges {operation.data!r} at index {index}, but proposal {self.committed_log.origin(index):x} is "
                 "committed there",
             )
         if index <= operation.floor:
@@ -234,10 +237,10 @@ class InvariantChecker:
         self.acknowledged = max(self.acknowledged, index)
 
     def full_check(self) -> None:
-        """Checks what the incremental checks cannot: that the durable logs together still hold every committed entry."""
-        # An entry that was committed under a configuration that itself never committed is stored on a quorum of that configuration. Every
-        # quorum of the previous configuration intersects that quorum, so one of its nodes holds the entry. A node that lost its disk has no
-        # vote, so it cannot elect a leader that lacks the entry.
+        """Checks that the durable logs together still hold every committed entry. The incremental checks cannot verify this."""
+        # Suppose that an entry was committed under a configuration that was itself never committed. The entry is then stored on a quorum of
+        # that configuration. Every quorum of the previous configuration intersects that quorum, and so includes a node that holds the
+        # entry. A node that lost its disk has no vote, so it cannot help to elect a leader that lacks the entry.
         end, configuration = self.committed_log.end, self.committed_log.configuration
         able = [node for node in self._nodes.values() if node.votes_in(configuration)]
         lacking = sum(not node.disk.durable.holds(end, self.committed_log.terms[end]) for node in able)
@@ -265,7 +268,7 @@ class InvariantChecker:
         last = committed[-1]
         if self._engine.own_term and leads and last.term != node.term:
             raise Violation(OWN_TERM, f"{node} commits index {last.index} of term {last.term}")
-        # A leader may have counted acknowledgements and then appended the next configuration within the same turn.
+        # A leader may have counted acknowledgements and then appended the next configuration within the same batch of inputs.
         configurations = [core.configuration, node.written_configuration()] if leads else self._configurations(core.configuration)
         if not self._quorum_holds(last.index, configurations):
             raise Violation(QUORUM_DURABLE, f"{node} commits {self._holders(last.index)}")
@@ -283,8 +286,9 @@ class InvariantChecker:
         return False
 
     def _configurations(self, own: Configuration) -> list[Configuration]:
-        """Returns the configurations that may be in effect: the last committed one, and later ones in the log of any node, even a stopped
-        one.
+        """Returns the configurations that could be in effect.
+
+        These are the last committed configuration and any later configuration in the log of any node, including stopped nodes.
         """
         found = [self.committed_log.configuration]
         for configuration in (
@@ -363,8 +367,9 @@ class InvariantChecker:
             raise Violation(LEADER_COMPLETE, f"{node} leads term {term} but lacks {self._holders(end)}")
 
     def _changes(self, node: ObservedNode, entry: Entry, commit: int) -> None:
-        """Checks that the previous membership change and an entry of this term are committed (Ongaro's thesis 4.1 and its 2015
-        correction).
+        """Checks that a leader starts a membership change only after committing the previous change and an entry of its own term.
+
+        See Ongaro's thesis, section 4.1, and its 2015 correction.
         """
         former = node.written_configuration(below=entry.index)
         if former.index > commit:
@@ -383,7 +388,8 @@ class InvariantChecker:
 
     def _compare_matches(self, node: ObservedNode, core: Core, term: int) -> None:
         members = core.configuration
-        # The key is the member's number because a node that rejoins under the same name, with any disk, starts with a new match index.
+        # The key is the member's numeric ID, because a node that rejoins under the same name gets a new ID and starts with a new match
+        # index.
         now = {member.number: match for name, match in self._view.matches(core).items() if (member := members.get(name)) is not None}
         known_term, known = self._matches.get(node.name, (0, {}))
         if known_term == term:

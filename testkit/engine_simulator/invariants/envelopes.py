@@ -1,6 +1,7 @@
-"""Decodes the envelopes of client sessions from their documented layout.
+"""Decodes the envelopes of log entries. An envelope is the header with which the session layer wraps a client's command.
 
-The decoder is independent of protocols/shared/sessions, so that the checker shares no code with the implementation that it checks.
+The decoder follows the documented layout and is independent of protocols/shared/sessions, so that the checker shares no code with the
+implementation that it checks.
 """
 
 from dataclasses import dataclass
@@ -15,7 +16,10 @@ _EXPIRE = Struct("<BQQ")
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """A decoded envelope. `kind` is a constant from protocols/shared/sessions. Fields that do not apply to the kind are 0."""
+    """The decoded session header of a log entry, with the command that it wraps.
+
+    `kind` is a constant from protocols/shared/sessions. Fields that do not apply to that kind are 0.
+    """
 
     kind: int
     session: int = 0
@@ -26,7 +30,7 @@ class Envelope:
 
 
 def read(data: bytes) -> Envelope | None:
-    """Decodes an envelope. Returns None if `data` is not a valid envelope."""
+    """Decodes the session header and the command in an entry's data. Returns None if `data` has no valid session header."""
     kind = data[0] if data else -1
     if kind == sessions.IN_SESSION and len(data) >= _COMMAND.size:
         _, session, sequence, low_water = _COMMAND.unpack_from(data)
@@ -42,7 +46,10 @@ def read(data: bytes) -> Envelope | None:
 
 
 def describe(data: bytes) -> str:
-    """Formats a command for the trace, such as "s7/3 w x 5" (session, sequence, command). Other short data is shown as it is."""
+    """Formats a command for the trace, for example "s7/3 w x 5" (session 7, sequence number 3, command "w x 5").
+
+    Data without a session header is shown unchanged if it is short, and as a byte count otherwise.
+    """
     envelope = read(data)
     if envelope is None:
         return data.decode(errors="backslashreplace") if len(data) <= 24 else f"{len(data)} bytes"

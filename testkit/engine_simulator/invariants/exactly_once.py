@@ -1,7 +1,7 @@
 """Checks the exactly-once semantics of client sessions against the committed log (Ongaro's thesis, section 6.3).
 
-Each (session, sequence) takes effect once. Its response is the same on every node and for every duplicate. A session ends only through a
-log entry.
+Each command, identified by its session and sequence number, takes effect once. The command's response is the same on every node and for
+every duplicate. A session ends only through a log entry.
 """
 
 from quorate.protocols.core import Entry
@@ -28,7 +28,7 @@ class ExactlyOnce:
         """The number of occurrences of each session edge case."""
 
     def applied(self, who: object, entry: Entry, result: bytes, took_effect: bool) -> None:
-        """Called when a node has applied `entry`. Entries arrive in log order, and each may be reported by many nodes."""
+        """Called when a node has applied `entry`. Entries arrive in log order, and many nodes can report the same entry."""
         index = entry.index
         known = self._results.get(index)
         if known is None:

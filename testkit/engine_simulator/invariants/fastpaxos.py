@@ -1,7 +1,9 @@
-"""The invariants specific to Fast Paxos: Lamport's Voting with two kinds of rounds (Fast Paxos, 2.2), checked for each slot.
+"""The invariants specific to Fast Paxos, checked for each slot. They are those of Lamport's Voting algorithm, extended to classic and fast
+rounds ("Fast Paxos", section 2.2).
 
-Votes are taken from the nodes' writes. Their safety is checked against the simulated disks, never against a node's own state. A round is a
-(ballot, stage) pair, as in protocols/fastpaxos/votes.py.
+Votes are taken from the nodes' log writes. The safety of a vote is checked against the simulated disks, never against a node's in-memory
+state. A round is identified by a (ballot, stage) pair, where the stage numbers the rounds within a ballot (see
+protocols/fastpaxos/votes.py).
 """
 
 from collections.abc import Mapping
@@ -24,7 +26,7 @@ WINDOW = "at most alpha slots are open, and no fast vote is given beyond the fas
 
 
 class FastPaxosInvariants:
-    """Checks the Fast Paxos invariants in one world."""
+    """Checks the Fast Paxos invariants in one simulated cluster."""
 
     def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
@@ -34,12 +36,14 @@ class FastPaxosInvariants:
         self._begun: dict[Round, int] = {}
         """The first slot of each fast round that has started."""
         self._cast: dict[tuple[str, int, Round], tuple[int, int]] = {}
-        """The slot and the incarnation of each fast vote, by disk, origin and round."""
+        """The (slot, node incarnation) of each fast vote, by disk ID, proposal ID and round."""
         self._began: dict[str, tuple[int, Round]] = {}
         """For each disk, the latest incarnation that has written to it and the round that was promised when that incarnation started."""
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """Called when the node's batch is in its log but not yet durable, before any message that waits for the sync is sent."""
+        """Called when the node's batch has been written to the log but is not yet durable. No message that depends on the batch has been
+        sent.
+        """
         assert isinstance(core, FastPaxos)
         self._began[node.storage] = node.incarnation, self._promised_at_start(node)
         role, state = core.state.role, core.fast_state
@@ -88,7 +92,7 @@ class FastPaxosInvariants:
         slot, begun = entry.index, (round_[0], round_[1] & ~1)
         stage = core.voting.stage
         if begun not in self._begun and stage is not None and not self._is_led(begun[0]):
-            # The sender of Any crashed before its turn ended, so only the acceptor's state shows that the round started.
+            # The coordinator crashed right after sending the `Any` message, so only the acceptor's state shows that the round started.
             self._begun[begun] = stage.first
         if begun not in self._begun or slot < self._begun[begun]:
             raise Violation(
@@ -100,7 +104,7 @@ class FastPaxosInvariants:
         kept = node.disk.durable.entries.get(where)
         if where != slot and (life == node.incarnation or (kept is not None and vote_of(kept) == vote_of(entry))):
             raise Violation(
-                ONE_VOTE_PER_ORIGIN, f"{node} votes for origin {entry.origin:x} in both slot {where} and slot {slot} in round {round_}"
+                ONE_VOTE_PER_ORIGIN, f"{node} votes for proposal {entry.origin:x} in both slot {where} and slot {slot} in round {round_}"
             )
         self._cast[key] = (slot, node.incarnation)
         window = core.fast_state.fast_options.fast_window
@@ -126,7 +130,10 @@ class FastPaxosInvariants:
                 )
 
     def _may_have_voted(self, node: ObservedNode, slot: int, vote: Entry | None, rival: Vote) -> bool:
-        """Returns whether the acceptor cast the vote `rival`, or still can because it has neither voted nor promised a higher round."""
+        """Returns True if the acceptor has cast the vote `rival`, or can still cast it.
+
+        The acceptor can still cast the vote if it has neither voted in a higher round nor promised one.
+        """
         round_, (_, origin) = rival
         if slot <= node.disk.durable.base:
             committed_log = self._committed_log
@@ -138,27 +145,28 @@ class FastPaxosInvariants:
             return vote_of(vote) == rival
         if round_[1] == CLASSIC:
             return promised(node) <= round_
-        # An acceptor that closed a fast (even) round does not vote in the following recovery round either. The same holds for an acceptor
-        # that entered the round in an earlier incarnation.
+        # An acceptor that closed a fast round (one with an even stage) does not vote in the following recovery round either. Neither does
+        # an acceptor that entered the fast round in an earlier incarnation.
         begun = (round_[0], round_[1] & ~1)
         if promised(node) > begun or self._promised_at_start(node) >= begun:
             return False
-        # An acceptor votes for an origin once per round. A vote also counts as durable if a later vote has replaced it.
+        # An acceptor votes for a proposal only once per round. A vote also counts as durable if a later vote has replaced it.
         where, life = self._cast.get((node.storage, origin, round_), (slot, 0))
         kept = node.disk.durable.entries.get(where)
         return where == slot or life != node.incarnation or kept is None or vote_of(kept).round < round_
 
     def _promised_at_start(self, node: ObservedNode) -> Round:
-        """Returns the round that the acceptor had promised when its incarnation started, or will have promised at its next start if it is
-        down.
+        """Returns the round that the acceptor had promised when it last started.
+
+        If the acceptor is down, returns the promised round with which it will restart.
         """
         life, promise = self._began.get(node.storage, (0, (0, 0)))
         return promise if life == node.incarnation and node.core is not None else promised(node)
 
     def _chosen(self, node: ObservedNode, entry: Entry) -> None:
-        """Checks that a quorum of one round has a chosen entry on disk.
+        """Checks that a chosen entry is on the disks of a quorum that voted for it in one round.
 
-        A disk holds only the last vote. If that vote is for the same value in a classic round, a classic quorum is enough.
+        A disk holds only the last vote for a slot. If any disk holds a classic vote for the chosen value, a classic quorum is enough.
         """
         slot, value = entry.index, (entry.term, entry.origin)
         configuration = self._committed_log.governing(slot)

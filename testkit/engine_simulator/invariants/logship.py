@@ -1,11 +1,11 @@
 """The invariants of log shipping. They replace the consensus invariants, which are much stronger.
 
-The pair (index, generation) identifies an entry and, by log matching, the entire history before it. Each generation therefore has one
-history, that of its primary, and each node is compared with the history of its own generation.
+The pair (index, generation) identifies an entry and, by log matching, the entire history before that entry. Each generation therefore has a
+single history, which is the log of its primary. Each node is compared with the history of its own generation.
 
-The histories of two generations may conflict, and acknowledged writes may be lost. This checker counts such losses but does not treat them
-as violations. `InvariantChecker`, which checks all other engines, does report them
-(tests/deterministic/testkit/checkers/test_logship_losses.py).
+The histories of two generations can conflict, and acknowledged writes can be lost. This checker counts such losses but does not treat them
+as violations. `InvariantChecker`, which checks all other engines, would report them as violations (see
+tests/deterministic/testkit/checkers/test_logship_losses.py).
 """
 
 from collections.abc import Mapping
@@ -73,13 +73,16 @@ class History:
     floor: int = 0
     """The highest index whose effect a client has observed."""
     succeeded: bool = False
-    """True once the primary has completed a switchover. Nothing more may commit in this generation."""
+    """True once the primary has completed a switchover. After that, no more entries are allowed to commit in this generation."""
     acked: dict[str, int] = field(default_factory=dict)
     """The highest index that each disk has acknowledged."""
 
 
 class RewrittenLog(CommittedLog):
-    """The history of the newest primary that has committed anything. The tail of an older history is truncated where the two diverge."""
+    """The committed log according to the newest primary that has committed anything.
+
+    When a newer history diverges from the recorded one, the recorded entries after the point of divergence are discarded.
+    """
 
     def __init__(self, bootstrap: Configuration) -> None:
         super().__init__(bootstrap)
@@ -99,7 +102,7 @@ class RewrittenLog(CommittedLog):
 
 
 class LogshipChecker(InvariantChecker):
-    """Checks every action of the log shipping nodes in one world, and raises `Violation` if an invariant is broken."""
+    """Checks every action of the log shipping nodes in one simulated cluster, and raises `Violation` if an invariant is broken."""
 
     def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         super().__init__(engine, bootstrap, nodes)
@@ -107,9 +110,9 @@ class LogshipChecker(InvariantChecker):
         self._positions: dict[Position, WrittenEntry] = {}
         self._histories: dict[int, History] = {}
         self._switchovers: dict[int, int] = {}
-        """The previous generation of each generation that began with a planned switchover."""
+        """Maps each generation that began with a planned switchover to the generation before it."""
         self._acknowledged_writes: dict[Position, int] = {}
-        """The tokens of the acknowledged writes, by position."""
+        """The proposal IDs of the acknowledged writes, by log position."""
         self.lost: set[Position] = set()
         """The positions of acknowledged writes that are missing from the newest primary's history."""
 
@@ -294,8 +297,8 @@ class LogshipChecker(InvariantChecker):
     def _commits(self, node: ObservedNode, core: Core, committed: list[Entry], leads: bool, before: int) -> None:
         """Checks newly committed entries.
 
-        `before` is the node's generation at the start of the turn. The node may have received the entries and then learned of newer
-        generations.
+        `before` is the node's generation before it handled the current batch of inputs. Within that batch, the node may have received the
+        entries and then learned of newer generations.
         """
         assert isinstance(core, Logship)
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):

@@ -1,7 +1,7 @@
-"""The invariants specific to Multi-Paxos: Lamport's Voting, checked for each slot.
+"""The invariants specific to Multi-Paxos, checked for each slot. They are those of Lamport's Voting algorithm.
 
-The sources are the TLA+ module Voting and "Paxos Made Simple", 2.2. Votes are taken from the nodes' writes. Their safety is checked against
-the simulated disks, never against a node's own state.
+The sources are the TLA+ module Voting and "Paxos Made Simple", section 2.2. Votes are taken from the nodes' log writes. The safety of a
+vote is checked against the simulated disks, never against a node's in-memory state.
 """
 
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ WINDOW = "at most alpha slots are open"
 
 
 class MultiPaxosInvariants:
-    """Checks the Multi-Paxos invariants in one world."""
+    """Checks the Multi-Paxos invariants in one simulated cluster."""
 
     def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
@@ -29,10 +29,12 @@ class MultiPaxosInvariants:
         self._proposed: dict[tuple[int, int], tuple[int, int, int, bytes]] = {}
         """The proposed value and the ballot in which it was first proposed, by slot and ballot."""
         self._slots: dict[int, int] = {}
-        """The slot in which each origin received a vote."""
+        """The slot in which each proposal received a vote, by proposal ID."""
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """Called when the node's batch is in its log but not yet durable, before any message that waits for the sync is sent."""
+        """Called when the node's batch has been written to the log but is not yet durable. No message that depends on the batch has been
+        sent.
+        """
         assert isinstance(core, MultiPaxos)
         promise = effects.promise.ballot if isinstance(effects.promise, Promised) else node.promised[0]
         for entry in effects.entries:
@@ -71,7 +73,9 @@ class MultiPaxosInvariants:
         slot, ballot = entry.index, entry.term
         if entry.origin != NO_ORIGIN and self._slots.setdefault(entry.origin, slot) != slot:
             raise Violation(
-                ONE_SLOT, f"{node} votes for origin {entry.origin:x} in slot {slot}, but it is already in slot {self._slots[entry.origin]}"
+                ONE_SLOT,
+                f"{node} votes for proposal {entry.origin:x} in slot {slot}, but that proposal is already in slot "
+                f"{self._slots[entry.origin]}",
             )
         configuration = self._committed_log.governing(slot)
         # A node that has an acceptor's name but a different disk has no vote.
@@ -88,7 +92,7 @@ class MultiPaxosInvariants:
 
     @staticmethod
     def _may_have_voted(node: ObservedNode, vote: Entry | None, rival: tuple[int, int]) -> bool:
-        """Returns whether the acceptor voted for `rival`, or still can because it has not promised a higher ballot."""
+        """Returns True if the acceptor has cast the vote `rival`, or can still cast it because it has not promised a higher ballot."""
         if vote is not None and (vote.term, first_term(vote)) == rival:
             return True
         promise = node.disk.durable.promise

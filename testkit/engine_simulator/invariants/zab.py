@@ -19,7 +19,7 @@ ZXID_ORDER = "what is delivered comes in the order of zxids"
 
 
 class ZabInvariants:
-    """Checks the ZAB invariants in one world."""
+    """Checks the ZAB invariants in one simulated cluster."""
 
     def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
@@ -27,12 +27,14 @@ class ZabInvariants:
         """The last zxid of each epoch's initial history."""
         self._established: set[int] = set()
         self._currents: dict[tuple[NodeId, int], int] = {}
-        """The current epoch that each incarnation of a node wrote last."""
+        """The value of the current epoch that each incarnation of a node most recently wrote to its disk."""
         self._delivered: dict[tuple[NodeId, int], tuple[int, int]] = {}
         """The zxid that each incarnation of a node delivered last."""
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """Called when the node's batch is in its log but not yet durable, before any message that waits for the sync is sent."""
+        """Called when the node's batch has been written to the log but is not yet durable. No message that depends on the batch has been
+        sent.
+        """
         assert isinstance(core, Zab)
         state, role = core.state, core.state.role
         if isinstance(role, Leader) and role.first_index:
@@ -41,7 +43,8 @@ class ZabInvariants:
             if role.phase == BROADCAST and role.epoch not in self._established:
                 self._establishes(node, role)
         for entry in effects.entries:
-            # Entries that the node received in this turn before it was elected belong to earlier epochs and precede its own entries.
+            # The batch can include entries that the node received just before it was elected. They belong to earlier epochs and precede its
+            # own entries.
             if isinstance(role, Leader) and self._is_wrong(role, entry):
                 raise Violation(
                     PRIMARY_INTEGRITY,
@@ -74,8 +77,8 @@ class ZabInvariants:
         self._currents[life] = promise.current
         if promise.current > promise.accepted or promise.current < before:
             raise Violation(EPOCH_ORDER, f"{node} writes {promise} when its current epoch is {before}")
-        # This holds only when the epoch becomes current. A later leader may truncate the initial history of an epoch that was never
-        # established.
+        # The log must hold the initial history only at the moment when the epoch becomes current. A later leader can truncate the initial
+        # history of an epoch that was never established.
         term, index = self._beginnings.get(promise.current, (0, 0))
         if promise.current > before and not node.written.holds(index, term):
             raise Violation(
@@ -86,7 +89,7 @@ class ZabInvariants:
     def _establishes(self, node: ObservedNode, role: Leader) -> None:
         self._established.add(role.epoch)
         term, index = self._beginnings[role.epoch]
-        # The leader may already have proposed the next configuration in this turn.
+        # The leader may already have proposed the next configuration in this batch.
         configuration = node.written_configuration(below=role.first_index)
         voters = configuration.voters
         nodes = [self._nodes[name] for name in sorted(voters) if name in self._nodes]

@@ -1,7 +1,7 @@
 """Runs the algorithms of protocols/textbook/elections in virtual time, on the same network that is used to measure the engines.
 
-Each node has its own failure detector. It immediately detects a connection that closes because a process has died. It detects a silent peer
-only after SILENCE_NS, just as an engine's followers detect a silent leader.
+Each node has its own failure detector. The detector immediately notices a connection that closes because a process has died. It notices a
+silent peer only after `SILENCE_NS`, just as an engine's followers notice a silent leader only after an election timeout.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -23,7 +23,7 @@ HEARTBEAT_NS = 100 * MILLISECOND
 """The default heartbeat interval of a node."""
 
 MakeNode = Callable[[int, Sequence[int]], ElectionNode]
-"""A function that creates a node from its ID and all IDs in ring order."""
+"""A function that creates a node from its own ID and the IDs of all nodes in ring order."""
 
 
 def name_of(id: int) -> NodeId:
@@ -140,7 +140,9 @@ class AdvisoryWorld:
             self._keep(sender, id, message)
 
     def _keep(self, sender: int, id: int, message: Message) -> None:
-        """Handles an undelivered message. The sender is notified once it has detected that the receiver is lost."""
+        """Handles a message that could not be delivered. The sender is notified after its failure detector has reported the receiver as
+        lost.
+        """
         if (sender, id) not in self._lost:
             self._undelivered.setdefault((sender, id), []).append(message)
         elif sender in self.nodes:
@@ -149,7 +151,7 @@ class AdvisoryWorld:
     # --- failure detectors ---
 
     def _schedule_detection(self, after_ns: Callable[[], int]) -> None:
-        """Schedules a check of every peer by every node, each after its own random delay."""
+        """Schedules one failure detector check for every (node, peer) pair. Each check has its own random delay."""
         for id in self.ids:
             for peer in self.ids:
                 if peer != id:

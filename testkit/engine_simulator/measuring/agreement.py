@@ -50,7 +50,9 @@ class ElectionCluster(Protocol):
 
 
 class EngineElectionCluster(Harness):
-    """An `ElectionCluster` that runs a consensus engine. The epoch is the engine's term, ballot or epoch, which has at most one leader."""
+    """An `ElectionCluster` that runs a consensus engine. It reports the engine's term or ballot as the epoch. An epoch has at most one
+    leader.
+    """
 
     def following(self) -> dict[NodeId, NodeId | None]:
         return {name: node.core.leader for name, node in self.nodes.items() if node.core is not None}
@@ -120,7 +122,7 @@ class SplitBrainResult:
     together_ns: int
     """The time during which more than one node considered itself the leader."""
     in_one_epoch: bool
-    """True if two nodes led in the same epoch, so that they could not be told apart."""
+    """True if two nodes led in the same epoch, so that the epoch could not be used to reject the stale leader."""
 
 
 def measure_split_brain(cluster: ElectionCluster, seed: int) -> SplitBrainResult:

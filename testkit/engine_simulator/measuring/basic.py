@@ -1,4 +1,4 @@
-"""Measures the cost of a log without Multi-Paxos: a single proposer runs single-decree Paxos for each value.
+"""Measures what a replicated log would cost without Multi-Paxos, if a single proposer ran single-decree Paxos for each value.
 
 As in the engine measurements, a node sends no messages to itself, state is durable before a response is sent, and message and fsync
 latencies are constant. Each acceptor responds only to the proposer. Informing the other nodes would cost more.

@@ -9,7 +9,9 @@ from quorate.testkit.engine_simulator.measuring.harness import Harness, Latencie
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 LAG = 20_000
-"""Twice the number of entries that engines retain below a snapshot for slow followers (the `margin_entries` option)."""
+"""The number of writes that the follower misses. It is twice the number of entries that engines keep for slow followers when they compact
+the log (the `margin_entries` option).
+"""
 COMPACT_EVERY = 2_000
 
 
@@ -23,8 +25,9 @@ class CatchUp:
 
 
 def catch_up(engine: Engine, options: object, size: MessageSize, seed: int, *, by_snapshot: bool, lag: int = LAG) -> CatchUp:
-    """Measures the catch-up of a follower that was down for `lag` writes. With `by_snapshot`, the other nodes have compacted
-    most of them.
+    """Measures how a follower catches up after being down for `lag` writes.
+
+    If `by_snapshot` is True, the other nodes have compacted most of those writes, so the follower needs a snapshot.
     """
     harness = Harness(engine, options, size, seed, latencies=Latencies(), compact_every=COMPACT_EVERY if by_snapshot else 0)
     leader = harness.boot()

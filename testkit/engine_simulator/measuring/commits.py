@@ -10,11 +10,13 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
 SAMPLE_COUNT = 41
-"""The number of samples. It is odd so that the median is an actual sample. Fewer than half of the samples overlap a heartbeat."""
+"""The number of requests that are measured. It is odd so that the median is an actual measurement. Fewer than half of the requests overlap
+with a heartbeat.
+"""
 INTERVAL_NS = 25 * MILLISECOND
-"""The interval between single requests. It exceeds the time that the previous request's commit notice waits for a tick."""
+"""The interval between single requests. It is long enough for the previous request's commit notice, which waits for a tick, to be sent."""
 CONTENDED_INTERVAL_NS = 45 * MILLISECOND
-"""The interval between pairs of concurrent requests. It is longer because resolving a conflict takes extra time."""
+"""The interval between pairs of concurrent requests. It is longer than `INTERVAL_NS`, because resolving a conflict takes extra time."""
 IN_FLIGHT = (1, 16, 64, 256)
 BATCHES = 40
 IDLE_NS = 10 * SECOND
@@ -43,7 +45,9 @@ class Cost:
 def single_request(
     engine: Engine, options: object, size: MessageSize, seed: int, *, kind: str = "write", at_leader: bool = True, nodes: int = 3
 ) -> Cost:
-    """Returns the cost of a single request. Taking the median of SAMPLE_COUNT requests excludes the heartbeats."""
+    """Returns the cost of a single request. The result is the median of `SAMPLE_COUNT` requests, which filters out the cost of
+    heartbeats.
+    """
     harness = Harness(engine, options, size, seed, nodes=nodes, latencies=COUNTABLE)
     leader = harness.boot()
     asked = leader if at_leader else next(node for node in harness.nodes.values() if node is not leader)
@@ -53,7 +57,7 @@ def single_request(
 def contended(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> Cost:
     """Returns the cost of two writes that are proposed simultaneously at the leader and at another node.
 
-    The delays are those of the later response.
+    `Cost.delays` refers to the write that completes later.
     """
     harness = Harness(engine, options, size, seed, nodes=nodes, latencies=COUNTABLE)
     leader = harness.boot()
@@ -76,7 +80,7 @@ def read_after_write(engine: Engine, options: object, size: MessageSize, seed: i
 
 
 def _median_cost(harness: Harness, asked: list[Node], kind: str, apart_ns: int) -> Cost:
-    """Returns the median cost of SAMPLE_COUNT rounds of requests to the given nodes."""
+    """Sends a request to each of the given nodes, repeats this `SAMPLE_COUNT` times, and returns the median cost."""
     harness.settle()
     costs = [_measure_round(harness, asked, kind, apart_ns) for _ in range(SAMPLE_COUNT)]
     middle = median_low([cost.messages for cost in costs])
@@ -93,7 +97,7 @@ def _median_cost(harness: Harness, asked: list[Node], kind: str, apart_ns: int) 
 
 
 def _measure_round(harness: Harness, asked: list[Node], kind: str, apart_ns: int) -> Cost:
-    """Sends one request to each of the given nodes at once, and returns the cost until the next round."""
+    """Sends one request to each of the given nodes at once, and returns the cost that accrues within the next `apart_ns` nanoseconds."""
     before, begun_ns = harness.counts.copy(), harness.now
     requests = [harness.submit(node, kind) for node in asked]
     _await_responses(harness, requests)
@@ -129,7 +133,7 @@ def _await_responses(harness: Harness, requests: list[Request]) -> None:
 
 
 def batched(engine: Engine, options: object, size: MessageSize, seed: int, in_flight: int, nodes: int = 3) -> tuple[float, float, float]:
-    """Returns (messages, bytes, fsyncs) per write when the leader receives consecutive batches of `in_flight` writes, each in one turn."""
+    """Returns the (messages, bytes, fsyncs) per write when the leader receives writes in consecutive batches of `in_flight`."""
     harness = Harness(engine, options, size, seed, nodes=nodes, latencies=Latencies())
     leader = harness.boot()
     harness.advance(SECOND)
@@ -145,7 +149,7 @@ def batched(engine: Engine, options: object, size: MessageSize, seed: int, in_fl
 
 
 def idle(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> tuple[float, float, Counter[str]]:
-    """Returns the messages and bytes per second that an idle cluster sends, and the total number of messages of each type."""
+    """Returns a triple for an idle cluster: messages per second, bytes per second, and the total number of messages of each type."""
     harness = Harness(engine, options, size, seed, nodes=nodes, latencies=COUNTABLE)
     harness.boot()
     harness.settle()

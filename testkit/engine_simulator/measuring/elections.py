@@ -12,11 +12,13 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 WARM_WRITES = 10
 CRASH_NS = SECOND
-"""The crash happens at a random time within this span, so that it can fall anywhere between two heartbeats and within a tick."""
+"""The length of the interval in which the leader crashes at a random time. It is long enough for the crash to fall at any point between two
+heartbeats or two ticks.
+"""
 ELECTED_NS_MAX = 60 * SECOND
 ALIGNED_NS_MAX = 120 * SECOND
 BULK = 1_000
-"""The number of writes per turn while a follower's lag is built up."""
+"""The number of writes that are submitted in one batch while a follower is made to lag."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,9 +28,11 @@ class Election:
     elected_ns: int
     """The time until a quorum has granted a node its term, epoch or ballot."""
     served_ns: int
-    """The time until the first write is acknowledged, for a client that sends it to the leader and retries after 1 ms."""
+    """The time until the first write is acknowledged. The client sends the write to the current leader and retries every millisecond."""
     attempts: int
-    """The number of election attempts. Each candidacy counts once, as does each ZAB round, in which all nodes vote together."""
+    """The number of election attempts. Each candidacy counts as one attempt. In ZAB, where all nodes vote together, each election round
+    counts as one attempt.
+    """
     messages: int
     """The number of messages sent until a leader is elected."""
     served_messages: int
@@ -105,7 +109,7 @@ def _elect(harness: Harness, leader: Node, slow: Node | None) -> Election:
 
 
 def _successor(harness: Harness, led: set[tuple[NodeId, int]]) -> NodeId | None:
-    """Returns the leader of a new term, that is, one whose (node, term) is not in `led`."""
+    """Returns a leader whose (node, term) is not in `led`, the set of earlier leaders. Returns None if there is no such leader yet."""
     for node in harness.nodes.values():
         if node.core is not None and node.leads and (node.name, node.leads) not in led:
             return node.name

@@ -21,7 +21,7 @@ VALUE = b"v" * 100
 KEYS = 1_000
 """The number of keys that writes cycle through, so that snapshots stay small however long the log is."""
 BOOT_NS_MAX = 60 * SECOND
-"""The startup limit, which is dozens of election timeouts. An engine that has no leader by then has a bug."""
+"""The time limit for the first election, which is dozens of election timeouts. An engine that has no leader by then has a bug."""
 
 MessageSize = Callable[[Message], int]
 """A function that returns the size of a message on the wire, in bytes."""
@@ -40,13 +40,15 @@ class Latencies:
     bytes_per_s: int = 125_000_000
     """The bandwidth of each directed link, or 0 for unlimited. Frames queue behind earlier frames."""
     closes: bool = True
-    """True if a crash closes the node's connections, so that peers are notified within 5 ms of its last message. Otherwise they
-    never are.
+    """True if a crash closes the node's connections, so that peers are notified within 5 ms of the node's last message. If False, peers are
+    never notified.
     """
 
 
 COUNTABLE = Latencies(fsync_ns=10 * MICROSECOND, bytes_per_s=0)
-"""Latencies in which a message takes 100 times as long as an fsync, so that both counts can be derived from the total time."""
+"""Latencies in which a message takes 100 times as long as an fsync. The numbers of sequential messages and fsyncs can then both be derived
+from a request's total time.
+"""
 
 
 @dataclass(slots=True)
@@ -110,7 +112,9 @@ class CountedDisk(SimulatedDisk):
 
 
 ELECTION_NOTES = frozenset({"pre_vote", "asking", "looking"})
-"""The kinds of notes with which a node reports an election attempt in Raft and KRaft, in Paxos, and in ZAB."""
+"""The `Note.kind` values with which a node reports an election attempt: "pre_vote" in Raft and KRaft, "asking" in Paxos, and "looking" in
+ZAB.
+"""
 
 
 @dataclass(slots=True)
@@ -118,8 +122,8 @@ class ElectionHistory:
     """The election attempts and the leaders so far."""
 
     attempts: set[object] = field(default_factory=set)
-    """The election attempts. An attempt is a (node, time) pair, or a round number in ZAB, where all looking nodes vote in the
-    same round.
+    """The election attempts. An attempt is identified by a (node, time) pair. In ZAB, where all nodes in the LOOKING state vote together,
+    it is identified by the election round number.
     """
     leaders: list[tuple[NodeId, int]] = field(default_factory=list)
     """The (node, term) of each leader, in the order in which they were elected."""
@@ -163,7 +167,7 @@ class Request:
 
 
 class Harness(World):
-    """A world for measurements, with nodes n1, n2 and so on. Only the caller injects faults."""
+    """A simulated cluster for measurements, with nodes n1, n2 and so on. It has no faults except those that the caller injects."""
 
     network: FixedLatencyNetwork
 
@@ -193,12 +197,15 @@ class Harness(World):
         return self.latencies.fsync_ns
 
     def hint(self, name: NodeId, peer: NodeId) -> None:
-        """Reports a closed connection after its in-flight frames, so that no message from a dead leader arrives after the notification."""
+        """Notifies a node that its connection to `peer` has closed.
+
+        The notification waits for the frames in flight, so that no message from a dead leader arrives after it.
+        """
         self.schedule.after(self.network.in_flight_ns(peer, name), super().hint, name, peer)
 
     def transfer(self, source: Node, transfer: Transfer, image: Image) -> None:
-        """Sends the whole image over the link and counts it as one message, because the runtime's chunking does not depend on
-        the engine.
+        """Sends a whole snapshot over the link and counts it as one message. How the runtime splits snapshots is the same for
+        all engines.
         """
         size = sum(map(len, image.encode()))
         self.counts.messages["snapshot"] += 1
@@ -236,9 +243,9 @@ class Harness(World):
         assert self.now == ends, self
 
     def settle(self) -> None:
-        """Runs for one second, and then until a quarter of a tick after the leader's next tick.
+        """Runs the simulation for one second, and then until a quarter of a tick after the leader's next tick.
 
-        An interval that starts here and lasts a multiple of half a tick never separates a heartbeat from its responses.
+        If a measurement starts at that point and lasts a multiple of half a tick, it never ends between a heartbeat and its responses.
         """
         self.advance(SECOND)
         leader = self.leader()
@@ -280,7 +287,7 @@ class Harness(World):
         return self.submit_many(node, 1, kind)[0]
 
     def submit_many(self, node: Node, count: int, kind: str = "write") -> list[Request]:
-        """Submits `count` requests, which the node handles in a single turn."""
+        """Submits `count` requests, which the node handles as a single batch."""
         made = []
         for _ in range(count):
             data = self.command() if kind == "write" else b"r k%07d" % (self._writes % KEYS)

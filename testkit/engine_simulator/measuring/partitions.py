@@ -11,9 +11,11 @@ from quorate.testkit.engine_simulator.measuring.harness import Harness, Latencie
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
 DURATION_NS = 20 * SECOND
-"""The duration of a measurement. A cluster that has not settled after twenty election timeouts never will."""
+"""The duration of a measurement, which is twenty election timeouts. A cluster that has not stabilized by then is assumed never to
+stabilize.
+"""
 SETTLING_NS = 10 * SECOND
-"""A cluster that acknowledges no write after this time counts as stopped."""
+"""The time that a cluster has to recover from a partition. A cluster that acknowledges no write after this time counts as stopped."""
 PROBE_NS = 50 * MILLISECOND
 SLOT_NS = 100 * MILLISECOND
 """The length of a time slot. A slot counts as available if a write is acknowledged during it."""
@@ -71,11 +73,16 @@ class PartitionResult:
     disks: int
     """The smallest number of disks that held a write when it was acknowledged, or 0 if no write was acknowledged."""
     leader: str
-    """The node that acknowledged the last write: OLD or ANOTHER, or NOBODY if no write was acknowledged after SETTLING_NS."""
+    """Identifies the node that acknowledged the last write: `OLD` for the original leader, `ANOTHER` for any other node, or `NOBODY` if no
+    write was acknowledged after `SETTLING_NS`.
+    """
 
 
 def measure_partition(engine: Engine, options: object, size: MessageSize, seed: int, shape: Shape) -> PartitionResult:
-    """Measures one shape. Every PROBE_NS, a client that can reach all nodes sends a write to each node that claims to be the leader."""
+    """Measures the behaviour of a cluster under one partition shape.
+
+    Every `PROBE_NS`, a client that can reach all nodes sends a write to each node that claims to be the leader.
+    """
     harness = Harness(engine, options, size, seed, nodes=shape.nodes, latencies=Latencies())
     leader = harness.boot()
     rest = [name for name in harness.nodes if name != leader.name]

@@ -1,4 +1,4 @@
-"""The state on which scenario verbs operate: a world in which nothing happens without a command, and its output."""
+"""The state on which scenario commands operate: a simulated cluster that advances only on command, and the output so far."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -16,7 +16,9 @@ OptionValues = Mapping[str, int]
 
 
 class CommandError(ValueError):
-    """A command is invalid or cannot be executed. The interpreter adds the usage, the file and the line to the message."""
+    """A command is invalid or cannot be executed. The interpreter adds the command's usage, the file name and the line number to the
+    message.
+    """
 
     usage = ""
 
@@ -33,7 +35,7 @@ class ManualNetwork(Network):
 
 
 class ScenarioWorld(World):
-    """A world in which nothing happens without a command."""
+    """A simulated cluster in which nothing happens until a scenario command causes it."""
 
     def __init__(
         self, engine: Engine, nodes: int, option_values: OptionValues, own: Mapping[NodeId, OptionValues], node_class: type[Node]
@@ -64,7 +66,9 @@ class ScenarioWorld(World):
 
 
 class ScenarioContext:
-    """The context of a running scenario: its world, once it has been created, and the helpers that verbs share."""
+    """The context of a running scenario. It holds the simulated cluster, once that has been created, and the helpers that all commands
+    share.
+    """
 
     def __init__(self, engine: Engine, node_class: type[Node]) -> None:
         self.engine = engine
@@ -82,7 +86,7 @@ class ScenarioContext:
         return {} if self._world is None else self._world.nodes
 
     def start_cluster(self, nodes: int, option_values: OptionValues, own: Mapping[NodeId, OptionValues]) -> None:
-        """Replaces the world with a new cluster of `nodes` nodes and starts them all."""
+        """Replaces the simulated cluster with a new one that has `nodes` nodes, and starts all of them."""
         self._world = world = ScenarioWorld(self.engine, nodes, option_values, own, self._node_class)
         world.trace.on = False
         for node in world.nodes.values():
@@ -93,7 +97,7 @@ class ScenarioContext:
         self.world.trace.record(who, what)
 
     def run_due_events(self) -> None:
-        """Lets the disks sync, which is the only event that can be due, and runs a full invariant check."""
+        """Completes the disk syncs that are due and runs a full invariant check. No other kind of event can be due in a scenario."""
         world = self.world
         world.schedule.run_until(world.schedule.now + 1)
         world.checker.full_check()

@@ -6,20 +6,22 @@ from quorate.testkit.engine_simulator.scenario.language import Arguments, verb
 
 @verb("hold NODE")
 def hold(context: ScenarioContext, arguments: Arguments) -> None:
-    """Stops NODE's disk from syncing until `sync`."""
+    """Suspends syncing on NODE's disk until the next `sync` command."""
     arguments.node().disk.held = True
 
 
 @verb("sync NODE [COUNT]")
 def sync(context: ScenarioContext, arguments: Arguments) -> None:
-    """Syncs all pending batches on NODE's disk and ends the hold. With COUNT, syncs only that many batches and keeps the hold."""
+    """Syncs all pending batches on NODE's disk and cancels `hold`. With COUNT, syncs only that many batches, and `hold` stays in effect."""
     node = arguments.node()
     node.disk.release(arguments.number("COUNT", least=1) if arguments.more else None)
 
 
 @verb("slow-disk NODE COUNT")
 def slow_disk(context: ScenarioContext, arguments: Arguments) -> None:
-    """Makes each sync of NODE's disk take COUNT ticks of true time, which `wait` and `run` advance. A COUNT of 0 restores normal speed."""
+    """Makes each sync of NODE's disk take COUNT ticks of global time, which `wait` and `run` advance. A COUNT of 0 restores
+    normal speed.
+    """
     node = arguments.node()
     context.world.sync_ns[node.name] = arguments.number("COUNT") * context.world.settings.tick_ns
 
@@ -44,7 +46,7 @@ def make_room(context: ScenarioContext, arguments: Arguments) -> None:
 
 @verb("flip-bit NODE")
 def flip_bit(context: ScenarioContext, arguments: Arguments) -> None:
-    """Flips a bit in a batch of NODE's log other than the last. NODE detects the corruption at its next start and refuses to start."""
+    """Flips a bit in any batch of NODE's log except the last one. NODE detects the corruption at its next start and refuses to start."""
     node = arguments.node()
     if not node.disk.flip_bit():
         raise CommandError(f"the log of {node.name} must have at least two batches")
@@ -52,8 +54,8 @@ def flip_bit(context: ScenarioContext, arguments: Arguments) -> None:
 
 @verb("wipe-disk NODE")
 def wipe_disk(context: ScenarioContext, arguments: Arguments) -> None:
-    """Gives NODE, which must be down, an empty disk under its old name. Replace the member with `change ... remove` and `change
-    ... add`.
+    """Replaces the disk of NODE, which must be down, with an empty one. NODE keeps its name. To make it a working member again, use `change
+    ... remove` and `change ... add`.
     """
     node = arguments.node()
     if node.core is not None:

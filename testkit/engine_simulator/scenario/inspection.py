@@ -24,14 +24,14 @@ def describe_node(node: Node) -> str:
 
 @verb("state [NODE...]")
 def state(context: ScenarioContext, arguments: Arguments) -> None:
-    """Prints the state of these nodes, or of all nodes."""
+    """Prints the state of the given nodes, or of all nodes if none is given."""
     for name in arguments.names():
         context.record(name, describe_node(context.nodes[name]))
 
 
 @verb("log [NODE...]")
 def log(context: ScenarioContext, arguments: Arguments) -> None:
-    """Prints the logs of these nodes, or of all nodes."""
+    """Prints the logs of the given nodes, or of all nodes if none is given."""
     for name in arguments.names():
         log = context.nodes[name].written
         base = f"snapshot {log.base}/{log.snapshot.term} " if log.snapshot is not None else ""

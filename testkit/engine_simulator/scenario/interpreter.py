@@ -16,7 +16,7 @@ from quorate.testkit.fault_names import resolve
 SEPARATOR = "----"
 
 QUIET_KINDS = ("*", "answers", "stops:")
-"""`quietly` keeps the lines whose second word is one of these."""
+"""The output lines that the `quietly` command keeps, identified by their second word."""
 
 MODULES = (processes, links, disks, requests, inspection)
 """The modules that define verbs. Importing them populates VERBS."""
@@ -33,8 +33,9 @@ class Scenario:
         self._context = ScenarioContext(engine, node_class)
 
     def run(self, text: str, file: str = "scenario") -> str:
-        """Runs the scenario and returns its text with the actual output in place of the expected output. `file` is used in
-        error messages.
+        """Runs the scenario and returns its text, with the expected output replaced by the actual output.
+
+        `file` is the file name to use in error messages.
         """
         out: list[str] = []
         block: list[tuple[str, str]] = []
@@ -92,7 +93,9 @@ def execute(context: ScenarioContext, command: list[str]) -> None:
 
 @verb("quietly COMMAND")
 def quietly(context: ScenarioContext, arguments: Arguments) -> None:
-    """Runs COMMAND and prints only notes, responses and replicas that stop."""
+    """Runs COMMAND and prints only the engine's notable events (lines marked `*`), responses to clients, and reports of stopped
+    replicas.
+    """
     lines = context.world.trace.lines
     before = len(lines)
     execute(context, [arguments.word("the command"), *arguments.rest()])

@@ -13,7 +13,9 @@ from quorate.testkit.engine_simulator.world.node import Node
 
 
 class ExpectationFailed(ValueError):
-    """An expectation failed. This is an exception rather than output, so that regenerating a scenario file cannot accept the failure."""
+    """An `expect` command failed. The failure is an exception rather than output, so that it cannot be accepted by regenerating the
+    scenario file.
+    """
 
 
 VerbFunction = Callable[[ScenarioContext, "Arguments"], None]
@@ -57,7 +59,7 @@ class Arguments:
         return bool(self._left)
 
     def word(self, what: str) -> str:
-        """Consumes and returns the next argument. `what` names it in the error if it is missing."""
+        """Consumes and returns the next argument. If there is none, raises a `CommandError` that refers to the argument as `what`."""
         if not self._left:
             raise CommandError(f"{what} is missing")
         return self._left.pop(0)
@@ -67,7 +69,7 @@ class Arguments:
         return rest
 
     def number(self, what: str, *, otherwise: int | None = None, least: int = 0) -> int:
-        """Consumes the next argument as an integer. Returns `otherwise` if there is no argument left and a default is given."""
+        """Consumes the next argument as an integer. If there is no argument left and `otherwise` is not None, returns `otherwise`."""
         if not self._left and otherwise is not None:
             return otherwise
         return number(self.word(what), what, least)

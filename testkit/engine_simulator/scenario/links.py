@@ -7,7 +7,9 @@ from quorate.testkit.engine_simulator.scenario.language import Arguments, verb
 from quorate.testkit.engine_simulator.trace import describe
 
 SETTLE_ROUNDS_MAX = 200
-"""The maximum number of delivery rounds. A scenario that needs more will never settle."""
+"""The maximum number of times that all messages in flight are delivered in a row. A cluster that is still sending after that will never
+become idle.
+"""
 GROUP_SEPARATOR = "/"
 """The separator between two groups of nodes."""
 
@@ -81,15 +83,15 @@ def waiting(context: ScenarioContext, arguments: Arguments) -> None:
 
 @verb("cut LINK...")
 def cut(context: ScenarioContext, arguments: Arguments) -> None:
-    """Silently drops all messages that are sent on these links from now on. Messages already in flight still arrive."""
+    """Silently drops all messages that are sent on the given links from now on. Messages already in flight still arrive."""
     if not arguments.more:
-        raise CommandError("the link is missing")
+        raise CommandError("cut requires at least one LINK argument")
     context.world.network.cut(arguments.pairs())
 
 
 @verb("heal [LINK...]")
 def heal(context: ScenarioContext, arguments: Arguments) -> None:
-    """Heals these links, or all links if none is given."""
+    """Heals the given links, or all links if none is given."""
     context.world.network.heal(arguments.pairs() if arguments.more else None)
 
 
@@ -111,7 +113,7 @@ def sides(arguments: Arguments) -> tuple[list[NodeId], list[NodeId]]:
 
 @verb("partition NODE... / NODE...")
 def partition(context: ScenarioContext, arguments: Arguments) -> None:
-    """Cuts two groups off from each other, in both directions."""
+    """Cuts two groups of nodes off from each other, in both directions."""
     context.world.network.cut(shapes.halves(*sides(arguments)))
 
 

@@ -13,12 +13,16 @@ TICKS_MAX = 10_000
 """The maximum number of ticks per command, which keeps a command from running for minutes."""
 CAMPAIGN_TICKS_MAX = 1_000
 DRIFT_PPM_MAX = 900_000
-"""The maximum drift. Beyond this, a clock would almost stop or run twice as fast, which is no longer drift."""
+"""The maximum clock drift, in parts per million. Beyond this, a clock would almost stop or run twice as fast, which is not
+realistic drift.
+"""
 
 
 @verb("cluster COUNT [OPTION=VALUE...] [NODE.OPTION=VALUE...]")
 def cluster(context: ScenarioContext, arguments: Arguments) -> None:
-    """Starts nodes n1 to nCOUNT with these engine options. An option that is prefixed with a node's name applies only to that node."""
+    """Starts COUNT nodes, named n1, n2 and so on, with the given engine options. An option that is prefixed with a node's name applies only
+    to that node.
+    """
     count = arguments.number("COUNT", least=1)
     if count > NODES_MAX:
         raise CommandError(f"COUNT must be at most {NODES_MAX}, got {count}")
@@ -49,7 +53,7 @@ def advance_tick(context: ScenarioContext, node: Node) -> None:
 
 @verb("tick NODE [COUNT]")
 def tick(context: ScenarioContext, arguments: Arguments) -> None:
-    """Advances NODE's clock by COUNT ticks (default 1), with one turn per tick."""
+    """Advances NODE's clock by COUNT ticks (default 1). NODE handles each tick separately."""
     node = arguments.running()
     for _ in range(arguments.number("COUNT", otherwise=1)):
         advance_tick(context, node)
@@ -57,8 +61,9 @@ def tick(context: ScenarioContext, arguments: Arguments) -> None:
 
 @verb("clock NODE COUNT | NODE drift PPM")
 def clock(context: ScenarioContext, arguments: Arguments) -> None:
-    """Makes NODE's clock jump forward by COUNT ticks, or back if COUNT is negative. NODE notices the jump in its next turn. With `drift`,
-    the clock runs PPM parts per million faster (or slower, if negative) than true time, which `wait` and `run` advance.
+    """Makes NODE's clock jump forward by COUNT ticks, or back if COUNT is negative. NODE notices the jump when it next handles input. With
+    `drift`, makes the clock run PPM parts per million faster than global time, or slower if PPM is negative. The `wait` and `run` commands
+    advance global time.
     """
     node, word = arguments.node(), arguments.word("COUNT")
     if word != "drift":
@@ -72,8 +77,8 @@ def clock(context: ScenarioContext, arguments: Arguments) -> None:
 
 @verb("wait COUNT")
 def wait(context: ScenarioContext, arguments: Arguments) -> None:
-    """Advances true time by COUNT ticks without delivering messages. Every running node takes a turn at each tick of its own clock, and
-    disks complete the syncs that are due.
+    """Advances global time by COUNT ticks without delivering messages. Every running node handles each tick of its own clock, and disks
+    complete the syncs that are due.
     """
     for _ in range(ticks(arguments)):
         advance_time(context)
@@ -81,7 +86,7 @@ def wait(context: ScenarioContext, arguments: Arguments) -> None:
 
 @verb("run COUNT")
 def run(context: ScenarioContext, arguments: Arguments) -> None:
-    """Advances true time by COUNT ticks and delivers all messages after each tick."""
+    """Advances global time by COUNT ticks and delivers all messages after each tick."""
     for _ in range(ticks(arguments)):
         advance_time(context)
         deliver_all(context)
@@ -95,7 +100,7 @@ def ticks(arguments: Arguments) -> int:
 
 
 def advance_time(context: ScenarioContext) -> None:
-    """Advances true time by one tick."""
+    """Advances the simulation's global time by one tick."""
     world = context.world
     end = world.schedule.now + world.settings.tick_ns
 

@@ -1,6 +1,6 @@
 """Scenario verbs for client and administrator requests, and the printing of their responses.
 
-TARGET need not be an existing node. The engine decides how to handle such a request.
+The TARGET argument of a verb does not have to name an existing node. The engine decides how to handle an unknown target.
 """
 
 from collections.abc import Callable
@@ -41,7 +41,7 @@ def read(context: ScenarioContext, arguments: Arguments) -> None:
 
 @verb("lease NODE")
 def lease(context: ScenarioContext, arguments: Arguments) -> None:
-    """Requests a read barrier from NODE, which may use its lease."""
+    """Requests a read barrier from NODE, and allows NODE to serve it from its lease."""
     submit(context, arguments.node().name, Operation("lease", response_printer(context, "a lease read")))
 
 
@@ -54,8 +54,9 @@ def transfer(context: ScenarioContext, arguments: Arguments) -> None:
 
 @verb("change NODE add|promote|promote_by_hand|remove TARGET [promote]")
 def change(context: ScenarioContext, arguments: Arguments) -> None:
-    """Asks NODE to add TARGET as a learner (and optionally promote it once it has caught up), to promote a learner, to become primary even
-    at the risk of losing data, or to remove a member.
+    """Asks NODE to change the membership. `add` adds TARGET as a learner, and a trailing `promote` makes it a voter once it has caught up.
+    `promote` promotes the learner TARGET. `promote_by_hand` makes TARGET the primary, even at the risk of losing data. `remove` removes
+    TARGET.
     """
     node = arguments.node()
     what = arguments.one_of("the change", ("add", "promote", "promote_by_hand", "remove"))
@@ -69,7 +70,7 @@ def change(context: ScenarioContext, arguments: Arguments) -> None:
         if known is None:
             joining = replace(member(int(target[1:]), voter=False), promote=promote)
             context.world.start(context.world.add(joining, Configuration()))
-        else:  # the node rejoins with its current number and disk
+        else:  # the node rejoins with its current numeric ID and disk
             joining = Member(target, known.number, storage=known.storage, voter=False, promote=promote)
         wanted = AddLearner(joining)
     else:

@@ -1,6 +1,7 @@
-"""The replicated state machine of a world and its clients' operations: a small built-in application, and the interface for others.
+"""The application in a simulator run, which consists of a replicated state machine and its clients' operations.
 
-Every written value is unique, so each read identifies the write that it observed.
+This module defines the interface for applications and a small built-in application. Every value that the built-in application writes is
+unique, so each read identifies the write that it observed.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -13,7 +14,7 @@ from quorate.protocols.core import Entry, StateMachine
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One client operation, both as a history records it and as bytes for the state machine."""
+    """One client operation in two forms: the fields that a history records, and the bytes that the state machine receives."""
 
     function: str
     key: str | None
@@ -48,11 +49,11 @@ _END = b"end\n"
 class RegisterMachine:
     """A key-value state machine.
 
-    The operations are `w key value` (write), `c key old new` (compare and swap), `a key value` (append) and `r key` (read). Operations
-    joined by `;` are applied atomically. A query consists of any number of reads.
+    The operations are `w key value` (write), `c key old new` (compare and swap), `a key value` (append) and `r key` (read). Operations that
+    are joined by `;` are applied atomically. A query consists of any number of reads.
 
-    The results are joined in the same way. A read returns the value, a compare and swap returns 1 or 0, a write returns nothing, and an
-    invalid operation returns `?`.
+    The results are also joined by `;`. A read returns the value, a compare-and-swap returns 1 or 0, a write returns nothing, and an invalid
+    operation returns `?`.
     """
 
     def __init__(self) -> None:

@@ -5,7 +5,7 @@ Apart from injected jumps, the clock never runs backwards, and its drift stays w
 
 from quorate.testkit.engine_simulator.world.policy import PPM
 
-# Real oscillators stay within 200 ppm. The simulator allows healthy clocks ten times as much.
+# Real oscillators drift by at most 200 ppm. The simulator lets healthy clocks drift ten times as much.
 DRIFT_MAX_PPM = 2_000
 
 
@@ -38,5 +38,5 @@ class NodeClock:
         self._rate_ppm = rate_ppm
 
     def jump(self, by_ns: int) -> None:
-        """Moves the clock by `by_ns`. This violates the drift bound, so leases are unsafe in a world where clocks jump."""
+        """Moves the clock by `by_ns`. A jump violates the drift bound, so leases are unsafe in a run in which clocks jump."""
         self._local_ns += by_ns

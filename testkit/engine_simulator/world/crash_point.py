@@ -1,6 +1,7 @@
-"""Crash points: a simulated process crashes after a given number of steps, either of any kind or of one kind.
+"""Crash points, which make a simulated process crash after a given number of steps.
 
-A process can crash directly after any step that has an effect outside the core.
+A step is any action that has an effect outside the core, such as sending a message. A crash point counts either all steps or only the steps
+of one kind.
 """
 
 from collections.abc import Callable
@@ -24,13 +25,13 @@ STEPS = ("receive", "send", "write", "sync", "restore", "apply", "answer", "imag
 - stream: a snapshot transfer has started.
 """
 
-# A crash point that filters by message type matches one type in this many. That is specific, but still likely to trigger.
+# A crash point that filters by message type matches one in this many types. Such a filter is selective, but still likely to trigger.
 TYPES_PER_MATCH = 3
 
 
 @dataclass(slots=True)
 class CrashPoint:
-    """Crashes a node after `count` matching steps, and then calls `after`."""
+    """A trigger that crashes a node after `count` matching steps, and then calls the `after` callback."""
 
     count: int
     act: str = ""

@@ -1,7 +1,7 @@
-"""One direction of a link, with the state that some rules need: stream order, the queue of a slow link, and frame counts by type.
+"""One direction of a link, with the state that some faults need: the order of a stream, the queue of a slow link, and frame counts.
 
-The delivery of a frame depends only on the key, the rules and the earlier frames (their time, type, term and size). A link has no clock and
-no socket. The simulator and the live proxy pass in the time and carry out its decisions.
+The delivery of a frame depends only on the link's random key, its fault settings (`Rule`), and the time, type, term and size of the earlier
+frames. A link has no clock and no socket. The simulator and the live proxy pass in the time and carry out the link's decisions.
 """
 
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ class Delivery:
     corrupt: bool = False
     """True if the frame arrives corrupted, which closes the connection."""
     held: bool = False
-    """True if a cut stream holds the frame until the link is healed."""
+    """True if the link is a TCP-like stream and is cut, so that the frame is held back until the link is healed."""
     streamed: bool = False
     """True if the frame arrives after all earlier frames of the stream."""
 
@@ -37,7 +37,10 @@ HELD = Delivery(held=True)
 
 
 class DirectedLink:
-    """Decides the delivery of frames, which must be passed in the order in which they are sent. `rule` can be changed at any time."""
+    """Decides how each frame on one direction of a link is delivered.
+
+    Frames must be passed to `put` in the order in which they are sent. The fault settings in `rule` can be changed at any time.
+    """
 
     __slots__ = ("_due_ns", "_free_ns", "_passed", "_rule", "frames", "key")
 
@@ -50,7 +53,7 @@ class DirectedLink:
         self._free_ns = 0
         """The time at which the link will have sent all queued frames."""
         self._passed: dict[str, tuple[int, int]] = {}
-        """For each frame type, the latest term and the number of frames in that term since the rule was set."""
+        """For each frame type, the latest term and the number of frames in that term since `rule` was last set."""
 
     @property
     def rule(self) -> Rule:
@@ -90,7 +93,7 @@ class DirectedLink:
         self._due_ns = due_ns
 
     def release(self, now_ns: int) -> int:
-        """Returns the delay of the next held frame of a stream that has been healed. The held frames arrive in a burst."""
+        """Returns the delay of the next frame that was held back while the link was cut. After a heal, those frames arrive in a burst."""
         self._due_ns = max(self._due_ns + 1, now_ns + self._rule.delay_ns)
         return self._due_ns - now_ns
 

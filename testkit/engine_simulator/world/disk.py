@@ -1,12 +1,13 @@
 """The simulated disk, which models a write cache, fsync latency and data loss in a crash.
 
-It implements the `Storage` port and stores snapshot images alongside the log. Batches are atomic. After a crash, the log holds every synced
-batch and a random prefix of the unsynced ones. The batch after that prefix may be torn or corrupted, and recovery truncates it in either
-case.
+The disk implements the `Storage` interface and stores snapshot images alongside the log. Batches are atomic. After a crash, the log holds
+every synced batch and a random prefix of the unsynced batches. The batch after that prefix can be torn or corrupted, and recovery truncates
+it in either case.
 
-The disk fails in the same way as cluster/storage. After an I/O error or on a full disk, nothing is written or acknowledged until a restart.
-A flipped bit in any batch but the last is corruption, and the node refuses to start. A flipped bit in the last synced batch cannot be
-distinguished from a torn tail. The real log documents this limit, and no simulated fault flips a bit in that batch.
+The disk fails in the same way as the real log in cluster/storage. After an I/O error or on a full disk, nothing is written or acknowledged
+until a restart. A flipped bit in any batch but the last is detected as corruption, and the node refuses to start. A flipped bit in the last
+synced batch cannot be distinguished from a torn write. The real log documents this limitation, and no simulated fault flips a bit in that
+batch.
 """
 
 from collections import deque
@@ -36,7 +37,10 @@ class Batch:
 
 
 class LogContents:
-    """The contents of a log after replaying its batches in order. Each batch applies its snapshot, truncation, promise and entries."""
+    """The contents of a log after its batches have been replayed in order.
+
+    A batch can contain a snapshot, a truncation, the persistent election state (`promise`) and entries, which are applied in that order.
+    """
 
     __slots__ = ("entries", "promise", "snapshot")
 
@@ -62,7 +66,7 @@ class LogContents:
         return entry is not None and first_term(entry) == term
 
     def configuration(self, below: int | None = None) -> Configuration | None:
-        """Returns the latest configuration in the log before the index `below`, or None if there is none."""
+        """Returns the latest configuration in the log, or None if there is none. If `below` is given, only lower indexes are considered."""
         for index in sorted(self.entries, reverse=True):
             entry = self.entries[index]
             if entry.kind & ~PROPOSED_AGAIN == Kind.CONFIGURATION and (below is None or index < below):
@@ -72,7 +76,7 @@ class LogContents:
     def add(self, batch: Batch | Effects) -> None:
         entries = self.entries
         if batch.snapshot is not None:
-            self.snapshot = batch.snapshot if batch.snapshot.index else None  # NOTHING discards the current snapshot
+            self.snapshot = batch.snapshot if batch.snapshot.index else None  # the empty snapshot at index 0 discards the current snapshot
             for index in [index for index in entries if index <= batch.snapshot.index]:
                 del entries[index]
         if batch.truncate is not None:
@@ -119,7 +123,7 @@ class SimulatedDisk:
         self._batches = 0
         """The number of batches in the log."""
         self.held = False
-        """True while a scenario holds the disk. An fsync then starts only when `release` is called."""
+        """True while a scenario's `hold` command is in effect. An fsync then starts only when `release` is called."""
 
     def load(self) -> Recovered:
         log = self.durable
@@ -173,12 +177,12 @@ class SimulatedDisk:
         self.full = self.damaged = False
 
     def flush(self) -> None:
-        """Persists all unsynced batches. A fixed schedule calls this before a crash that should lose nothing."""
+        """Persists all unsynced batches. Scripted tests call this before a crash that should lose nothing."""
         while self._queue:
             self._keep(self._queue.popleft())
 
     def discard(self) -> None:
-        """Drops all unsynced batches. A fixed schedule calls this before a crash that should lose them all."""
+        """Drops all unsynced batches. Scripted tests call this before a crash that should lose all of those batches."""
         self._queue.clear()
 
     def fail(self) -> None:
@@ -190,7 +194,7 @@ class SimulatedDisk:
         self.stalled = True
 
     def release(self, count: int | None = None) -> None:
-        """Ends a hold and syncs all queued batches. With `count`, syncs only that many batches and keeps the hold."""
+        """Syncs all queued batches and clears `held`. If `count` is given, syncs only that many batches and leaves the disk held."""
         self.held = count is not None
         if not self._covered and self._queue:
             self._begin()

@@ -1,7 +1,7 @@
 """The replicated state of a simulated node: any state machine, plus a digest of all applied entries.
 
-The digest lets two histories be compared as two integers, for any state machine. Whether a command took effect is observed below the
-session layer, not on the node that received the request.
+With the digest, two histories of any state machine can be compared as two integers. To tell whether a command took effect, the simulator
+observes the state machine below the session layer instead of relying on the response to the client.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -29,7 +29,7 @@ class Image:
 
 
 class Stateless:
-    """A state machine without state, for worlds in which only the log matters."""
+    """A state machine without state, for runs in which only the log matters."""
 
     def apply(self, entry: Entry) -> bytes:
         return b""
@@ -48,7 +48,7 @@ class Stateless:
 
 
 class EffectTracker:
-    """Wraps the state machine below the session layer, and records the last entry that reached it."""
+    """Wraps the state machine below the session layer, and records the index of the last entry that the session layer passed through."""
 
     __slots__ = ("_apply", "_inner", "index")
 
@@ -107,7 +107,9 @@ MakeMachine = Callable[[], Machine]
 
 
 def with_sessions(make: Callable[[], StateMachine], sessions: Callable[[StateMachine], StateMachine] = Sessions) -> MakeMachine:
-    """Returns a factory for machines with a session layer, which applies each command once, as the runtime's replicas do."""
+    """Returns a factory for machines that have a session layer. As in the real runtime, the session layer applies each command
+    only once.
+    """
 
     def machine() -> Machine:
         tracker = EffectTracker(make())

@@ -1,7 +1,8 @@
-"""The simulated network. Each directed link has one rule and a bounded queue, and messages are passed without serialization.
+"""The simulated network. Each directed link has fault settings (a `Rule`) and a bounded queue. Messages are not serialized.
 
-As the `Transport` port requires, sending is best-effort and one-way, and it never blocks. A full queue drops the newest message and counts
-the drop. Each directed link is one connection. A corrupted frame closes the connection, and the frames in flight on it are lost.
+As the `Transport` interface requires, sending is best-effort and one-way, and it never blocks. A full queue drops the newest message and
+counts the drop. Each directed link is one connection. A corrupted frame closes the connection, and the frames in flight on that connection
+are lost.
 """
 
 from collections import deque
@@ -32,7 +33,7 @@ OnBroken = Callable[[NodeId, NodeId], None]
 
 @dataclass(slots=True, eq=False)
 class StreamFrame:
-    """An in-flight frame of a stream."""
+    """A frame that is in flight on a TCP-like link."""
 
     due_ns: int
     message: Message
@@ -50,9 +51,9 @@ class Link(DirectedLink):
         self.connection = 0
         """The number of the current connection. Frames that were sent on an earlier connection are lost."""
         self.held: list[Message] = []
-        """The messages that a stream holds while the link is cut."""
+        """The messages that a TCP-like link holds back while it is cut."""
         self.flow: deque[StreamFrame] = deque()
-        """The in-flight frames of a stream, in order."""
+        """The frames that are in flight on a TCP-like link, in order."""
 
 
 class Network:
@@ -124,7 +125,7 @@ class Network:
         return True
 
     def _flow(self, link: Link, source: NodeId, destination: NodeId, message: Message, delay: int, damaged: bool) -> None:
-        """Queues a stream frame behind those that are already in flight."""
+        """Queues a frame on a TCP-like link, behind the frames that are already in flight."""
         frame = StreamFrame(self._schedule.now + delay, message, damaged)
         link.flow.append(frame)
         self._schedule.after(delay, self._deliver_stream_frame, link, frame, source, destination)
@@ -169,7 +170,7 @@ class Network:
                 self._close(link)
 
     def cut(self, pairs: Iterable[Pair]) -> None:
-        """Cuts the given directed links. Frames in flight still arrive, and a stream holds new frames until the link is healed."""
+        """Cuts the given directed links. Frames in flight still arrive, and a TCP-like link holds new frames back until it is healed."""
         for source, destination in pairs:
             link = self.link(source, destination)
             link.rule = CUT_STREAM if link.rule.stream else CUT
@@ -179,7 +180,7 @@ class Network:
             self._set(source, destination, self.link(source, destination), rule)
 
     def heal(self, pairs: Iterable[Pair] | None = None) -> None:
-        """Restores the default rule on the given links, or on all links."""
+        """Restores the default fault settings on the given links, or on all links if `pairs` is None."""
         self.set(list(self._links) if pairs is None else pairs, self._rule)
 
     def _set(self, source: NodeId, destination: NodeId, link: Link, rule: Rule) -> None:
@@ -188,7 +189,7 @@ class Network:
             return
         released = deque((message, False) for message in link.held)
         link.held.clear()
-        # Reschedule the in-flight stream frames that the old rule delayed. Otherwise all later frames would wait behind them.
+        # Reschedule the in-flight stream frames that the previous settings delayed. Otherwise all later frames would wait behind them.
         flow, latest_ns = link.flow, self._schedule.now + rule.delay_ns
         while flow and flow[-1].due_ns > latest_ns:
             frame = flow.pop()
@@ -202,7 +203,7 @@ class Network:
 
 
 def frame_bytes(message: Message) -> int:
-    """Estimates the size of a frame from a fixed header and the message's blobs."""
+    """Estimates the size of a frame as a fixed header plus the lengths of the message's `bytes` fields."""
     size = HEADER_BYTES
     for field in fields(message):  # type: ignore[arg-type]  # the decorator makes every message a dataclass
         value = getattr(message, field.name)

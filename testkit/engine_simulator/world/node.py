@@ -1,8 +1,8 @@
-"""A simulated node, which drives a core on simulated time, network and disk. It can crash between any two steps.
+"""A simulated node, which drives an engine's core on simulated time, network and disk. The node can crash between any two steps.
 
-Effects are executed in the order that protocols/core/interface.py specifies, as they are in the real driver. First come `sends` and the log
-batch, followed by `sends_after_sync` once the batch is durable. Then the node restores any snapshot, applies `committed`, serves reads,
-resolves requests and starts snapshot transfers.
+Like the real driver, the node executes effects in the order that protocols/core/interface.py specifies. It first sends the messages in
+`sends` and writes the log batch. It sends `sends_after_sync` once the batch is durable. It then restores any snapshot, applies the entries
+in `committed`, serves reads, completes requests and starts snapshot transfers.
 """
 
 from collections import deque
@@ -40,7 +40,7 @@ from quorate.testkit.engine_simulator.world.schedule import Schedule
 
 
 class Host(Protocol):
-    """The services that a node needs from its world."""
+    """The services that a node needs from the simulated cluster (`World`)."""
 
     schedule: Schedule
     settings: Settings
@@ -72,7 +72,7 @@ class Node(ObservedNode):
         self.host = host
         self.transport = transport
         self.configuration = bootstrap
-        """The last applied configuration, which is the one that a snapshot must include."""
+        """The last applied configuration. A snapshot must include this configuration."""
         self.crash_point: CrashPoint | None = None
         """The point at which the process will crash, if any."""
         self.paused = False
@@ -104,7 +104,7 @@ class Node(ObservedNode):
         self.turn()
 
     def _next_incarnation(self) -> int:
-        """Returns the next incarnation number. It is incremented durably at each start, so that no origin is ever reused."""
+        """Returns the next incarnation number. The number is incremented durably at each start, so that no proposal ID is ever reused."""
         return self.incarnation + 1
 
     def _begin(self) -> None:
@@ -132,7 +132,9 @@ class Node(ObservedNode):
             operation.settle(operation, Outcome.UNKNOWN, None)
 
     def crashes_after(self, act: str, message: Message | None = None) -> bool:
-        """Records a completed step, which is one of `crash_point.STEPS`. Returns True if the node crashed at this step."""
+        """Records that a step of the kind `act`, one of `crash_point.STEPS`, has completed. Returns True if the node crashed at
+        this step.
+        """
         crash_point = self.crash_point
         if crash_point is None or not crash_point.reached(act, message):
             return False
@@ -150,7 +152,7 @@ class Node(ObservedNode):
             self._wake()
 
     def notify(self, event: Callable[[Core], None]) -> None:
-        """Passes any other event to the core, if the node is running."""
+        """Calls `event` with the core and wakes the node, if the node is running. This is for inputs other than messages and requests."""
         if self.core is not None:
             event(self.core)
             self._wake()
@@ -187,7 +189,10 @@ class Node(ObservedNode):
                 self.turn()
 
     def turn(self) -> None:
-        """Runs one turn: passes the received messages, elapsed ticks and queued requests to the core, then executes its effects."""
+        """Handles one batch of inputs.
+
+        Passes the received messages, elapsed ticks and queued requests to the core, and then executes the core's effects.
+        """
         assert self.core is not None, self
         self._drain(self.core)
         self._tick(self.core)
@@ -284,7 +289,7 @@ class Node(ObservedNode):
         return self._send(waiting)
 
     def _must_wait(self) -> bool:
-        """Returns whether an earlier batch is not yet durable. Even an empty batch must not overtake it."""
+        """Returns True if an earlier batch is not yet durable. The messages of even an empty batch must wait for that earlier batch."""
         return self._synced_serial < self._written_serial
 
     def synced(self, serial: int) -> None:
@@ -309,7 +314,7 @@ class Node(ObservedNode):
         self.flush()
 
     def _roll_back(self, to: Snapshot | None) -> None:
-        """Resets the state machine, regardless of how much of the abandoned history was applied, and restores the snapshot `to`."""
+        """Discards the state machine's state and restores the snapshot `to`, even if later entries have already been applied."""
         assert to is not None, self
         self.host.coverage.reach("rolled back")
         self.requests.abandon()
@@ -330,7 +335,9 @@ class Node(ObservedNode):
             self._backlog.popleft()
 
     def _apply(self) -> bool:
-        """Applies a slice of the committed entries, acknowledges local writes and serves the reads that were waiting for them."""
+        """Applies up to `Settings.apply_slice` committed entries, and responds to the writes and reads that were waiting for
+        those entries.
+        """
         backlog, machine, checker = self._backlog, self.machine, self.host.checker
         room = self.host.settings.apply_slice or len(backlog)
         while backlog and room:
@@ -359,10 +366,11 @@ class Node(ObservedNode):
     # --- snapshots and membership ---
 
     def accepts_disk(self, peer: NodeId, storage: str, claim: tuple[int, ...] = ()) -> bool:
-        """Returns whether to accept a peer that votes with the disk `storage`.
+        """Returns True if a connection from `peer`, whose disk has the ID `storage`, should be accepted.
 
-        The peer's name must not belong to a different disk, unless `claim` is the position of a newer configuration that assigns it this
-        disk. This mirrors `PeerIdentity.check_storage` in cluster/peers/handshake.py.
+        The peer is rejected if this node's configuration lists it with a different disk. The exception is a peer whose own configuration is
+        newer and lists the new disk. `claim` is the position of that configuration. This mirrors `PeerIdentity.check_storage` in
+        cluster/peers/handshake.py.
         """
         assert self.core is not None, self
         configuration = self.core.configuration
@@ -370,9 +378,9 @@ class Node(ObservedNode):
         return known is None or known.storage == storage or claim > configuration.place
 
     def may_freeze(self, core: Core, index: int) -> bool:
-        """Returns whether a snapshot may be taken at `index`.
+        """Returns True if it is safe to take a snapshot at `index`.
 
-        Applied entries may be durable only on other nodes, and a snapshot must not get ahead of the log that it replaces.
+        An applied entry is not necessarily durable on this node, and a snapshot must not get ahead of the durable log that it replaces.
         """
         return core.status.durable >= index
 
@@ -396,7 +404,7 @@ class Snapshots:
     def transfer(self, transfer: Transfer) -> None:
         node = self._node
         image = node.disk.images.get(transfer.snapshot.id)
-        if image is None:  # a newer snapshot has replaced it
+        if image is None:  # a newer snapshot has replaced the requested one
             node.host.schedule.after(1, node.notify, lambda core: core.transferred(transfer.to, transfer.snapshot, False))
         else:
             node.host.transfer(node, transfer, image)

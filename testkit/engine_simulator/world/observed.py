@@ -1,4 +1,4 @@
-"""The state of a simulated node that invariant checks and client requests read. The driver that changes it is in node.py."""
+"""The state of a simulated node that invariant checks and client requests read. `Node`, in node.py, updates this state."""
 
 from quorate.protocols.core import Configuration, Core, Member, NodeId
 from quorate.testkit.engine_simulator.coverage import Coverage
@@ -57,7 +57,10 @@ class ObservedNode:
         return self._ticks == self.clock.ticks(self._schedule.now)
 
     def written_configuration(self, below: int | None = None) -> Configuration:
-        """Returns the latest configuration in the written log before the index `below`, even if it is uncommitted or the node is down."""
+        """Returns the latest configuration that has been written to the log, even if it is uncommitted or the node is down.
+
+        If `below` is given, only lower indexes are considered.
+        """
         return self.written.configuration(below) or self.bootstrap
 
     def votes_in(self, configuration: Configuration) -> bool:

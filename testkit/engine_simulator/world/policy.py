@@ -1,8 +1,9 @@
-"""The faults that a directed link applies to its frames: delay, loss, duplication, reordering, corruption and cuts.
+"""The faults that a directed link applies to its frames: delay, loss, duplication, reordering, corruption and partitions.
 
-A decision is a pure function of (seed, link, frame number, rule). The same seed and frames produce the same faults, regardless of which
-side connected and how busy other links are. All arithmetic uses integers, so the results are the same on every machine. Nothing here
-depends on virtual time, sockets or messages, which lets the proxy between live processes use the same functions.
+A decision is a pure function of the seed, the link, the frame number and the link's fault settings (`Rule`). The same seed and frames
+produce the same faults, regardless of which side connected and how busy other links are. All arithmetic uses integers, so the results are
+the same on every machine. Nothing here depends on virtual time, sockets or messages, so the fault proxy for live processes uses the same
+functions.
 
 Behaviour that depends on earlier frames (stream order, bandwidth and filters) is in directed_link.py. The links that a partition cuts are
 chosen in faults/shapes.py.
@@ -36,7 +37,7 @@ class Jitter(Enum):
     """A heavy-tailed Lomax distribution with exponent 2, whose mean is the scale. Only JITTER_SCALES_MAX bounds its variance."""
 
 
-# A longer Pareto delay has the same effect as a lost frame.
+# The maximum Pareto delay, as a multiple of the scale. A longer delay would have the same effect as a lost frame.
 JITTER_SCALES_MAX = 100
 
 
@@ -57,25 +58,25 @@ class Rule:
     stream: bool = False
     """True if the link behaves like TCP.
 
-    Jitter delays frames but never reorders them, and nothing is duplicated. A loss stalls the stream for a retransmission timeout and is
-    followed by a burst. A cut stalls the stream until the link is healed.
+    Jitter delays frames but never reorders them, and nothing is duplicated. A lost frame stalls the stream for a retransmission timeout,
+    after which the delayed frames arrive in a burst. Cutting the link stalls the stream until the link is healed.
     """
     jitter: Jitter = Jitter.UNIFORM
     corrupt_ppm: int = 0
     """The fraction of frames that arrive corrupted. The receiver then closes the connection, and the frames behind it are lost too."""
     corrupt_header: bool = False
-    """True if the corruption is in the frame header, so that the reader loses the frame boundaries.
+    """True if corruption affects the frame header, so that the reader loses the frame boundaries.
 
-    Otherwise it is in the payload, where the checksum detects it.
+    If False, corruption affects the payload, where the checksum detects it.
     """
     bytes_per_s: int = 0
-    """The bandwidth, or 0 for unlimited. Frames queue behind earlier frames, which adds to their delay and never reduces it."""
+    """The bandwidth, or 0 for unlimited. Frames queue behind earlier frames, and the time in the queue is added to their delay."""
     only: frozenset[str] = frozenset()
-    """The frame types to which the rule applies. If this is empty, the rule applies to all types."""
+    """The frame types to which these faults apply. If the set is empty, the faults apply to all types."""
     first: int = 0
-    """If this is not 0, the rule applies only to this many frames of each type at the start of each term."""
+    """If this is not 0, the faults apply only to this many frames of each type at the start of each term."""
     other: "Rule | None" = None
-    """The rule for frames that `only` and `first` exclude. If this is None, they pass without delay."""
+    """The faults for the frames that the `only` and `first` fields exclude. If this is None, those frames pass without delay."""
     plain: bool = field(init=False, compare=False, repr=False)
     """True if `decide` alone determines the delivery, so that no state from earlier frames is needed."""
 
@@ -85,7 +86,7 @@ class Rule:
 
 
 def link_key(seed: int, source: str, destination: str) -> int:
-    """Returns the key that makes the decisions for one directed link and seed independent of all others."""
+    """Returns the random key of one directed link. Different links and different seeds get independent random decisions."""
     return int.from_bytes(blake2b(f"{seed}/{source}>{destination}".encode(), digest_size=8).digest(), "big")
 
 
@@ -146,7 +147,10 @@ _LN_2 = 45_426
 
 
 def _log2(number: int) -> int:
-    """Returns log2 of a positive integer in units of 2**-16. It computes one bit per squaring, which doubles the logarithm."""
+    """Returns log2 of a positive integer in units of 2**-16.
+
+    Squaring a number doubles its logarithm, so each squaring yields one more bit of the result.
+    """
     whole = number.bit_length() - 1
     fraction = (number << 32) >> whole  # between 1 and 2, in units of 2**-32
     logarithm = whole

@@ -1,7 +1,7 @@
 """The pending client requests of one incarnation of a node.
 
-A write completes when this node applies the entry with the write's origin. A read completes when this node has applied all entries up to
-the read's confirmed index.
+A write completes when this node applies the entry that has the write's proposal ID (`Entry.origin`). A read completes when this node has
+applied all entries up to the read's confirmed index.
 """
 
 from collections.abc import Callable
@@ -12,12 +12,12 @@ from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 
-# The interval between checks for due commands. It is about 100 ms, as in the runtime's replicas.
+# The interval between checks for timer-driven commands, such as session expiry. It is about 100 ms, as in the real runtime.
 DUE_CHECK_TICKS = 10
 
 
 class Requests:
-    """Tracks a node's pending requests. Ablations set `Node.requests_class` to a subclass that breaks one rule."""
+    """Tracks a node's pending requests. Ablations set `Node.requests_class` to a subclass that omits one safeguard."""
 
     def __init__(self, node: ObservedNode, checker: InvariantChecker, crashes_after: Callable[[str], bool]) -> None:
         self._node = node
@@ -76,7 +76,9 @@ class Requests:
         return origin(self._node.number, self._node.counted, self._counter)
 
     def propose_due(self, core: Core, ticks: int) -> None:
-        """Proposes the state machine's due commands, once the leader has applied an entry of its own term."""
+        """Proposes the state machine's timer-driven commands that are due, provided that the leader has applied an entry of its
+        own term.
+        """
         node = self._node
         if ticks < self._next_check_tick:
             return
@@ -96,7 +98,7 @@ class Requests:
             operation.settle(operation, Outcome.DONE, None)
 
     def take_request(self, entry: Entry) -> Operation | None:
-        """Removes and returns the request for a committed entry. It is found by the entry's origin, which never changes."""
+        """Removes and returns the request that proposed a committed entry, or None. The request is found by the entry's proposal ID."""
         return self.open.pop(entry.origin, None)
 
     def confirm(self, effects: Effects) -> None:

@@ -12,14 +12,14 @@ MICROSECOND = 1_000
 MILLISECOND = 1_000_000
 SECOND = 1_000_000_000
 
-# This is enough to make equal tiebreakers rare (the sequence number then decides), and few enough for a small int.
+# This many bits make equal tiebreakers rare and still fit in a small int. The sequence number decides between equal tiebreakers.
 TIE_BITS = 20
 
 Action = Callable[..., None]
 
 
 class Schedule:
-    """The clock and the event queue of a simulated world."""
+    """The clock and the event queue of a simulation."""
 
     __slots__ = ("_heap", "_sequence", "_tie", "now")
 
@@ -44,7 +44,9 @@ class Schedule:
         return True
 
     def run_until(self, now_ns: int) -> None:
-        """Runs all events that are due by `now_ns`, including those that they schedule. This is intended for fixed schedules."""
+        """Runs all events that are due by `now_ns`, including events that are scheduled along the way. This is intended for
+        scripted tests.
+        """
         while self._heap and self._heap[0][0] <= now_ns:
             self.step()
         self.now = now_ns

@@ -1,6 +1,6 @@
-"""A simulated cluster: nodes, links, disks, clocks and snapshot transfers on one schedule, with invariant checks.
+"""A simulated cluster, or world: nodes, links, disks, clocks and snapshot transfers on one event queue, with invariant checks.
 
-A world injects no faults by itself. The nemesis, the workload or a scenario supplies the faults and the clients.
+A world injects no faults by itself. The nemesis or a scenario supplies the faults, and the workload or a scenario supplies the clients.
 """
 
 from collections.abc import Sequence
@@ -42,9 +42,9 @@ def member(number: int, *, voter: bool = True, promote: bool = False) -> Member:
 
 
 def claim(node: Node) -> tuple[int, ...]:
-    """Returns the claim that a node presents when it connects.
+    """Returns the configuration position that a node presents when it connects, as evidence that its disk belongs to a member.
 
-    The claim is the position of the node's configuration if that lists the node with its current disk. Otherwise it is empty.
+    If the node's own configuration does not list the node with its current disk, returns an empty tuple.
     """
     assert node.core is not None, node
     configuration = node.core.configuration
@@ -53,7 +53,7 @@ def claim(node: Node) -> tuple[int, ...]:
 
 
 class World:
-    """A simulated cluster. Tests use the class arguments to remove a safeguard from the driver, the disk or the checker."""
+    """A simulated cluster. Tests can pass `node_class`, `disk_class` or `checker_class` to replace the driver, the disk or the checker."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class World:
         self.slow_disks: set[NodeId] = set()  # used only for membership tests, never iterated
         """The nodes on which every fsync is slow."""
         self._wiped = False
-        """True once a disk has been wiped. From then on, connections must be checked for the peer's disk."""
+        """True once a disk has been wiped. From then on, each connection must check the peer's disk ID."""
         self._numbers = 0
         self.healthy = False
         """While this is True, no fsync is slow and no snapshot transfer fails, regardless of the settings."""
@@ -119,7 +119,9 @@ class World:
         return node
 
     def next_number(self) -> int:
-        """Returns a node number that has never been used. A number identifies the origins that are created during one disk's lifetime."""
+        """Returns a numeric node ID that has never been used. A node gets a new ID with each new disk, which keeps its proposal
+        IDs unique.
+        """
         self._numbers += 1
         return self._numbers
 
@@ -139,7 +141,7 @@ class World:
         return True
 
     def run_clock(self, node: Node) -> None:
-        """Schedules a turn at each tick of the node's clock, until the current incarnation ends."""
+        """Schedules a call of `Node.turn` at each tick of the node's clock, until the current incarnation ends."""
         self.schedule.after(node.clock.until_next_ns(self.schedule.now), self._ticks, node, node.incarnation)
 
     def _ticks(self, node: Node, incarnation: int) -> None:
@@ -149,7 +151,9 @@ class World:
             self.run_clock(node)
 
     def crash(self, node: Node) -> None:
-        """Kills the node's process. Its connections close, and its disk keeps the synced batches and a prefix of the others."""
+        """Kills the node's process. The node's connections close, and its disk keeps the synced batches and a prefix of the unsynced
+        batches.
+        """
         if node.core is None:
             return
         self.trace.record(node.name, "crashes")
@@ -161,7 +165,7 @@ class World:
                 self.hint(name, node.name)
 
     def fail(self, node: Node, reason: str) -> None:
-        """Stops a replica whose log cannot be written. It sends nothing until it is restarted, and no peer is notified."""
+        """Stops a replica whose log cannot be written. The replica sends nothing until it is restarted, and no peer is notified."""
         if node.core is not None:
             self.coverage.reach(f"stopped: {reason}")
             self.trace.record(node.name, f"stops: {reason}")
@@ -183,7 +187,7 @@ class World:
         self._wiped = True
 
     def admitted(self, source: Node, destination: Node) -> bool:
-        """Returns whether two nodes can connect, which requires each to accept the other's disk."""
+        """Returns True if two nodes can connect, which requires each node to accept the other's disk ID."""
         if source.core is None or destination.core is None:
             return True
         return all(
@@ -191,12 +195,14 @@ class World:
         )
 
     def hint(self, name: NodeId, peer: NodeId) -> None:
-        """Notifies a node, with probability `hint_ppm`, that its connection to a peer broke. No notification crosses a cut link."""
+        """Notifies a node, with probability `hint_ppm`, that its connection to a peer broke. The node is not notified if the
+        link is cut.
+        """
         if not self.network.is_cut(peer, name) and self.rng.randrange(PPM) < self.settings.hint_ppm:
             self.schedule.after(self.rng.randrange(HINT_NS_MAX), self._unreachable, name, peer)
 
     def _on_broken(self, source: NodeId, destination: NodeId) -> None:
-        """Handles a connection that was closed because of a corrupted frame. Both nodes may be notified."""
+        """Handles a connection that was closed because of a corrupted frame. Each node is notified with probability `hint_ppm`."""
         self.trace.record(destination, f"closes the connection from {source}: a frame is damaged")
         self.coverage.reach("connection closed for a damaged frame")
         self.hint(source, destination)
@@ -244,8 +250,9 @@ class World:
     # --- quorums ---
 
     def configurations(self) -> list[Configuration]:
-        """Returns the configurations that may be in effect: the last committed one, any that it still depends on, and later ones in any
-        log.
+        """Returns the configurations that could be in effect.
+
+        These are the last committed configuration, any earlier ones that it still depends on, and any later ones in the log of any node.
         """
         committed_log = self.checker.committed_log
         committed = committed_log.configuration
@@ -265,10 +272,10 @@ class World:
         return found
 
     def is_quorum(self, names: Sequence[NodeId]) -> bool:
-        """Returns whether `names` hold a majority of the valid votes in every configuration that may be in effect.
+        """Returns True if `names` hold a majority of the valid votes in every configuration that could be in effect.
 
-        This includes configurations that can arise without a request. A leader promotes learners automatically, and each such learner
-        outside `names` enlarges the quorum.
+        This includes configurations that can arise without an operator's request. A leader promotes some learners automatically, and each
+        such learner outside `names` enlarges the quorum.
         """
         return all(
             2 * sum(self.nodes[name].votes_in(one) for name in names) > len(one.voters) + self._promotable(one, names)

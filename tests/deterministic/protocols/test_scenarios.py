@@ -107,7 +107,7 @@ MISTAKES = {
     "cluster 3 election_ticks=2": "election_ticks (2) must be at least 3 times heartbeat_ticks",
     "deliver n1>n9": "unknown node 'n9'",
     "deliver >": "a link must have the form n1>n2, n1>, >n1 or n1, got '>'",
-    "cut": "the link is missing",
+    "cut": "cut requires at least one LINK argument",
     "partition n1 n2": "/ between two groups of nodes is missing",
     "partition n1 / n1": "expected two non-empty, disjoint groups of nodes separated by /",
     "change n1 sack n2": "the change must be add or promote or promote_by_hand or remove, got 'sack'",

@@ -89,7 +89,10 @@ async def test_a_fault_that_cannot_be_is_an_error_that_says_why(fault: dict[str,
         ({"faults": [{"links": ["n1>n2"], "delya_ms": 5}]}, "faults.0.delya_ms: no such field"),
         ({"faults": [{"links": ["n1>n2"], "drop": 10}]}, "faults.0.drop: Input should be less than or equal to 1"),
         ({"faults": [{"links": ["n1>n2"], "reorder": 0.5}]}, "reorder requires reorder_ms"),
-        ({"faults": [{"links": ["n1>n2"], "cut": True, "only": ["Appendix"]}]}, "only: unknown message type 'Appendix'; the types are "),
+        (
+            {"faults": [{"links": ["n1>n2"], "cut": True, "only": ["Appendix"]}]},
+            "message type 'Appendix' in the \"only\" field; the types are ",
+        ),
         ({"faults": [{"shape": {"kind": "star"}}]}, "faults.0.shape: Input tag 'star'"),
     ],
 )

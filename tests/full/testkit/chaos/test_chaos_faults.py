@@ -359,7 +359,7 @@ async def test_the_leadership_is_handed_over(cluster: LocalCluster, injector: Fa
         ("cut --link n1:n1", "unknown link n1>n1; the links are n1>n2"),
         ("cut --link n1:client", ""),
         ("ring", "a ring needs at least four nodes"),
-        ("corrupt 1% --link client:n1", "does not support corrupt"),
+        ("corrupt 1% --link client:n1", 'does not support "corrupt"'),
         ("partition minority / n1,n2,n3", "must not be on both sides"),
     ],
 )
