@@ -1,4 +1,4 @@
-"""The errors of the primitives. The errors of the backends are defined with the client."""
+"""The errors that the primitives raise. General errors, such as `Unavailable`, are defined in quorate/errors.py."""
 
 from quorate.errors import QuorateError, Refused
 
@@ -24,7 +24,7 @@ class Throttled(Refused):
 
 
 LOCAL_REJECTIONS = RateLimited, BreakerOpen, BulkheadFull, Throttled
-"""The errors with which this process rejects a call. They say nothing about the health of the callee."""
+"""The errors that this process raises when it rejects a call locally. They say nothing about the health of the callee."""
 
 
 class LockLost(QuorateError):
@@ -43,7 +43,7 @@ class JobLost(LockLost):
 
 
 class BarrierBroken(QuorateError):
-    """A party of the barrier has died or given up. The other parties stop waiting, and can start a new round."""
+    """A party of the barrier has died or given up. The other parties stop waiting, and can enter the barrier again."""
 
     definite = False
     """Always False, because the blocks of some parties may have run."""

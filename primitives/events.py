@@ -8,13 +8,13 @@ from typing import Generic, TypeVar
 from quorate.errors import Overloaded
 
 UNREAD_MAX = 1_000
-"""The maximum number of unread events. A reader that falls further behind gets Overloaded, which bounds its memory."""
+"""The maximum number of unread events per reader. A reader that falls further behind gets Overloaded, which bounds memory use."""
 
 E = TypeVar("E")
 
 
 class Reader(Generic[E]):
-    """One iteration over the events."""
+    """The state of one consumer that is iterating over the events."""
 
     def __init__(self, first: Iterable[E]) -> None:
         self.unread: deque[E | None] = deque(first)
@@ -24,7 +24,7 @@ class Reader(Generic[E]):
 
 
 class Events(Generic[E]):
-    """A stream of events. Any thread may publish, and any event loop may read."""
+    """A stream of events. Events can be published from any thread and read from any event loop."""
 
     def __init__(self) -> None:
         self._readers: dict[Reader[E], None] = {}
@@ -38,7 +38,10 @@ class Events(Generic[E]):
                 self._readers.pop(reader, None)
 
     async def read(self, first: Iterable[E] = ()) -> AsyncIterator[E]:
-        """Yields `first`, and then every event from now on. Raises Overloaded in place of the first event that was dropped."""
+        """Yields the events in `first`, and then every newly published event.
+
+        If the reader falls too far behind, raises Overloaded at the point where events were dropped.
+        """
         reader = Reader(first)
         self._readers[reader] = None
         try:
@@ -54,7 +57,9 @@ class Events(Generic[E]):
 
 
 def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> bool:
-    """Calls `callback` now if this thread runs `loop`, and otherwise schedules it there. Returns False if the loop is closed."""
+    """Calls `callback` immediately if this thread runs `loop`, and otherwise schedules it on `loop`. Returns False if the loop
+    is closed.
+    """
     if is_running_here(loop):
         callback()
         return True
@@ -66,5 +71,5 @@ def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]
 
 
 def is_running_here(loop: asyncio.AbstractEventLoop) -> bool:
-    """Returns whether the caller runs in this event loop, and not in another thread."""
+    """Returns True if `loop` is the event loop that is running in the current thread."""
     return asyncio._get_running_loop() is loop

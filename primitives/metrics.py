@@ -1,11 +1,12 @@
 """Exports the metrics of locks, rate limiters, circuit breakers and load balancers through prometheus_client.
 
-    from quorate.primitives.metrics import export
+Usage:
 
+    from quorate.primitives.metrics import export
     export()
 
-Names often contain keys ("invoice/42"), and each one would create a permanent time series. The label is therefore only the part of the name
-before the first "/".
+Names often contain IDs, as in "invoice/42", and each distinct name would create a permanent time series. The `name` label is therefore only
+the part of the name before the first "/".
 """
 
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
@@ -48,9 +49,9 @@ class LockMetrics:
 
 
 class LimitMetrics:
-    """Records `quorate_limit_refused_total` and `quorate_limit_wait_seconds` by name, and never by key.
+    """Records `quorate_limit_refused_total` and `quorate_limit_wait_seconds`, labelled by limiter name but never by key.
 
-    The wait is measured for requests that had to wait, until they are admitted or give up.
+    The wait time is recorded only for requests that had to wait. It ends when the request is admitted or gives up.
     """
 
     def __init__(self, registry: CollectorRegistry) -> None:

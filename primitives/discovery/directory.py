@@ -1,6 +1,6 @@
-"""The directories of service instances. A cluster's directory is read once, and then kept up to date by a watch.
+"""Directories, which list the instances of services. A cluster's directory is read once, and then kept up to date by a watch.
 
-While the cluster is unreachable, a directory keeps its last known contents. `age_s` is the time since they were last confirmed.
+While the cluster is unreachable, a directory keeps its last known contents. `age_s` is the time since the contents were last confirmed.
 """
 
 import asyncio
@@ -29,13 +29,13 @@ from quorate.protocols.gossip import Peer
 FIRST_READ_S_MAX = 5.0
 """The maximum time that the first caller waits for the initial read from the cluster."""
 CHANGES_MAX = 16
-"""The number of recent changes that a directory keeps. A reader that has missed more of them reads all instances again."""
+"""The number of recent changes that a directory keeps. A reader that has missed more changes than this must reread all instances."""
 
 Services = Mapping[str, tuple[Record, ...]]
 
 
 class Directory(ABC):
-    """The instances of all services, or of one."""
+    """A source of service instances, covering either all services or a single service."""
 
     async def ready(self) -> None:  # noqa: B027  # Most directories are ready immediately.
         """Waits until the instances are known. Raises Unavailable after a timeout."""
@@ -43,7 +43,7 @@ class Directory(ABC):
     @property
     @abstractmethod
     def services(self) -> Services:
-        """The records of each service. Each change produces a new object."""
+        """The instance records, keyed by service name. Each change produces a new mapping object."""
 
     @abstractmethod
     def watch(self) -> AsyncIterator[Services]:
@@ -51,7 +51,7 @@ class Directory(ABC):
 
     @property
     def version(self) -> int:
-        """A number that differs after each change. Unlike `services`, it takes constant time to read."""
+        """A number that changes whenever the directory changes. Unlike `services`, it can be read in constant time."""
         return 0
 
     def changes_since(self, version: int) -> Mapping[str, Record | None] | None:
@@ -68,8 +68,9 @@ class Directory(ABC):
 
     @property
     def age_s(self) -> float:
-        """The time in seconds since the contents were last confirmed, or 0 if that is unknown. It grows until `confirm`, even without
-        changes.
+        """The time in seconds since the contents were last confirmed, or 0 if that time is unknown.
+
+        The age keeps growing until `confirm` is called, even if nothing changes.
         """
         return 0.0
 
@@ -93,7 +94,10 @@ class StaticDirectory(Directory):
 
 
 class GossipDirectory(Directory):
-    """A directory of gossip members. A member provides a service if it has a tag with the service's name, whose value is the address."""
+    """A directory of the services that gossip members provide.
+
+    A member provides a service by setting a tag whose name is the service name and whose value is the instance's address.
+    """
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
@@ -127,7 +131,7 @@ class KeyDirectory(Directory):
     """A directory of the instances that are registered in the keys of a cluster."""
 
     def __init__(self, store: KeyStore, service: str = "") -> None:
-        """If `service` is given, the directory contains only that service."""
+        """Creates a directory of all services or, if `service` is given, of only that service."""
         self._store = store
         self._start, self._end = commands.prefix(SERVICES + (f"{service}\0".encode() if service else b""))
         self._what = service or "any service"
@@ -135,17 +139,17 @@ class KeyDirectory(Directory):
         self._records: dict[bytes, Record] = {}
         """The decoded items, in the order in which they were last written."""
         self._by_address: dict[str, dict[bytes, Record]] = {}
-        """The decoded records, grouped by address. An address has several until the old key of a restarted process expires."""
+        """The decoded records, grouped by address. After a process restarts, its address has several records until the old key expires."""
         self._version = 0
         self._changes: deque[list[str]] = deque(maxlen=CHANGES_MAX)
-        """The addresses that each of the latest versions has changed."""
+        """For each recent version of the directory, the addresses that changed in that version."""
         self._services: Services | None = None
         """The cached result of `services`, which each change resets to None."""
         self._changed = asyncio.Event()
-        """The event for the next change. Each change sets it and replaces it."""
+        """The event that signals the next change. Each change sets this event and then replaces it with a new one."""
         self._is_known = asyncio.Event()
         self._revision = self._read_revision = 0
-        """The revision of the last known change, and that of the last full read."""
+        """The revision of the last known change, and the revision of the last full read."""
         self._confirmed_ms = 0
         self._following: asyncio.Task[None] | None = None
         self._failure: QuorateError | None = None

@@ -1,6 +1,6 @@
 """A transport for httpx that sends the requests for one host to the instances of a service.
 
-The `Host` header and the name for certificate verification remain those of the URL. Requests for other hosts are sent unchanged.
+The `Host` header and certificate verification still use the host name in the original URL. Requests for other hosts are sent unchanged.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ class ResponseBody(httpx.AsyncByteStream):
 
 
 class PoolPerLoop(httpx.AsyncBaseTransport):
-    """httpx's default transport with one connection pool for each event loop, since a connection cannot be used in another loop."""
+    """An httpx transport that keeps one connection pool per event loop, because a connection cannot be shared between event loops."""
 
     def __init__(self) -> None:
         self._tls = httpx.create_ssl_context()  # The context is created here, because loading the certificates would block an event loop.
@@ -65,7 +65,10 @@ class PoolPerLoop(httpx.AsyncBaseTransport):
             await opened[1].aclose()
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
-        """Returns a generator that owns the pool. An event loop closes its suspended generators when it shuts down."""
+        """Creates the loop's connection pool, and returns a generator that closes the pool when the generator is closed.
+
+        An event loop closes its suspended generators when it shuts down.
+        """
         pool = httpx.AsyncHTTPTransport(verify=self._tls)
 
         async def own() -> AsyncGenerator[None, None]:
@@ -80,7 +83,7 @@ class PoolPerLoop(httpx.AsyncBaseTransport):
 
 
 class ServiceTransport(httpx.AsyncBaseTransport):
-    """The transport that `ServiceClient.httpx` returns. Its first two arguments are the service's `name` and `call_held`."""
+    """The httpx transport that `ServiceClient.httpx` returns. It routes requests for the service's name to the service's instances."""
 
     def __init__(self, name: str, call_held: Callable[..., Awaitable[httpx.Response]], transport: httpx.AsyncBaseTransport | None) -> None:
         self._name = name

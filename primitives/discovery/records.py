@@ -1,4 +1,4 @@
-"""The stored record of a service instance. Each instance has one key: `_quorate/service/NAME`, a NUL, and an ID."""
+"""The stored record of a service instance. Each instance has one key, which consists of `_quorate/service/NAME`, a NUL byte and an ID."""
 
 import json
 import re
@@ -42,7 +42,7 @@ class Record:
 
 
 def decode(service: str, text: str | bytes) -> Record | None:
-    """Decodes a record, or returns None if this release cannot understand it."""
+    """Decodes a record. Returns None if the record is malformed or has a format that this version does not support."""
     try:
         fields = json.loads(text)
         tags = tuple(str(tag) for tag in fields.get("tags", ()))
@@ -56,7 +56,7 @@ def decode(service: str, text: str | bytes) -> Record | None:
 def check_service(name: str) -> str:
     if not NAME.fullmatch(name) or name in RESERVED:
         raise BadRequest(
-            "the service name must be a DNS label of up to 63 lower-case letters, digits and hyphens, other than "
+            "the service name must be a DNS label (up to 63 lower-case letters, digits and hyphens) and must not be "
             f"{' or '.join(RESERVED)}, got {name!r:.80}"
         )
     return name
@@ -73,7 +73,7 @@ def check_address(address: str) -> str:
 
 
 def by_service(records: Iterable[Record]) -> Mapping[str, tuple[Record, ...]]:
-    """Groups records by service. If an address has several records, its process was restarted, and the last record wins."""
+    """Groups records by service. If an address has several records because its process was restarted, only the last record is kept."""
     found: dict[str, dict[str, Record]] = {}
     for record in records:
         found.setdefault(record.service, {})[record.instance.address] = record

@@ -32,9 +32,11 @@ FAILURES_MAX = 2
 UNHEALTHY_MS = 1_000
 """The check interval for an unhealthy or newly started instance. It is short, so that traffic starts soon after the instance is ready."""
 REMOVAL_S_MAX = 1.0
-"""The real time to wait for the deletion of the key. If the cluster is unreachable, the key expires with the lease."""
+"""How long to wait, in real time, for the registration's key to be deleted. If the cluster is unreachable, the key expires with
+its lease.
+"""
 CHECK_TIMEOUT_S = 3.0
-"""A health check that takes longer than this has failed."""
+"""The timeout for a health check. A check that takes longer counts as failed."""
 
 
 class Registration(RenamedMembers):
@@ -92,12 +94,13 @@ class Registration(RenamedMembers):
         self._backend = key_backend(on)
         self._store = self._backend.store
         self._key = b""
-        """The key of the registration, or empty outside the block. It is regenerated on each entry, so that forked workers do
-        not share it.
+        """The registration's key, which is empty outside the `async with` block.
+
+        A new key is generated each time the block is entered, so that forked workers do not share a key.
         """
         self._session: LeaseSession | None = None
         self._writing: WriteBatch | None = None
-        """The latest batch that contains the write of the key."""
+        """The most recent batch in which the registration's key was written."""
         self._is_outdated = asyncio.Event()
         """Set when the record has to be written again."""
         self._tasks: list[asyncio.Task[None]] = []
@@ -128,7 +131,7 @@ class Registration(RenamedMembers):
         await self._remove()
 
     def on_session_lost(self) -> None:
-        """Schedules a new registration, because the lease and its key are lost.
+        """Schedules the instance to be registered again, because the lease and the registration's key have been lost.
 
         :meta private:
         """
@@ -182,7 +185,7 @@ class Registration(RenamedMembers):
             await sleep(self._store.timing, self._check_every_ms if is_healthy else min(self._check_every_ms, UNHEALTHY_MS))
 
     async def _remove(self) -> None:
-        """Deletes the key, regardless of the outcome of the request that wrote it."""
+        """Deletes the registration's key, whether or not the request to write the key succeeded."""
         key, session, writing = self._key, self._session, self._writing
         self._key, self._session, self._writing = b"", None, None
         if session is None or writing is None:
@@ -195,7 +198,10 @@ class Registration(RenamedMembers):
 
 
 def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]:
-    """Returns the health check for a URL, or for a function that reports a failure by raising an exception or returning False."""
+    """Converts the `check` argument into a coroutine function that returns True if the instance is healthy.
+
+    `check` is either a URL, or a function that reports a failure by raising an exception or returning False.
+    """
     if isinstance(check, str):
         if not check.startswith(("http://", "https://")):
             raise BadRequest(f"check must be a function or a URL that starts with http:// or https://, got {check!r}")

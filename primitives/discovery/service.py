@@ -47,10 +47,10 @@ NOTHING_SENT = {
 
 
 class ServiceClient:
-    """A client for a service. It discovers the instances, balances calls across them, and avoids instances that fail.
+    """A client for a service. It discovers the service's instances, balances calls across them, and avoids instances that fail.
 
-    A failed call is retried on another instance if it is idempotent or was certainly not sent. While the cluster is unreachable, calls go
-    to the last known instances.
+    A failed call is retried on another instance if the call is idempotent or was certainly not sent. While the cluster is unreachable,
+    calls go to the last known instances.
 
     Args:
         name: The name of the service.
@@ -59,9 +59,9 @@ class ServiceClient:
         rate: A rate limit for the calls from this process, as in `Guard`.
         concurrency: The maximum number of concurrent calls from this process, or a `Bulkhead`.
         timeout: The timeout in seconds for a call, including all of its attempts.
-        attempts: The maximum number of attempts for a call, including the first.
+        attempts: The maximum number of attempts for a call, including the first attempt.
         attempt_timeout: The timeout in seconds for each attempt.
-        balancer: A `Balancer` with custom settings. Its instances are replaced by the discovered ones.
+        balancer: A `Balancer` with custom settings. The discovered instances replace any instances that it already has.
         breaker: A function that takes a name and creates the `CircuitBreaker` for one instance.
         clock: The clock to use, for tests.
         rng: The random number generator to use, for tests.
@@ -155,7 +155,9 @@ class ServiceClient:
     async def call_held(
         self, function: Callable[[Instance, ExitStack], Awaitable[R]], *, idempotent: bool = False, key: str | None = None
     ) -> R:
-        """Like `call`, but for a function that returns before the call has ended, such as one that returns a stream.
+        """Calls `function` with an instance of the service, and lets the call stay in flight after the function returns.
+
+        Use this method instead of `call` when the function returns before the work is finished, for example when it returns a stream.
 
         Args:
             function: A coroutine function that takes an `Instance` and an `ExitStack`. The call counts as in flight until the stack is
@@ -176,17 +178,22 @@ class ServiceClient:
         return await self._guards[idempotent](attempt)()
 
     def httpx(self, transport: "httpx.AsyncBaseTransport | None" = None) -> "httpx.AsyncBaseTransport":
-        """Returns a transport for `httpx.AsyncClient(transport=...)`. It sends URLs whose host is the service name to an instance.
+        """Returns a transport for `httpx.AsyncClient(transport=...)`.
+
+        The transport routes each request whose URL host is the service name to one of the service's instances.
 
         Args:
-            transport: The underlying transport, if it needs other settings than httpx's defaults.
+            transport: The underlying transport. Pass one to override httpx's default settings.
         """
         from quorate.primitives.discovery.httpx_transport import ServiceTransport
 
         return ServiceTransport(self.name, self.call_held, transport)
 
     def aiohttp(self) -> "aiohttp.TCPConnector":
-        """Returns a connector for `aiohttp.ClientSession(connector=...)`. It sends URLs whose host is the service name to an instance."""
+        """Returns a connector for `aiohttp.ClientSession(connector=...)`.
+
+        The connector routes each request whose URL host is the service name to one of the service's instances.
+        """
         from quorate.primitives.discovery.aiohttp_connector import ServiceConnector
 
         return ServiceConnector(self.name, self.call_held, self._timing, self._timeout, self._attempt_timeout)
@@ -214,7 +221,7 @@ class ServiceClient:
         return record.is_healthy and (self._tag is None or self._tag in record.instance.tags)
 
     def _enter(self, held: ExitStack, key: str | None, tried: set[str]) -> Instance:
-        """Returns an instance whose circuit breaker admits the call. Raises BreakerOpen if there is none."""
+        """Returns an instance whose circuit breaker admits the call. Raises BreakerOpen if the breakers of all instances are open."""
         closed = set[str]()
         while True:
             try:
@@ -240,8 +247,9 @@ class ServiceClient:
 
 
 def nothing_sent(error: Exception) -> bool:
-    """Returns whether the error proves that the call had no effect. An error can declare this in a `definite` attribute, as
-    Quorate's do.
+    """Returns True if the error proves that the call had no effect.
+
+    Any exception can declare this by having a true `definite` attribute, as Quorate's errors do.
     """
     definite = getattr(error, "definite", None)
     if definite is not None:

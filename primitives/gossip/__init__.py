@@ -1,3 +1,4 @@
-"""Gossip on real sockets: `Gossip` drives protocols/gossip. It needs no cluster and imports no cluster client. See
-docs/guides/gossip.md.
+"""Runs the gossip protocol in protocols/gossip over real sockets, through the `Gossip` class.
+
+This package needs no Quorate cluster and does not import the cluster client. See docs/guides/gossip.md.
 """

@@ -49,10 +49,10 @@ class _Named:
 
 
 class GossipMap(_Named, MutableMapping[str, Value]):
-    """An eventually consistent, last-writer-wins map that is replicated by gossip. `Gossip.map` returns it.
+    """An eventually consistent, last-writer-wins map that is replicated by gossip. Obtain one from `Gossip.map`.
 
-    It is a `MutableMapping` whose keys are strings and whose values are strings, bytes, numbers or booleans. A write always overrides the
-    writes that its node has already seen, regardless of clock skew.
+    The map is a `MutableMapping` whose keys are strings and whose values are strings, bytes, numbers or booleans. A write always overrides
+    the writes that the writing node has already seen, regardless of clock skew.
 
     Raises:
         BadRequest: A key or value has an unsupported type, or a key is empty or exceeds 1 KiB.
@@ -86,7 +86,7 @@ class GossipMap(_Named, MutableMapping[str, Value]):
 
 
 class GossipCounter(_Named):
-    """An eventually consistent counter that is replicated by gossip. `Gossip.counter` returns it.
+    """An eventually consistent counter that is replicated by gossip. Obtain one from `Gossip.counter`.
 
     Concurrent additions on different nodes are each counted exactly once.
     """
@@ -117,9 +117,10 @@ class GossipCounter(_Named):
 
 
 class GossipSet(_Named, MutableSet[Value]):
-    """An eventually consistent, add-wins set that is replicated by gossip. `Gossip.set` returns it.
+    """An eventually consistent, add-wins set that is replicated by gossip. Obtain one from `Gossip.set`.
 
-    It is a `MutableSet` of strings, bytes, numbers or booleans. If one node removes an element while another adds it, the element stays.
+    The set is a `MutableSet` of strings, bytes, numbers or booleans. If one node removes an element while another node adds it, the element
+    stays in the set.
     """
 
     def __repr__(self) -> str:

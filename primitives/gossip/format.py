@@ -1,7 +1,7 @@
-"""The wire format of gossip packets: the msgpack array [FORMAT, [tag, *fields], ...]. No other module encodes packets.
+"""The wire format of gossip packets, which is the msgpack array [FORMAT, [tag, *fields], ...]. No other module encodes packets.
 
-For any input, `decode` returns well-formed messages or raises ValueError. Messages with an unknown tag are skipped, so that later releases
-can add new ones. Tags and fields are never reused. A change that older nodes would misinterpret needs a higher FORMAT.
+For any input, `decode` returns well-formed messages or raises ValueError. Messages with an unknown tag are skipped, so that later versions
+can add message types. Tags and fields are never reused. A change that older nodes would misinterpret requires a higher FORMAT.
 """
 
 from functools import lru_cache
@@ -66,12 +66,12 @@ def decode(data: bytes) -> Packet:
 
 
 def encode_value(value: Value) -> bytes:
-    """Encodes the value of a cell. Raises OverflowError for an integer of more than 64 bits."""
+    """Encodes a value for a gossip map or set. Raises OverflowError for an integer of more than 64 bits."""
     return _pack(value)
 
 
 def decode_value(data: bytes) -> Value:
-    """Decodes the value of a cell. Raises ValueError if the data is not a supported value."""
+    """Decodes a value from a gossip map or set. Raises ValueError if the data is not a supported value."""
     value = unpackb(data, use_list=False, raw=False)
     if not isinstance(value, Value):
         raise ValueError(f"a gossip value must be a string, bytes, a number or a boolean, got {type(value).__name__}")
@@ -111,7 +111,7 @@ def _check_claim(claim: Claim) -> None:
 def _check_cell(cell: Cell) -> None:
     if not (0 <= cell.rank <= cell.stamp < NUMBER_MAX and cell.age_s >= 0):
         raise ValueError("the rank, stamp or age of a Cell is out of range")
-    # Applications read a whole map or set, so one undecodable entry would make the others unreadable.
+    # Applications read a whole map or set, so one undecodable entry would make all other entries unreadable.
     match cell.kind, cell.value:
         case Kind.MAP, bytes(value):
             cell.key.decode()
@@ -126,7 +126,7 @@ def tags_bytes(tags: tuple[tuple[str, str], ...]) -> int:
 
 @lru_cache(maxsize=10_000)
 def is_reachable(address: str) -> bool:
-    """Returns whether the address is a usable IP address and port. A host name would have to be resolved for each datagram."""
+    """Returns True if the address is a usable IP address and port. Host names are rejected, because each datagram would need a lookup."""
     try:
         host, port = split_address(address)
         return port > 0 and not ip_address(host).is_unspecified

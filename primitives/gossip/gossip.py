@@ -1,6 +1,6 @@
 """Gossip-based membership and shared data, without a Quorate cluster.
 
-protocols/gossip makes all decisions. This module supplies its clock and its sockets.
+The protocol logic is in protocols/gossip. This module connects that logic to a clock and to sockets.
 """
 
 import asyncio
@@ -24,11 +24,11 @@ from quorate.protocols.gossip import TICK_MS, Event, GossipNode, GossipOptions, 
 from quorate.protocols.gossip.messages import NAME_BYTES_MAX, TAGS_BYTES_MAX
 
 LEAVE_S_MAX = 2.0
-"""The real time allowed for announcing a departure. A member that misses the announcement declares this node dead some seconds later."""
+"""How long, in real time, a node spends announcing its departure. A member that misses the announcement declares the node dead later."""
 RELOAD_MS = 1_000
 """The interval at which the key file is reloaded."""
 WARNING_MS = 60_000
-"""The minimum interval between two warnings about rejected packets, because anyone can send such packets."""
+"""The minimum interval between warnings about rejected packets. The warnings are rate-limited because anyone can send such packets."""
 LOG_MESSAGES = {
     PeerJoined: "member joined",
     PeerLeft: "member left",
@@ -123,21 +123,21 @@ class Gossip:
 
     @property
     def members(self) -> Mapping[str, Peer]:
-        """The live members by name, including this one."""
+        """The live members, keyed by name, including the local member."""
         node = self._started
         return {claim.name: claim.peer for claim in (node.claim, *node.live())}
 
     @property
     def suspicions_count(self) -> int:
-        """The number of times that this node suspected a member, or learned that another node did."""
+        """The number of times that this node suspected a member of having failed, or learned that another node suspected one."""
         return self._started.suspicions_count
 
     @property
     def awareness(self) -> int:
-        """The local health score, from 0 to 7.
+        """The local health score, from 0 (healthy) to 7.
 
-        It is 0 while this node receives the responses that it expects. The higher it is, the longer the node waits before it suspects
-        others.
+        The score is 0 while this node receives the responses that it expects. The higher the score, the longer this node waits before it
+        suspects other members of having failed.
         """
         return self._started.awareness.score
 
@@ -146,13 +146,13 @@ class Gossip:
         return self._events.read([PeerJoined(claim.peer) for claim in self._started.live()])
 
     def retag(self, tags: Mapping[str, str]) -> None:
-        """Replaces the tags of this member, and announces the change to the others.
+        """Replaces the tags of this member, and announces the change to the other members.
 
         Args:
             tags: The new tags, up to 512 bytes in total.
 
         Raises:
-            BadRequest: A name or value is not a string, or the tags are too large.
+            BadRequest: A tag name or value is not a string, or the tags are too large.
         """
         self._started.retag(_pairs(tags))
 
@@ -222,7 +222,7 @@ class Gossip:
 
     @property
     def _view(self) -> int:
-        """A hash that changes when a member joins, leaves or changes its tags. Unlike `members`, it takes constant time."""
+        """A hash of the membership that changes when a member joins, leaves or changes its tags. Reading it takes constant time."""
         return self._started.view
 
     @property

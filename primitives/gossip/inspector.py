@@ -15,11 +15,11 @@ from quorate.protocols.gossip.messages import Look, Sync
 TIMEOUT_S = 3.0
 """The timeout of a query. A healthy member responds immediately."""
 OTHERS_MAX = 5
-"""The number of other members that are tried if the last responding one fails. More would only delay the error."""
+"""The number of other members to try if the member that last responded fails. Trying more members would only delay the error."""
 
 
 class GossipInspector:
-    """Reads the membership of a gossip cluster from any reachable member in `join`. The caller must `close` it."""
+    """Reads the membership of a gossip cluster from any reachable address in `join`. The caller must `close` the inspector."""
 
     def __init__(self, join: Sequence[str], *, key_file: Path | None = None) -> None:
         self._keyring = None if key_file is None else Keyring(key_file)
@@ -63,7 +63,7 @@ class GossipInspector:
         writer.write(frame(self._keyring.encrypt(request) if self._keyring else request))
         length = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
         if length > FRAME_BYTES_MAX:
-            raise ValueError(f"a frame of {length:,} bytes is too large")
+            raise ValueError(f"the response is too large: {length:,} bytes")
         response = await reader.readexactly(length)
         packet = decode(self._keyring.decrypt(response) if self._keyring else response)
         return next((message.claims for message in packet.messages if isinstance(message, Sync)), ())

@@ -1,10 +1,11 @@
-"""Authenticated encryption of packets with the keys in a file. The first key encrypts, and all keys decrypt.
+"""Authenticated encryption of packets with the keys in a file. The first key is used to encrypt, and all keys are tried to decrypt.
 
-    packet    MARK, salt, AES-256-GCM of (unix time in ms, data)
+An encrypted packet consists of the byte MARK, a random salt, and the AES-256-GCM ciphertext of the Unix time in milliseconds followed by
+the data.
 
-Each packet has its own key, derived from the file's key and the random salt, because a large cluster sends more packets than one GCM key
-with random nonces allows. To prevent replay, a member accepts a packet only once, and only within AGE_MS_MAX of its timestamp. Within that
-time a copy can still be sent to another member, which the protocol handles like any late duplicate.
+Each packet has its own key, derived from the file's key and the salt, because a large cluster sends more packets than one GCM key with
+random nonces allows. To prevent replay, a member accepts a packet only once, and only within AGE_MS_MAX of the packet's timestamp. Within
+that time, a copy can still be replayed to another member. The protocol handles such a copy like any late duplicate.
 """
 
 import hmac
@@ -23,7 +24,7 @@ from quorate.inputs.files import TEXT_BYTES_MAX, expand_path, read_bytes, read_l
 from quorate.logs import application_logger
 
 MARK = b"\xc1"
-"""The first byte of an encrypted packet. No msgpack value begins with this byte, so no unencrypted packet does."""
+"""The first byte of an encrypted packet. An unencrypted packet never begins with this byte, because no msgpack value does."""
 KEY_BYTES = 32
 SALT_BYTES = 16
 NONCE = bytes(12)
@@ -37,7 +38,7 @@ KEY_ADVICE = "generate a key with `openssl rand -base64 32`"
 
 
 class Keyring:
-    """The keys of one file. The constructor raises BadRequest if the file cannot be used."""
+    """The gossip encryption keys that are loaded from one file. The constructor raises BadRequest if the file cannot be used."""
 
     def __init__(self, path: str | os.PathLike[str], *, unix_ms: Callable[[], int] = unix_ms) -> None:
         self._path = path
@@ -48,7 +49,7 @@ class Keyring:
         """The salts of the accepted packets, grouped by their timestamps in periods of AGE_MS_MAX."""
 
     def reload(self) -> None:
-        """Reloads the file. If it cannot be used, the current keys are kept and the problem is logged once."""
+        """Reloads the key file. If the file cannot be used, the current keys are kept and the problem is logged once."""
         try:
             keys = _read_keys(self._path)
         except BadRequest as error:

@@ -1,8 +1,9 @@
 """Exports the metrics of a gossip member through prometheus_client.
 
-from quorate.primitives.gossip.metrics import export
+Usage:
 
-export(gossip)
+    from quorate.primitives.gossip.metrics import export
+    export(gossip)
 """
 
 from collections.abc import Iterator
@@ -30,5 +31,5 @@ class GossipMetrics(Collector):
 
 
 def export(gossip: Gossip, registry: CollectorRegistry = REGISTRY) -> None:
-    """Registers the metrics of a started `Gossip`. A registry can hold the metrics of only one."""
+    """Registers the metrics of a started `Gossip`. A registry can hold the metrics of only one `Gossip`."""
     registry.register(GossipMetrics(gossip))

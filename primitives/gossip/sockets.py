@@ -13,15 +13,15 @@ from typing import Protocol, cast
 from quorate.cluster.wire.tcp import connect, join_address, resolve, split_address
 
 FRAME_BYTES_MAX = 16 << 20
-"""The maximum size of a frame. A full member list or a Delta of the store is far smaller."""
+"""The maximum size of a frame. Even a full member list or a `Delta` message with shared data is far smaller."""
 LENGTH_BYTES = 4
 IDLE_S = 5.0
-"""The idle timeout of a connection, which is longer than an exchange takes."""
+"""The idle timeout of a connection. It is longer than a normal exchange of request and response takes."""
 CONNECT_S = 3.0
 FLUSH_S = 1.0
 """The time allowed on shutdown for sending buffered data."""
 STREAMS_MAX = 500
-"""The maximum number of connections. Further ones are closed immediately. Each connection may buffer one frame."""
+"""The maximum number of connections. Further connections are closed immediately. Each connection can buffer one frame."""
 FRAMES_WAITING_MAX = 10
 """The maximum number of frames that are queued for one peer while the connection to it is being established."""
 PORTS_TRIED = 20
@@ -81,7 +81,8 @@ class Sockets:
     def send(self, to: str, data: bytes, *, is_stream: bool) -> None:
         if not is_stream:
             if self._datagrams is not None:
-                with suppress(OSError, ValueError):  # The datagram is lost. asyncio's own loop reports this to `error_received` instead.
+                # The datagram is treated as lost. The standard asyncio event loop calls `error_received` instead of raising.
+                with suppress(OSError, ValueError):
                     self._datagrams.sendto(data, split_address(to))
         elif to in self._streams:
             self._streams[to].write(data)

@@ -1,8 +1,10 @@
-"""Maglev hashing: a lookup table of nodes, indexed by the hash of a key. It has the fastest lookups and the most even distribution.
+"""Maglev hashing, which uses a lookup table of nodes indexed by the hash of a key.
 
-Source: Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load Balancer", 2016, section 3.4. Each node has a preference order
-over all entries, and the nodes take turns to claim them. The drawback is that adding or removing a node also moves some keys of the other
-nodes.
+Of the algorithms in this package, Maglev has the fastest lookups and the most even distribution. Each node has a preference order over all
+table entries, and the nodes take turns claiming entries. The drawback is that adding or removing a node also moves some keys between the
+other nodes.
+
+Source: Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load Balancer", 2016, section 3.4.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,10 +17,10 @@ from quorate.primitives.hashing.nodes import no_nodes, weights_of
 SIZE = 65_537
 """The default table size, which is enough for 100 nodes.
 
-With 1,000 nodes, a change moves seven times as many keys as necessary, and a HashRing is the better choice.
+With 1,000 nodes, adding or removing a node moves seven times as many keys as necessary, and a `HashRing` is the better choice.
 """
 SIZE_MAX = 2**24
-"""The maximum table size, which takes 128 MB."""
+"""The maximum table size. A table of this size takes 128 MB."""
 
 
 class Maglev:
@@ -63,7 +65,7 @@ class Maglev:
             node: The name of the node.
 
         Raises:
-            BadRequest: The table has fewer entries than nodes.
+            BadRequest: There would be more nodes than table entries.
         """
         if node not in self._nodes:
             self._build([*self._nodes, node])

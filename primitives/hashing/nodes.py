@@ -1,4 +1,4 @@
-"""The handling of node names, weights and zones that the hashing algorithms share."""
+"""Helpers for node names, weights and zones, shared by the hashing algorithms."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
@@ -30,9 +30,10 @@ def no_nodes() -> Unavailable:
 
 
 def spread(order: Iterator[str], zones: Mapping[str, str], zone_count: int, count: int) -> list[str]:
-    """Returns up to `count` nodes, spread across zones: the most preferred node of each zone, then the second of each, and so on.
+    """Returns up to `count` nodes, spread across zones.
 
-    `order` yields the nodes in order of preference. A node without a zone counts as a separate zone.
+    The result has the most preferred node of each zone first, then the second most preferred node of each zone, and so on. `order` yields
+    the nodes in order of preference. A node without a zone counts as being in a zone of its own.
     """
     chosen: list[str] = []
     while len(chosen) < count:

@@ -11,17 +11,18 @@ from quorate.primitives.hashing.nodes import Nodes, check_weight, no_nodes, spre
 
 
 class Rendezvous:
-    """Rendezvous (highest random weight) hashing, which maps a key to the node with the highest score for it.
+    """Rendezvous (highest random weight) hashing, which maps a key to the node with the highest score for that key.
 
-    Shares are exactly proportional to the weights, and adding or removing a node takes constant time. A lookup takes time proportional to
-    the number of nodes. The object supports `len`, `in` and iteration over its nodes. Source: Thaler and Ravishankar, 1998.
+    Each node's share of the keys is exactly proportional to its weight, and adding or removing a node takes constant time. A lookup takes
+    time proportional to the number of nodes. The object supports `len`, `in` and iteration over its nodes. Source: Thaler and Ravishankar,
+    1998.
 
     Args:
         nodes: The names of the nodes, or a mapping from names to weights.
         zones: The zone of each node. The `nodes` method spreads replicas across zones.
 
     Raises:
-        BadRequest: A weight is not positive and finite.
+        BadRequest: A weight is not a positive, finite number.
     """
 
     def __init__(self, nodes: Nodes = (), *, zones: Mapping[str, str] | None = None) -> None:
@@ -96,7 +97,7 @@ class Rendezvous:
         return best
 
     def nodes(self, key: str, *, count: int) -> list[str]:
-        """Returns distinct nodes for the replicas of a key, starting with its owner and spread across as many zones as possible.
+        """Returns distinct nodes for the replicas of a key. The key's owner comes first, and the nodes span as many zones as possible.
 
         Args:
             key: The key to look up.

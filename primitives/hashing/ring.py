@@ -18,19 +18,23 @@ from quorate.errors import BadRequest
 from quorate.primitives.hashing.nodes import Nodes, check_weight, no_nodes, spread, weights_of
 
 POINTS = 160
-"""The number of points (virtual nodes) of a node of weight 1. Among 100 nodes, the busiest has a fifth more keys than the average."""
+"""The number of points (virtual nodes) for a node of weight 1. With 100 nodes, the busiest node gets about 20% more keys than average."""
 POINTS_MAX = 1_000_000
-"""The maximum number of points on a ring, which take about 150 MB."""
+"""The maximum number of points on a ring. That many points take about 150 MB."""
 PREFIX_BITS_MAX = 18
-"""The maximum length of the hash prefixes in the lookup table, which then takes 2 MB."""
+"""The maximum length in bits of the hash prefixes in the lookup table. At this length, the table takes 2 MB."""
 ROUNDING = 1e-9
-"""The tolerance that keeps a floating-point error from rounding a load bound of 11 up to 12."""
+"""A tolerance for floating-point error, so that, for example, a load bound of exactly 11 is not rounded up to 12."""
 
 Table = tuple[list[str | None], int, list[int], list[str]]
-"""The lookup table: the node for each hash prefix (None if a point has that prefix), the number of bits after the prefix, all points, and
-their nodes.
+"""A ring's lookup table, as a tuple of four fields.
 
-A ring replaces the table atomically, so that another thread sees the nodes either before or after a change.
+- The owning node for each hash prefix, or None if a point lies within that prefix.
+- The number of hash bits after the prefix.
+- All points, in ascending order.
+- The node that owns each point.
+
+A ring replaces its table atomically, so another thread sees the nodes either before or after a change.
 """
 
 
@@ -127,7 +131,7 @@ class HashRing:
             raise no_nodes() from None
 
     def nodes(self, key: str, *, count: int) -> list[str]:
-        """Returns distinct nodes for the replicas of a key, starting with its owner and spread across as many zones as possible.
+        """Returns distinct nodes for the replicas of a key. The key's owner comes first, and the nodes span as many zones as possible.
 
         Args:
             key: The key to look up.
@@ -136,14 +140,14 @@ class HashRing:
         return spread(self.walk(key), self._zones, self._zone_count, count)
 
     def bounded_node(self, key: str, loads: Mapping[str, int], *, epsilon: float = 0.25) -> str:
-        """Returns the first node for a key that has spare capacity (consistent hashing with bounded loads).
+        """Returns the first node at or after a key's position that has spare capacity (consistent hashing with bounded loads).
 
-        A node has spare capacity if its load, including this key, is at most `1 + epsilon` times the weighted average, rounded up.
+        A node has spare capacity if its load, including this key, is at most `1 + epsilon` times the weighted average load, rounded up.
 
         Args:
             key: The key to look up.
             loads: The current load of each node, which the caller tracks.
-            epsilon: The fraction by which a load may exceed the average.
+            epsilon: The fraction by which a node's load is allowed to exceed the average.
 
         Raises:
             BadRequest: `epsilon` is negative.
@@ -186,7 +190,7 @@ class HashRing:
         return shares
 
     def walk(self, key: str) -> Iterator[str]:
-        """Yields each node once, in the order in which the nodes' points follow a key on the ring.
+        """Walks the ring from a key's position, and yields each node the first time that one of its points is reached.
 
         Args:
             key: The key to start from.
@@ -206,8 +210,8 @@ class HashRing:
         counts = self._count_points(weights)
         if sum(counts.values()) > POINTS_MAX:
             raise BadRequest(
-                f"a ring can have at most {POINTS_MAX:,} points, got {sum(counts.values()):,}; a node of weight 1 has {POINTS}, so "
-                "use smaller weights or fewer nodes"
+                f"a ring can have at most {POINTS_MAX:,} points, got {sum(counts.values()):,}; a node of weight 1 has {POINTS} "
+                "points, so use smaller weights or fewer nodes"
             )
         changed = {name for name in {*counts, *self._point_counts} if counts.get(name) != self._point_counts.get(name)}
         points = [point for point in self._points if point[1] not in changed]
@@ -219,7 +223,7 @@ class HashRing:
         self._table = self._index(points)
 
     def _sort(self, points: list[tuple[int, str]], nodes: Iterable[str]) -> None:
-        """Breaks ties by name, so that the order in which nodes were added does not matter."""
+        """Sorts the points. Ties are broken by node name, so that the order in which nodes were added does not matter."""
         points.sort()
 
     def _index(self, points: list[tuple[int, str]]) -> Table:
@@ -257,9 +261,9 @@ def float32(number: float) -> float:
 class Ketama(HashRing):
     """A hash ring that is compatible with libketama, and has the interface of `HashRing`.
 
-    Given the same "host:port" names, weights and order, it maps every key to the same server as libketama. As in libketama, a server's
-    points depend on its share of the total weight. Adding or removing a server can therefore move a few keys between the others, and a
-    server with less than a fortieth of the average weight gets no keys.
+    Given the same "host:port" names, weights and order, this ring maps every key to the same server as libketama does. As in libketama, a
+    server's points depend on its share of the total weight. Adding or removing a server can therefore move a few keys between the other
+    servers. A server with less than 1/40 of the average weight gets no keys.
 
     Args:
         nodes: The names of the servers, or a mapping from names to weights.
@@ -270,7 +274,8 @@ class Ketama(HashRing):
     _hash_bits = 32
 
     def _count_points(self, weights: Mapping[str, float]) -> dict[str, int]:
-        # libketama computes a share in 32-bit floats and rounds the product to 32 bits again. Each of 61 equal servers gets 39 digests.
+        # libketama computes a share in 32-bit floats and rounds the product to 32 bits again. For example, with 61 servers of equal weight,
+        # each server gets 39 digests instead of 40.
         total = fsum(weights.values())
         is_integral = total < 2**64 and all(weight % 1 == 0 for weight in weights.values())  # libketama supports only integer weights.
         shares = {name: float32(weight) / float32(total) if is_integral else weight / total for name, weight in weights.items()}
@@ -278,7 +283,7 @@ class Ketama(HashRing):
         return {name: count * 4 for name, count in digests.items() if count}
 
     def _sort(self, points: list[tuple[int, str]], nodes: Iterable[str]) -> None:
-        """Gives a point that two servers share to the one listed first, as libketama does with glibc's stable qsort."""
+        """Sorts the points. If two servers share a point, the server listed first owns it, as in libketama with glibc's stable qsort."""
         positions = {name: position for position, name in enumerate(nodes)}
         points.sort(key=lambda point: point[0] << 32 | positions[point[1]])
 

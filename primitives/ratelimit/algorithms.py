@@ -1,11 +1,11 @@
-"""The rate limiting algorithms, as functions of integer time.
+"""The rate limiting algorithms. Time is measured in integer ticks.
 
 - A rejected request consumes nothing.
-- `wait` is exact: a request is admitted after that many ticks, and rejected one tick earlier.
-- A state is small, except for that of a sliding log, and can be discarded `memory` ticks after it was created.
+- The result of `wait` is exact: a request is admitted after that many ticks, and would be rejected one tick earlier.
+- The state for a key is small, except in a sliding log, and can be discarded `memory` ticks after it was created.
 
-Most algorithms count in units of one tick divided by `count`, in which a request costs `period`. All numbers are then integers, and nothing
-is rounded.
+Most algorithms measure usage in units of 1/`count` of a tick, so that one request costs `period` units. All numbers are then integers, and
+nothing is rounded.
 """
 
 from abc import ABC, abstractmethod
@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 S = TypeVar("S")
 
 COLD_FACTOR = 3
-"""The factor by which a cold warm-up limiter is slower than its full rate, as in Guava."""
+"""The factor by which a fully cold warm-up limiter is slower than its full rate, as in Guava."""
 
 
 class Algorithm(ABC, Generic[S]):
@@ -51,14 +51,15 @@ class Algorithm(ABC, Generic[S]):
 
 
 class Meter(Algorithm[S]):
-    """An algorithm in which usage drains at a constant rate. The three subclasses admit the same requests, and differ only in
-    their state.
+    """The base class of the algorithms in which usage drains at a constant rate.
+
+    GCRA, the leaky bucket and the token bucket admit exactly the same requests, and differ only in how they store their state.
     """
 
     def __init__(self, count: int, period: int, burst: int) -> None:
         super().__init__(count, period, burst)
         self.worst = count + burst - 1
-        # In lowest terms the count is nearly always 1, which saves a multiplication.
+        # Reducing the fraction count/period nearly always makes the count 1, which saves a multiplication.
         shared = gcd(count, period)
         self.count, self.period = count // shared, period // shared
         self.full = burst * self.period
@@ -93,7 +94,7 @@ class Gcra(Meter[int]):
         return max(0, (state or 0) - now * self.count)
 
     def divided(self, parts: int) -> "Gcra":
-        """Returns one of `parts` equal shares of this limit. It counts in the same unit, so existing states stay valid."""
+        """Returns a limit that is 1/`parts` of this limit. The new limit uses the same time unit, so existing states stay valid."""
         share = copy(self)
         share.burst, share.period = max(1, self.burst // parts), self.period * parts
         share.full = share.burst * share.period
@@ -127,7 +128,9 @@ class TokenBucket(Meter[tuple[int, int]]):
 
 
 class FixedWindow(Algorithm[tuple[int, int]]):
-    """A fixed window counter. Its state is a window and its usage. Twice the limit can be admitted around a window boundary."""
+    """A fixed window counter. Its state is the window's number and usage. Up to twice the limit can be admitted around a window
+    boundary.
+    """
 
     def __init__(self, count: int, period: int, burst: int) -> None:
         super().__init__(count, period, burst)
@@ -149,9 +152,9 @@ class FixedWindow(Algorithm[tuple[int, int]]):
 
 
 class SlidingCounter(Algorithm[tuple[int, int, int]]):
-    """A sliding window counter. Its state is the usage of the current and the previous window.
+    """A sliding window counter. Its state is the usage in the current window and in the previous window.
 
-    The previous window is weighted by the fraction of it that lies within the last period.
+    The previous window's usage is weighted by the fraction of that window that lies within the last period.
     """
 
     def __init__(self, count: int, period: int, burst: int) -> None:
@@ -181,7 +184,7 @@ class SlidingCounter(Algorithm[tuple[int, int, int]]):
         return self.period - now % self.period + (self.period if used else 0) if used or before else 0
 
     def _covered(self, before: int, room: int) -> int:
-        """Returns how many ticks of the previous window may still count without their weighted usage exceeding `room`."""
+        """Returns the longest overlap with the previous window, in ticks, at which that window's weighted usage does not exceed `room`."""
         return min(self.period, room * self.period // before) if before else self.period
 
     def _at(self, state: tuple[int, int, int] | None, now: int) -> tuple[int, int, int]:
@@ -199,7 +202,7 @@ class SlidingLog(Algorithm[deque[int]]):
         self.worst = count
 
     def take(self, state: deque[int] | None, now: int, cost: int) -> deque[int] | None:
-        """Updates the state in place instead of copying it."""
+        """Returns the state after the request, or None if the request is rejected. The state is updated in place rather than copied."""
         state = deque() if state is None else state
         outdated = self._outdated(state, now)
         if len(state) - outdated + cost > self.count:
@@ -225,10 +228,11 @@ class SlidingLog(Algorithm[deque[int]]):
 
 
 class WarmUp(Algorithm[tuple[int, int]]):
-    """Spaces requests evenly, and starts slowly after an idle time so that caches can fill (Guava's SmoothWarmingUp).
+    """Spaces requests evenly, and starts slowly after an idle period so that caches can fill (Guava's SmoothWarmingUp).
 
-    The state is the time at which the next request can be admitted, and the coldness at that time. Coldness ranges from 0 to `cold`, which
-    it reaches after an idle time of that length. Above half of `cold`, requests are spaced further apart, by up to COLD_FACTOR.
+    The state is the time at which the next request can be admitted, and the coldness at that time. Coldness measures accumulated idle time,
+    from 0 up to `cold`. When coldness exceeds half of `cold`, the interval between requests grows, up to COLD_FACTOR times the normal
+    interval.
     """
 
     def __init__(self, count: int, period: int, burst: int, cold: int | None = None) -> None:
@@ -246,7 +250,10 @@ class WarmUp(Algorithm[tuple[int, int]]):
         return now + cost * self.period + self._extra(coldness) - self._extra(warmer), warmer
 
     def _extra(self, coldness: int) -> int:
-        """Returns the extra time that warming up from this coldness takes: the area under a line that rises from half of `cold`."""
+        """Returns the extra time needed to warm up from `coldness`.
+
+        The extra delay per request rises linearly from zero at half of `cold`, and the result is the area under that line.
+        """
         above = max(0, 2 * coldness - self.cold)
         return (COLD_FACTOR - 1) * above * above // (4 * self.cold)
 

@@ -18,23 +18,23 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 NAT64 = IPv6Network("64:ff9b::/96")
-"""The NAT64 prefix (RFC 6052), under which a translator presents every IPv4 client."""
+"""The NAT64 prefix (RFC 6052). A NAT64 gateway maps every IPv4 client to an IPv6 address with this prefix."""
 RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
 """The ASGI messages that carry response headers."""
 
 
 def client_host(scope: Scope) -> str:
-    """Returns the client address of an ASGI request as a rate limit key.
+    """Returns the client address of an ASGI request, for use as a rate limit key.
 
-    An IPv6 address is reduced to its /64 network, because a subscriber can use any address in it. An IPv4 address in IPv6 form
-    (::ffff:192.0.2.7) counts as that IPv4 address. Behind a proxy the address is the proxy's, unless the ASGI server trusts the proxy's
-    headers.
+    An IPv6 address is reduced to its /64 network, because one subscriber can use any address in that network. An IPv4-mapped IPv6 address,
+    such as ::ffff:192.0.2.7, counts as the IPv4 address. Behind a proxy, the result is the proxy's address, unless the ASGI server trusts
+    the proxy's forwarding headers.
 
     Args:
         scope: The ASGI scope of the request.
 
     Returns:
-        The IPv4 address or IPv6 network. Requests without an address, as on a Unix socket, share the key "".
+        The IPv4 address or IPv6 network. Requests without an address, for example on a Unix socket, share the key "".
     """
     client = scope.get("client")
     host = str(client[0] or "") if client else ""

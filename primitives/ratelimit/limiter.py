@@ -1,7 +1,8 @@
 """Per-key rate limits within one process.
 
 `allow` and `take` return immediately. Waiters are admitted in order of arrival, and a cancelled waiter consumes nothing. A key is evicted
-only after its usage has expired, never to make room for another. One lock guards all state, so threads and event loops can share a limiter.
+only after its usage has expired, never to make room for another key. One lock guards all state, so threads and event loops can share a
+limiter.
 """
 
 import asyncio
@@ -54,11 +55,11 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 WAITERS_MAX = 100_000
-"""The maximum number of waiters for one key. Each is a task, and a further one would wait for an impractically long time."""
+"""The maximum number of waiters for one key. Each waiter holds a task, and any further waiter would wait impractically long."""
 KEYS_MAX = 1_000_000
-"""The default for `max_keys`: about 130 MB with short keys."""
+"""The default for `max_keys`. That many short keys take about 130 MB."""
 UNKNOWN_REFUSED_MAX = 100
-"""Events are reported for at most this many keys that were never admitted, since `max_keys` does not count those."""
+"""The limit on tracking rejected keys that were never admitted, for reporting events. `max_keys` does not cover such keys."""
 KEY_LENGTH_MAX = 200
 """The maximum length of a key in a distributed limiter. A longer key is replaced by its hash."""
 
@@ -81,7 +82,7 @@ class RateLimitDecision(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LimitingStarted:
-    """The `RateLimiter` event that reports that requests for a key have started to be rejected."""
+    """A `RateLimiter` event reporting that the limiter has started to reject requests for a key."""
 
     key: str
     """The rate limit key."""
@@ -91,7 +92,10 @@ class LimitingStarted:
 
 @dataclass(frozen=True, slots=True)
 class LimitingEnded:
-    """The `RateLimiter` event that reports that a request for a key was admitted without waiting again, or that the key has become idle."""
+    """A `RateLimiter` event reporting that the limiter has stopped rejecting requests for a key.
+
+    The event is published when a request for the key is admitted immediately, or when the key expires from disuse.
+    """
 
     key: str
     """The rate limit key."""
@@ -112,7 +116,7 @@ observer: RateLimitObserver | None = None
 
 
 Turn = asyncio.Future[None]
-"""A waiter's entry in the queue of a key. It is resolved when the waiter reaches the head, or when its timeout expires."""
+"""A future that represents a waiter in a key's wait queue. It is resolved when the waiter reaches the head or its timeout expires."""
 
 
 class WaitingLimiter(Policy):
@@ -202,7 +206,7 @@ class RateLimiter(WaitingLimiter):
             raise BadRequest(
                 f"warm_up must be greater than 0 with the algorithm warm-up and omitted otherwise, got {warm_up} with {algorithm}"
             )
-        # A supplied clock ticks in milliseconds. Counting in its ticks keeps the reported times exact by that clock.
+        # A caller-supplied clock ticks in milliseconds. Counting in that clock's ticks keeps the reported times exact.
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
         self._timing = clock or LoopTiming()
         period, burst = self.rate.period_s * self._second, burst or self.rate.count
@@ -214,7 +218,7 @@ class RateLimiter(WaitingLimiter):
         self._lock = RLock()  # The lock is reentrant, because the garbage collector may finalize an abandoned waiter while it is held.
         self._recent: dict[str, Any] = {}
         self._older: dict[str, Any] = {}
-        """The keys that were last used before `_recent` was started. They are dropped together at `_drop_at`."""
+        """The keys that have not been used since `_recent` was last reset. They are all dropped at the time `_drop_at`."""
         self._drop_at = 0
         self._warned_of_drop_at = -1
         self._wait_queues: dict[str, OrderedDict[Turn, None]] = {}
@@ -230,7 +234,7 @@ class RateLimiter(WaitingLimiter):
         return f"<RateLimiter {self.name} {self.rate}{burst} {self.algorithm}: {worst}, in this process>"
 
     def __getstate__(self) -> dict[str, object]:
-        """Returns the state for `pickle` and `copy.deepcopy`. A copy has the usage of the original, but neither its lock nor
+        """Returns the state for `pickle` and `copy.deepcopy`. A copy keeps the original's recorded usage, but not its lock or
         its waiters.
         """
         return {name: value for name, value in vars(self).items() if name not in ("_lock", "_wait_queues")}
@@ -253,7 +257,7 @@ class RateLimiter(WaitingLimiter):
             BadRequest: `cost` is negative.
         """
         if cost == 1 and self._gcra is not None:
-            # Gcra.take and the two common outcomes of _decide, inlined, which saves most of the time that the lock takes.
+            # This branch inlines Gcra.take and the two common outcomes of _decide, which offsets most of the cost of the lock.
             count, period, room = self._gcra
             if key not in self._refused:
                 try:
@@ -271,7 +275,7 @@ class RateLimiter(WaitingLimiter):
                 finally:
                     self._lock.release()
             elif observer is None and self._recent.get(key, 0) - self._now() * count > room:
-                # This rejection needs no lock: the state was read before the clock, and other threads can only have raised it.
+                # This rejection needs no lock. The state was read before the clock, and other threads can only have increased the state.
                 try:
                     self._refused[key] += 1
                     return False
@@ -282,7 +286,8 @@ class RateLimiter(WaitingLimiter):
         try:
             self._lock.acquire()
             now, state = self._now(), self._recent.get(key)
-            # The common outcome of _decide for any algorithm and cost. A rejection changes no usage, so _decide can repeat it.
+            # This is a fast path for the common outcome of _decide, for any algorithm and cost. A rejection changes no usage, so _decide
+            # can safely evaluate the request again.
             is_routine = state is not None and now < self._drop_at and key not in self._wait_queues and key not in self._refused
             if is_routine and (state := self._algorithm.take(state, now, cost)) is not None:
                 self._recent[key] = state
@@ -295,7 +300,9 @@ class RateLimiter(WaitingLimiter):
         return allowed
 
     def take(self, key: str = "", *, cost: int = 1) -> RateLimitDecision:
-        """Like `allow`, but also reports what remains of the limit and when to retry. Waiters for the key have priority.
+        """Admits the request if the limit allows it now, and returns a decision with the remaining quota and the time to retry.
+
+        Tasks that are already waiting for the key have priority over this request.
 
         Args:
             key: The rate limit key.
@@ -318,7 +325,7 @@ class RateLimiter(WaitingLimiter):
         return RateLimitDecision(allowed, remaining, retry_after, reset / self._second)
 
     def require(self, key: str = "", *, cost: int = 1) -> None:
-        """Like `allow`, but raises an exception if the request is rejected.
+        """Admits the request if the limit allows it now, and otherwise raises `RateLimited`.
 
         Args:
             key: The rate limit key.
@@ -369,7 +376,7 @@ class RateLimiter(WaitingLimiter):
         return len(self._recent) + len(self._older)
 
     def _forget_expired(self) -> None:
-        """Frees the memory of expired keys, which otherwise happens only during a request."""
+        """Frees the memory of expired keys. Without this call, expired keys are freed only when a request arrives."""
         with self._lock:
             self._drop_unused(self._now())
 
@@ -389,7 +396,10 @@ class RateLimiter(WaitingLimiter):
             return rate_limited_error(self.name, self.rate, key, cost, self._retry_after(key, cost, self._now()))
 
     async def _wait_in_queue(self, key: str, cost: int, timeout: float | None) -> None:
-        """Waits in the queue of a key. Only the first waiter consults the algorithm, and each waiter that leaves wakes the first."""
+        """Waits in the key's queue until the request is admitted.
+
+        Only the waiter at the head of the queue checks the limit. Whenever a waiter leaves, it wakes the waiter at the head.
+        """
         turn: Turn = asyncio.get_running_loop().create_future()
         began, give_up_at, timer = self._now(), None, None
         with self._lock:
@@ -496,8 +506,9 @@ class RateLimiter(WaitingLimiter):
         self._events.publish(event)
 
     def _wait(self, key: str, cost: int, now: int) -> int:
-        """Returns the ticks until a rejected request may be admitted. The result is at least 1, because free capacity may belong to a
-        waiter.
+        """Returns the number of ticks until a rejected request could be admitted.
+
+        The result is at least 1, because capacity that is free now may be reserved for a waiter.
         """
         state = self._state(key)
         return max(1, self._algorithm.wait(state, now, cost) if state is not None or self._has_room(key) else self._drop_at - now)
@@ -536,7 +547,7 @@ def negative_cost_error(cost: int) -> BadRequest:
 def rate_limited_error(name: str, rate: Rate, key: str, cost: int, retry_after: float | None) -> RateLimited:
     whose = f" for {key}" if key else ""
     if retry_after is None:
-        return RateLimited(f"{name} allows {rate}{whose}, so a cost of {cost} can never be admitted")
-    what = "retry" if cost == 1 else f"retry the cost of {cost}"
+        return RateLimited(f"{name} allows {rate}{whose}, so a request with a cost of {cost} can never be admitted")
+    what = "retry" if cost == 1 else f"retry this request (cost {cost})"
     seconds = round(retry_after, 1 if retry_after >= 0.1 else 3)
     return RateLimited(f"{name} allows {rate}{whose}; {what} in {seconds:g} s", retry_after=retry_after)

@@ -1,7 +1,7 @@
-"""Tracks the processes that share a limit, and the share that each may use without coordination.
+"""Tracks the processes that share a rate limit, and the share of the limit that each process can use without coordination.
 
-Each process has a key on its lease and counts the keys of all processes. If there are few processes, they watch for changes. If there are
-many, they poll the count instead, because with watches every join would cost one notification for each process.
+Each process writes a key on its lease and counts the keys of all processes. If there are few processes, they watch the keys for changes. If
+there are many, they poll the count instead, because with watches every join would cost one notification per process.
 """
 
 import asyncio
@@ -27,9 +27,9 @@ TTL_S = 10.0
 RETRY_MS = 500
 """The backoff after an error from the cluster."""
 WATCHING_MAX = 16
-"""Up to this many processes watch each other. Beyond it, one more process changes a share by less than 6%."""
+"""The largest number of processes that use watches rather than polling. Above it, one more process changes each share by less than 6%."""
 POLL_MS = 3_000
-"""The polling interval. It is about that of lease renewals, so polling at most doubles the requests of an idle process."""
+"""The interval for polling the process count. It roughly equals the lease renewal interval, so polling at most doubles idle traffic."""
 
 
 class LocalShare(RateLimiter):
@@ -49,7 +49,7 @@ class LocalShare(RateLimiter):
 
 
 class ShareMembership:
-    """Keeps a share in step with the number of processes."""
+    """Registers this process as a user of a shared rate limit, and resizes its local share as processes join and leave."""
 
     def __init__(self, backend: KeyBackend, name: str, share: LocalShare, monitor: OutageMonitor) -> None:
         self._backend = backend
@@ -59,7 +59,7 @@ class ShareMembership:
         self._following: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
         self._refusal: QuorateError | None = None
-        """The error with which the cluster refuses to let this process join."""
+        """The error that the cluster returned when it refused to register this process, if any."""
         call_in_forked_child(self)
 
     @property
@@ -67,7 +67,9 @@ class ShareMembership:
         return self._following is not None and not self._following.done() and self._answered.is_set() and self._refusal is None
 
     async def join(self) -> None:
-        """Returns once the number of processes is known. Raises the cluster's error if this process is refused."""
+        """Registers this process and waits until the number of processes is known. Raises the cluster's error if registration
+        is refused.
+        """
         if not is_running(self._following):
             self._answered, self._refusal = asyncio.Event(), None
             self._following = self._backend.store.background.start(self._follow())
@@ -76,7 +78,7 @@ class ShareMembership:
             raise copy(self._refusal)
 
     def on_session_lost(self) -> None:
-        """Does nothing: `_count` notices that the lease is lost."""
+        """Does nothing, because `_count` detects the loss of the lease itself."""
 
     def _on_forked(self) -> None:
         """Makes a forked child join as a separate process."""
@@ -106,7 +108,7 @@ class ShareMembership:
                 await sleep(store.timing, RETRY_MS)
 
     async def _count(self, session: LeaseSession, key: bytes) -> None:
-        """Joins, and keeps the share up to date until this process has to join again."""
+        """Registers this process, and keeps its share up to date until the registration is lost."""
         store = self._backend.store
         start, end = commands.prefix(self._prefix)
         joining = [commands.put(key, self._backend.id, lease=session.lease.id), commands.range(start, end, count_only=True)]

@@ -1,14 +1,17 @@
-"""Resolves the names of a domain to DNS records.
+"""Resolves the names in a domain to DNS records.
 
-    billing.internal            a service: A, AAAA, SRV, TXT
-    v2.billing.internal         the instances of the service that have a tag
-    _billing._tcp.internal      SRV, in the notation of RFC 2782
-    n1.node.internal            a node of the cluster
-    10-0-0-7.node.internal      the host of an instance, which is the target of SRV records
-    internal, ns.internal       SOA and NS; this server
+For example, the domain "internal" has these names:
 
-An unhealthy instance never appears in an answer. A name that exists, but has no record of the queried type, gets an empty answer rather
-than NXDOMAIN.
+    billing.internal            The A, AAAA, SRV and TXT records of the service "billing".
+    v2.billing.internal         The same records, limited to the instances with the tag "v2".
+    _billing._tcp.internal      The service's SRV records, in the notation of RFC 2782.
+    n1.node.internal            The address of the cluster node "n1".
+    10-0-0-7.node.internal      The address of an instance's host. SRV records use such names as targets.
+    internal                    The domain's SOA and NS records.
+    ns.internal                 The address of this DNS server.
+
+An unhealthy instance never appears in an answer. A name that exists but has no record of the queried type gets an empty answer rather than
+NXDOMAIN.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -41,14 +44,14 @@ class Domain:
     """A snapshot of one domain. Records are built when they are first queried."""
 
     def __init__(self, origin: Name, services: Services, nodes: Mapping[str, str], *, server: str, serial: int) -> None:
-        """`nodes` maps each node to its host. `server` is the IP address of the DNS server."""
+        """Creates a snapshot. `nodes` maps each cluster node's name to its host, and `server` is the IP address of the DNS server."""
         self.services, self.nodes = services, nodes
         self._origin, self._server, self._serial = origin, server, serial
         healthy = (record.instance for records in services.values() for record in records if record.is_healthy)
         hosts = {label_of(host): host for host in set(map(host_of, healthy))} | dict(nodes)
         self._hosts = {label: host for label, host in hosts.items() if label}
         self._found: dict[tuple[str, str], Records] = {}
-        """The cached records by service and tag. Only existing names are cached, so the number of tags bounds the size."""
+        """The cached records, keyed by service and tag. Only existing names are cached, so the number of tags bounds the cache's size."""
 
     def find(self, name: Name) -> Records | None:
         """Returns the records of a name in this domain, or None if the name does not exist."""

@@ -38,7 +38,7 @@ from quorate.primitives.gossip.gossip import Gossip
 CONFIRM_MS = 2_000
 """The interval at which the cluster is queried to confirm that the data is current."""
 STALE_S = 5.0
-"""The age from which a response is marked as stale."""
+"""The data age beyond which a response is marked as stale."""
 UDP_BYTES = 512
 """The maximum datagram size for clients without EDNS."""
 UDP_BYTES_MAX = 1_232
@@ -52,7 +52,7 @@ LENGTH_BYTES = 2
 IDLE_S_MAX = 10.0
 """The idle timeout of a TCP connection."""
 CONNECTIONS_MAX = 1_000
-"""The maximum number of TCP connections. Further ones are closed immediately; most queries use UDP."""
+"""The maximum number of TCP connections. Further connections are closed immediately, which is acceptable because most queries use UDP."""
 
 
 class DnsServer:
@@ -62,10 +62,10 @@ class DnsServer:
         domain: The domain to serve, such as "internal".
         listen: The IP address and port to listen on. Port 0 chooses a free port.
         on: The source of the instances: a `Client`, an `InMemoryBackend` or a `Gossip`.
-        ttl: The time in seconds for which resolvers may cache a response, even if an instance dies in the meantime.
+        ttl: The time in seconds for which resolvers are allowed to cache a response, even if an instance dies in the meantime.
         ttls: The TTLs of individual services, which override `ttl`.
-        stale_max: The time in seconds for which services are resolved without confirmation from the cluster. The minimum is 5.
-        stale_nodes_max: The same limit for the names of nodes.
+        stale_max: How long in seconds the server keeps resolving service names without confirmation from the cluster. The minimum is 5.
+        stale_nodes_max: How long in seconds the server keeps resolving node names without confirmation from the cluster. The minimum is 5.
         rng: The random number generator that shuffles records, for tests.
 
     Raises:
@@ -115,7 +115,9 @@ class DnsServer:
 
     @property
     def address(self) -> str:
-        """The address that the server listens on. Inside the block it has the actual port, even if port 0 was requested."""
+        """The address that the server listens on. While the server is running, it includes the actual port, even if port 0 was
+        requested.
+        """
         return join_address(self._host, self._port)
 
     async def __aenter__(self) -> "DnsServer":
@@ -272,7 +274,11 @@ class Datagrams(asyncio.DatagramProtocol):
 
 
 def encode_truncated(response: "Message", size: int) -> bytes:
-    """Encodes a response within `size` bytes. It drops the additional records first, and then truncates the answers and sets the TC bit."""
+    """Encodes a response within `size` bytes.
+
+    If the response is too large, the additional records are dropped first. If it is still too large, the answers are truncated and the TC
+    bit is set.
+    """
     with suppress(TooBig):
         return response.to_wire(max_size=size)
     response.additional.clear()
