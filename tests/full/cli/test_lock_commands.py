@@ -49,11 +49,11 @@ def test_a_lock_that_is_taken_away_ends_the_command_and_lets_the_next_one_in(she
     taken = shell("locks", "--break", "broken")
     code, said = holder.end()
 
-    assert (0, f"taken from {os.uname().nodename} (pid {holder.process.pid})\n") == taken[:2]
+    assert (0, f"force-released from {os.uname().nodename} (pid {holder.process.pid})\n") == taken[:2]
     assert (125, True) == (code, "force-released by an operator" in said)
     assert not is_alive(child)
     assert 0 == shell("lock", "broken", "-t", "0", "--", "true").code
-    assert (1, "nobody holds broken\n") == shell("locks", "--break", "broken")[:2]
+    assert (1, "broken is not held\n") == shell("locks", "--break", "broken")[:2]
 
 
 def test_scripts_that_wait_for_each_other_are_shown(shell: Terminal, tmp_path: Path) -> None:

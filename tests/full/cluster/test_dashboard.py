@@ -67,7 +67,7 @@ async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_tra
             await line_about(cluster, "Transactions", "none unfinished")
 
     assert f"2 held, 1 waiting; the most contended is invoice/42, held by {invoice.holders[0].who}" == locks
-    assert re.fullmatch(r"1 unfinished, the oldest since \d[\d.]* (ms|s|min)", transactions), transactions
+    assert re.fullmatch(r"1 unfinished, the oldest began \d[\d.]* (ms|s|min) ago", transactions), transactions
 
 
 async def test_nodes_of_this_and_the_latest_release_show_each_other(tmp_path: Path) -> None:

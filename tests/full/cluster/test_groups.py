@@ -154,7 +154,7 @@ async def test_a_group_that_no_node_hosts_and_one_that_only_some_nodes_name_are_
         await client.group("stock").put("x", "1")
         with pytest.raises(Unavailable, match="no leader"):
             await client.group("orderz").put("x", "1", timeout=0.5)
-    with pytest.raises(BadRequest, match="no group 'stock' here; there are: default, orders, users"):
+    with pytest.raises(BadRequest, match="no group 'stock' on this node; available groups: default, orders, users"):
         small.call("n3", "query", "stock", 0, b"", timeout_s=PATIENCE_S)
     await until(lambda: "stock" in small.log_path("n3").read_text(), "n3 heard of it", blocking=True)
     lines = [json.loads(line) for line in small.log_path("n3").read_text().splitlines()]
