@@ -23,8 +23,8 @@ class OutcomeLookup(NamedTuple):
     """The outcome of a transaction according to a linearizable read of the log."""
 
     tag: ResultTag
-    """OK if the transaction is unfinished, CLOSED if it has ended, UNKNOWN if it never committed, or FORGOTTEN if its outcome
-    has expired.
+    """The state of the log's record. It is `OK` if the transaction is unfinished, `CLOSED` if it has ended, `UNKNOWN` if it never
+    committed, or `FORGOTTEN` if its outcome is no longer retained.
     """
     outcome: Outcome
     """The outcome, which is presumed to be ROLLED_BACK if the log has no record of the transaction."""
@@ -37,7 +37,8 @@ class Administration(CoordinatorLog):
     async def begin_without_caller(self, *, lasts: float) -> str:
         """Begins a transaction that no process owns, and returns its gid.
 
-        Only its deadline rolls the transaction back automatically. The call is not idempotent: a retry begins another transaction.
+        The transaction is rolled back automatically only when its timeout of `lasts` seconds expires. The call is not idempotent: a retry
+        begins another transaction.
         """
         if not self.id:
             await self.open()
@@ -54,7 +55,10 @@ class Administration(CoordinatorLog):
             raise BadRequest(f"invalid response from the coordinator: {error}") from None
 
     async def locks(self, *, timeout: float = CALL_TIMEOUT_S) -> dict[tuple[str, str], str]:
-        """Returns a description of the rows that each AT branch has locked, by gid and branch, for at most LOCKS_SHOWN_MAX branches."""
+        """Returns a description of the rows that each AT branch has locked, keyed by (gid, branch).
+
+        At most `LOCKS_SHOWN_MAX` branches are included.
+        """
         result = await self._ask(ListLocks("", LOCKS_SHOWN_MAX), timeout)
         held = result.branches if isinstance(result, ListLocksResult) else ()
         return {(each.gid, each.branch): _describe_rows(each.row_count, each.keys) for each in held}
@@ -68,7 +72,7 @@ class Administration(CoordinatorLog):
         )
 
     async def retry(self, *, gid: str = "", database: str = "", timeout: float = CALL_TIMEOUT_S) -> int:
-        """Retries open branches immediately, and returns their number."""
+        """Retries open branches immediately, and returns the number of branches that were retried."""
         reply = await self._client.call("transactions_retry", gid, database, timeout=timeout, repeatable=True)
         return reply if isinstance(reply, int) else 0
 

@@ -9,7 +9,7 @@ from quorate.transactions.records import STATES_BY_NUMBER, Registration, State, 
 
 
 class Command(IntEnum):
-    """The tag of a command. A number is never reused."""
+    """The numeric tag that identifies a command type. Tag values are never reused."""
 
     IDENTIFY = 1
     BEGIN = 2
@@ -36,7 +36,10 @@ class Query(IntEnum):
 
 
 PlainReport = tuple[str, str, int, str]
-"""The fields of a Report as a plain tuple. Clients queue these, because the garbage collector does not track a tuple of plain values."""
+"""The fields of a `Report` as a plain tuple.
+
+Clients queue reports in this form, because the garbage collector does not track a tuple of plain values.
+"""
 
 
 class Report(NamedTuple):
@@ -50,7 +53,10 @@ class Report(NamedTuple):
 
 
 class Expiry(NamedTuple):
-    """A transaction to roll back if it is unknown, is past its deadline, or was begun by `worker`, which has died."""
+    """A request to roll back one transaction.
+
+    It takes effect if the transaction is unknown, is past its deadline, or was begun by the dead process `worker`.
+    """
 
     gid: str
     worker: str = ""
@@ -76,14 +82,14 @@ class Identity(Record, tag=ResultTag.OK):
 
 
 class Registered(Record, tag=ResultTag.OK):
-    """The result that confirms that the log contains the transaction and the branches."""
+    """The result of a successful `Begin` or `Register`. The log contains the transaction and its branches."""
 
     deadline_ms: int
     began_ms: int
 
 
 class Locked(Record, tag=ResultTag.OK):
-    """The result that confirms that the branch is registered at `branch_index` and holds its row locks."""
+    """The result of a successful `Lock`. The branch is registered at `branch_index` and holds its row locks."""
 
     branch_index: int
 
@@ -105,12 +111,12 @@ class AlreadyDecided(Decision, tag=ResultTag.CLOSED):
 
 
 class LockConflict(Record, tag=ResultTag.TAKEN):
-    """The result for a row that is locked by another transaction, which has changed it or is undoing that change."""
+    """The result for a row that another transaction has locked. That transaction has changed the row or is undoing its change."""
 
     gid: str
     state: State
     since_ms: int
-    """The time at which the lock holder was decided, or at which it began if it is undecided."""
+    """The time at which the transaction that holds the lock was decided, or the time at which it began if it is undecided."""
     key: bytes
 
     @classmethod
@@ -182,12 +188,15 @@ class Register(Request[Registered | Ended | Unknown], tag=Command.REGISTER):
 
 
 class Lock(Request[Locked | LockConflict | Ended | Unknown], tag=Command.LOCK):
-    """Registers a branch with the rows that it has changed, unless another transaction holds one of them."""
+    """Registers a branch and locks the rows that it has changed, unless another transaction has locked one of those rows."""
 
     gid: str
     worker: str
     timeout_ms: int
-    """If this is not 0, the command also begins the transaction, even if a row is locked."""
+    """The transaction's timeout, or 0 if the transaction has already begun.
+
+    With a nonzero timeout, the command also begins the transaction, even if there is a lock conflict.
+    """
     phases: int
     branch: Item[Registration]
     keys: Sequence[Item[bytes]]
@@ -206,7 +215,10 @@ class Decide(Request[Decision | Ended | Unknown], tag=Command.DECIDE):
 
 
 class Commit(Request[Decision | Ended], tag=Command.COMMIT):
-    """Begins and commits in one entry. All branches must be prepared in the cluster's own groups, which query the decision themselves."""
+    """Begins and commits a transaction in one log entry.
+
+    All branches must already be prepared in the cluster's own groups. Those groups query the decision themselves.
+    """
 
     gid: str
     worker: str
@@ -236,7 +248,7 @@ class Resolve(Request[Done | Ended | Unknown], tag=Command.RESOLVE):
 AnyCommand = Identify | Begin | Register | Lock | Decide | Commit | Finish | Expire | Resolve
 
 
-# Queries. A node that predates row locks rejects the last two.
+# Queries. A node whose release predates row locks rejects `FindLockConflict` and `ListLocks`.
 
 
 class GetOutcome(Request[Decision | Ended | Unknown], tag=Query.OUTCOME):
@@ -259,7 +271,7 @@ class ListUnfinished(Request[ListResult], tag=Query.LIST):
 
 
 class FindLockConflict(Request[Done | LockConflict | Rejected], tag=Query.TAKEN):
-    """Finds the first of these rows that another transaction has locked."""
+    """Finds the first row in `keys` that another transaction has locked."""
 
     gid: str
     keys: Sequence[bytes]

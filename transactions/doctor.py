@@ -1,7 +1,8 @@
 """Checks that a database is set up for transactions, and finds prepared branches that no process will finish.
 
-Nothing is changed unless the caller requests it. An orphan is a prepared branch of this coordinator whose transaction is not in the log. It
-must be seen in the database twice, with a linearizable read of the log after each time.
+Nothing is changed unless the caller requests it. An orphan is a prepared branch of this coordinator whose transaction is not in the log. A
+branch is reported as an orphan only if it is found in two separate passes. Each pass lists the prepared branches and then performs a
+linearizable read of the log.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from quorate.transactions.sql.database import Mode, SqlDatabase
 from quorate.transactions.sql.tables import Tables
 
 PASS_INTERVAL_S = 1.0
-"""The delay between the two passes, which is enough for a branch that is being finished to disappear."""
+"""The delay between the two passes that search for orphans. It is long enough for a branch that is being finished to disappear."""
 
 
 class Finding(NamedTuple):
@@ -51,7 +52,10 @@ class Orphan(NamedTuple):
 
 
 async def examine(name: str, address: str, log: Administration, *, finish: bool, mode: Mode = "xa") -> list[Finding]:
-    """Checks the requirements of `mode`. With `finish`, it commits the orphans of committed transactions and rolls back the others."""
+    """Checks that a database meets the requirements of `mode`, and returns the findings.
+
+    With `finish`, it also commits the orphaned branches of committed transactions and rolls back the orphaned branches of aborted ones.
+    """
     try:
         # Opening a database in local mode would write its identity.
         database = SqlDatabase(name, address, mode="xa" if mode == "xa" else "at")
@@ -101,7 +105,10 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
 
 
 async def _dry_run_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:
-    """Raises BadRequest, with advice that covers every table, if the user may not create or use `quorate_undo`."""
+    """Raises BadRequest if the database user lacks the privileges to create or use `quorate_undo`.
+
+    The message lists the statements that grant the privileges on all of Quorate's tables.
+    """
     from quorate.transactions.at.resource_manager import IMAGE_DIALECTS  # Only AT mode needs sqlglot.
     from quorate.transactions.at.undo_table import UndoTable
 
@@ -121,7 +128,11 @@ async def _orphans(database: SqlDatabase, log: Administration) -> list[Orphan]:
 
 
 async def _orphan_candidates(database: SqlDatabase, log: Administration) -> list[Orphan]:
-    """Finds orphan candidates in one pass. A branch is registered before it is prepared, so a later read of the log must include it."""
+    """Performs one pass of the search for orphans.
+
+    A branch is always registered before it is prepared. A read of the log after the prepared branches are listed therefore finds every
+    unfinished transaction.
+    """
     found = []
     for branch in await database.prepared():
         if branch.coordinator == log.id:

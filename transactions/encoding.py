@@ -30,11 +30,13 @@ class Refusal(Exception):
 
 
 class Unchecked:
-    """A placeholder for a decoded value of unknown type, which makes mypy require a check in the handler. It has no instances."""
+    """A marker type for a decoded value that has not been validated. It makes mypy require a type check in the handler, and has no
+    instances.
+    """
 
 
 Item: TypeAlias = T | Unchecked
-"""A value nested in a command. The caller passes a T, and the handler checks it before use, for example with a `row_reader`."""
+"""The type of a value nested in a command. The caller passes a `T`, and the handler must validate it, for example with `row_reader`."""
 
 
 @dataclass_transform(eq_default=False)
@@ -45,7 +47,7 @@ class Record:
     types: ClassVar[tuple[type, ...]]
     """The type of each field after decoding."""
     row: ClassVar[tuple[object, ...]]
-    """On an instance, the array [tag, *fields]."""
+    """The record as the array [tag, *fields]. It is available only on instances."""
 
     def __init_subclass__(cls, tag: IntEnum | None = None) -> None:
         super().__init_subclass__()
@@ -86,8 +88,9 @@ class Done(Record, tag=ResultTag.OK):
 
 
 class Unknown(Record, tag=ResultTag.UNKNOWN):
-    """The result for a transaction or topic that does not exist. In response to a decision request, it means that the transaction is rolled
-    back.
+    """The result for a transaction or topic that does not exist.
+
+    In response to a request for a decision, it means that the transaction is rolled back.
     """
 
 
@@ -102,7 +105,7 @@ class Rejected(Record, tag=ResultTag.REFUSED):
 
 
 class Request(Record, Generic[R]):
-    """A command or query whose result is an R."""
+    """A command or query whose result has the type `R`."""
 
     _results: ClassVar[Mapping[int, type[Any]]]
 
@@ -127,7 +130,7 @@ class Request(Record, Generic[R]):
 
 
 def by_tag(union: object) -> dict[int, type[Any]]:
-    """Returns the records of a union type by their tags."""
+    """Returns a dict that maps the tag of each record class in a union type to that class."""
     return {kind.tag: kind for kind in get_args(union) or (cast(Any, union),)}
 
 

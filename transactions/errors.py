@@ -20,7 +20,9 @@ class Outcome(Enum):
     `Coordinator.outcome` returns `ROLLED_BACK` or `MIXED`.
     """
     MIXED = "mixed"
-    """A participant did not follow the decision, or its outcome cannot be determined. `quorate transactions show` identifies it."""
+    """A participant did not follow the decision, or that participant's outcome cannot be determined. `quorate transactions show` identifies
+    the participant.
+    """
 
 
 class RolledBack(Refused):
@@ -28,8 +30,9 @@ class RolledBack(Refused):
 
 
 class RollingBack(RolledBack):
-    """The transaction will not commit, but some of its changes have not been undone yet. `await coordinator.outcome(error.gid)` reports the
-    result.
+    """The transaction will not commit, but some of its changes have not been undone yet.
+
+    Call `await coordinator.outcome(error.gid)` to get the final outcome.
     """
 
     definite = False
@@ -54,8 +57,9 @@ class NoTransaction(BadRequest):
 
 
 class InDoubt(Uncertain):
-    """The outcome is unknown because the coordinator was unreachable during the commit. Query it with `await
-    coordinator.outcome(error.gid)`.
+    """The outcome is unknown because the coordinator was unreachable during the commit.
+
+    Call `await coordinator.outcome(error.gid)` to get the outcome.
     """
 
     @property

@@ -13,7 +13,7 @@ from quorate.transactions.records import is_gid
 
 HEADER = "Quorate-Transaction"
 REMAINING_S_DEFAULT = 30.0
-"""The default time until the deadline, for a header without `left`."""
+"""The time until the deadline that is assumed if a header has no `left` parameter."""
 REMAINING_S_MAX = 30 * 86_400.0
 
 

@@ -42,32 +42,39 @@ from quorate.transactions.tasks import TaskOwner
 from quorate.units import INTEGER_MAX
 
 REPORT_DELAY_S = 0.1
-"""How long reports of finished branches are collected so that they share one log entry. It is well below `driver.GRACE_MS`, after which the
-branches are assigned to other workers.
+"""How long reports of finished branches are collected so that they share one log entry.
+
+This delay is well below `driver.GRACE_MS`, the time after which unreported branches are assigned to other workers.
 """
 REPORTS_MAX = 500
 """The maximum number of branch reports in one command."""
 CALL_TIMEOUT_S = 5.0
 OPEN_MIN = 5
-"""The minimum number of open transactions for group commit. With fewer, another command is unlikely to arrive in time."""
+"""The minimum number of open transactions at which group commit is used.
+
+With fewer transactions, a second command is unlikely to arrive in time to share the batch.
+"""
 LOOP_ITERATIONS = 12
-"""The number of event loop iterations that a batch waits. With 16 transactions in flight, waiting longer saves no further rounds."""
+"""The number of event loop iterations that a batch waits for more commands.
+
+With 16 transactions in flight, waiting longer does not reduce the number of replication round trips any further.
+"""
 WAIT_S_MAX = 0.02
-"""The maximum time that a batch waits, because rows stay locked in the meantime."""
+"""The maximum time that a batch waits for more commands. It is short, because rows stay locked in the meantime."""
 
 _DONE = bytes((Status.DONE,))
 OUTCOMES = {State.ACTIVE: Outcome.UNDECIDED, State.COMMITTED: Outcome.COMMITTED, State.ROLLED_BACK: Outcome.ROLLED_BACK}
 
 
 class GroupCommit:
-    """Batches the log commands of one process's concurrent transactions, so that they share a round of replication.
+    """Batches the log commands of one process's concurrent transactions, so that they share one replication round trip.
 
-    A round of replication costs nearly the same for one command as for twenty. A registration therefore waits for others, as with
-    PostgreSQL's `commit_delay` and `commit_siblings`. The wait is measured in event loop iterations instead of time. An idle loop completes
-    them in microseconds, and a busy loop runs other transactions in the meantime.
+    Replicating twenty commands together costs nearly the same as replicating one. A command that registers branches therefore waits for
+    other commands, as with PostgreSQL's `commit_delay` and `commit_siblings`. The wait is measured in event loop iterations instead of
+    time. An idle loop completes the iterations in microseconds, and a busy loop runs other transactions in the meantime.
 
-    A decision never waits, and it flushes the waiting commands. If decisions also waited, all transactions would soon be waiting for the
-    same response while the process sat idle.
+    A command that requests a decision never waits, and it flushes the waiting commands. If decisions also waited, all transactions would
+    soon be waiting for the same response while the process sat idle.
     """
 
     def __init__(self) -> None:
@@ -142,10 +149,10 @@ class CoordinatorLog(TaskOwner):
     async def lock(
         self, gid: str, branch: Branch, keys: Sequence[bytes], *, lasts: float | None, phases: int, timeout: float
     ) -> "int | LockConflict":
-        """Registers a branch with global locks on the rows that it has changed, and returns its index or the conflicting lock.
+        """Registers a branch and acquires global locks on the rows that it has changed.
 
-        `lasts` has the same meaning as in `begin`, and is None if the transaction has already begun. Raises Closed if the transaction has
-        been decided.
+        Returns the branch's position in the transaction, or a `LockConflict`. `lasts` is the transaction's timeout in seconds, or None if
+        the transaction has already begun. Raises Closed if the transaction has been decided.
         """
         await self.group_commit.wait()
         lasts_ms = _duration_ms(lasts) if lasts is not None else 0
@@ -157,7 +164,7 @@ class CoordinatorLog(TaskOwner):
         raise _closed(gid, result)
 
     async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "LockConflict | None":
-        """Returns the first of these rows that another transaction has locked, or None."""
+        """Returns a `LockConflict` for the first row in `keys` that another transaction has locked, or None."""
         result = await self._ask(FindLockConflict(gid, list(keys)), min(timeout, TIMEOUT_S_MAX))
         return result if isinstance(result, LockConflict) else None
 
@@ -182,7 +189,10 @@ class CoordinatorLog(TaskOwner):
         return _decision(await self._write(Commit(gid, self.worker, list(map(registration, branches))), timeout))
 
     async def outcome(self, gid: str, *, timeout: float) -> tuple[Outcome, bool]:
-        """Returns the outcome and whether the log has a record of the transaction. The log has never committed an unknown transaction."""
+        """Returns a pair: the outcome, and True if the log has a record of the transaction.
+
+        A transaction without a record was never committed, so it is reported as rolled back.
+        """
         if not is_gid(gid):
             raise BadRequest(f"a transaction id must be {GID_LENGTH} hexadecimal digits, got {gid!r:.80}")
         match await self._ask(GetOutcome(gid), timeout):
@@ -216,7 +226,7 @@ class CoordinatorLog(TaskOwner):
                     await asyncio.sleep(REPORT_DELAY_S)
                 rows, self._reports = self._reports[:REPORTS_MAX], self._reports[REPORTS_MAX:]
                 rows.sort(key=itemgetter(0))  # The state machine ends a transaction in one step if its reports are adjacent.
-                with suppress(QuorateError):  # The leader will have the branches finished again, which produces new reports.
+                with suppress(QuorateError):  # If the reports are lost, the leader retries these branches, which produces new reports.
                     await self._write(Finish(rows), CALL_TIMEOUT_S)
         finally:
             self._reporting = None
@@ -230,7 +240,7 @@ class CoordinatorLog(TaskOwner):
     # Worker requests
 
     def work(self, capabilities: Iterable[str]) -> Subscription:
-        """Subscribes to phase-two orders. Each notification is [gid, commit, branch]."""
+        """Subscribes to the leader's commit and rollback orders. Each notification is [gid, commit, branch]."""
         return self._client.subscribe(
             "transactions_work", self.worker, sorted(capabilities), end="transactions_leave", timeout=CALL_TIMEOUT_S
         )
@@ -278,7 +288,10 @@ def _decision(result: Decision | Ended | Unknown) -> tuple[Outcome, str]:
 
 
 def _duration_ms(seconds: float) -> int:
-    """Converts seconds to milliseconds. Infinity becomes the largest integer, so that the coordinator rejects it and reports its limit."""
+    """Converts seconds to milliseconds.
+
+    Infinity becomes the largest integer, so that the coordinator rejects the value with an error that states the maximum timeout.
+    """
     return max(1, int(min(seconds * 1000, INTEGER_MAX)))
 
 

@@ -1,7 +1,7 @@
 """The records in the coordinator's log: transactions, their branches, and the keys of the rows that they lock.
 
-A transaction is ACTIVE until one log entry decides it irrevocably. It ends when every branch has followed the decision. Records are
-replaced instead of modified, so a frozen view of them never changes.
+A transaction is ACTIVE until one log entry decides it irrevocably. The transaction ends when every branch has followed the decision.
+Records are replaced instead of modified, so a snapshot in progress can safely keep references to them.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,9 +20,9 @@ GID_LENGTH = 32
 KEY_LENGTH_MAX = 64
 """The maximum length of a locked row's key, in bytes. A longer primary key is replaced by its digest."""
 KEYS_MAX = 10_000
-"""The maximum number of rows that one branch may lock, because one log entry holds all their keys."""
+"""The maximum number of rows that one branch can lock. The limit exists because one log entry holds the keys of all those rows."""
 DIGEST = b"\xc1"
-"""The first byte of a row key that is a digest. No msgpack value begins with it."""
+"""The prefix that marks a row key as a digest. No msgpack value begins with this byte."""
 
 pack: Callable[[object], bytes] = Packer(autoreset=True).pack
 """Packs commands and their results. It reuses one Packer, whereas `packb` allocates a new Packer and buffer for each call."""
@@ -37,7 +37,9 @@ class State(IntEnum):
 
 
 STATES_BY_NUMBER = ACTIVE, COMMITTED, ROLLED_BACK = State.ACTIVE, State.COMMITTED, State.ROLLED_BACK
-"""The states as plain names for hot paths, because calling State or looking up one of its members takes several times as long."""
+"""The members of `State` as module-level names, for hot paths. Calling `State` or looking up one of its members takes several times as
+long.
+"""
 
 
 class BranchState(IntEnum):
@@ -59,7 +61,7 @@ AS_DECIDED = {State.COMMITTED: BranchState.COMMITTED, State.ROLLED_BACK: BranchS
 
 
 _OPEN = BranchState.OPEN
-"""An alias that avoids the enum lookup, because every node compares it for every transaction."""
+"""An alias of `BranchState.OPEN` that avoids the enum lookup on a path that every node runs for every transaction."""
 _ENDED = {state: {done, BranchState.RESOLVED, BranchState.REFUSED} for state, done in AS_DECIDED.items()}
 _state_of = attrgetter("state")
 
@@ -78,7 +80,7 @@ class Mode(IntEnum):
 
 
 Registration = tuple[str, int, str, str, bytes, bytes, str, str]
-"""A branch as it appears in a command: its fields up to `trace`, without the state and the note."""
+"""The form in which a command carries a branch. It holds the fields of `Branch` up to and including `trace`, without `state` and `note`."""
 
 
 class Branch(NamedTuple):
@@ -104,9 +106,9 @@ class Branch(NamedTuple):
 
     @property
     def undo_group(self) -> str | None:
-        """The group of branches that must be undone in reverse order, or None if this branch is independent.
+        """The name of the set of branches that must be undone in reverse order, or None if this branch can be undone independently.
 
-        Of the open branches in one group, only the latest can be undone, because it may depend on the earlier ones.
+        Among the open branches with the same name, only the latest can be undone, because it might depend on the earlier ones.
         """
         if self.mode == Mode.AT:
             return self.resource
@@ -166,11 +168,14 @@ class TransactionRecord(NamedTuple):
         return TransactionRecord(*self[:5], branches, *self[6:])
 
     def needs_locks(self, branch: Branch) -> bool:
-        """Returns True if this transaction may still change the branch's rows."""
+        """Returns True if the branch must keep its row locks, because this transaction might still change the rows."""
         return self.state == State.ACTIVE or (self.state == State.ROLLED_BACK and branch.state in (BranchState.OPEN, BranchState.HEURISTIC))
 
     def with_branch(self, id: str, state: BranchState, note: str = "") -> "TransactionRecord":
-        """Returns a copy in which one open branch has a new state. RESOLVED also replaces any other state."""
+        """Returns a copy in which the branch with this id has the new state.
+
+        Only an open branch is changed, unless the new state is `RESOLVED`, which replaces any state.
+        """
         for place, branch in enumerate(self.branches):
             if branch.id == id and (branch.state == _OPEN or state == BranchState.RESOLVED):
                 changed = Branch(*registration(branch), state, note)
@@ -195,7 +200,10 @@ def is_gid(value: object) -> bool:
 
 
 def capability(branch: Branch) -> str:
-    """Returns the database, action or service that a process must have declared in order to finish the branch."""
+    """Returns the capability that a process needs in order to finish the branch.
+
+    The capability names a database, action or service that the process must have declared, for example "database:bank".
+    """
     match branch.mode:
         case Mode.XA | Mode.AT:
             return f"database:{branch.resource}"

@@ -21,8 +21,9 @@ BRANCH_LENGTH_MAX = 64
 """The maximum length of a branch name, which is MariaDB's limit for one part of an XID."""
 PREFIX = "quorate"
 TOPICS = "_topics"
-"""The name of the resource manager for messages, and of the group that stores them. It cannot clash with a database name, which starts with
-a letter.
+"""The name of the resource manager for messages, and of the group that stores the messages.
+
+The name cannot clash with a database name, because database names start with a letter.
 """
 
 _TEXT = re.compile(rf"{PREFIX}-([0-9a-f]{{16}})-([0-9a-f]{{32}})-([A-Za-z0-9_.]{{1,{BRANCH_LENGTH_MAX}}})")
@@ -54,7 +55,7 @@ class BranchResult(Enum):
     COMMITTED = "committed"
     ROLLED_BACK = "rolled back"
     HEURISTIC = "heuristic"
-    """The resource decided on its own against the coordinator, or its outcome cannot be determined."""
+    """The resource finished the branch contrary to the coordinator's decision, or the branch's outcome cannot be determined."""
 
 
 class Work(ABC):
@@ -77,15 +78,15 @@ class Work(ABC):
     async def prepare(self) -> None:
         """Votes yes by making the branch durable, and closes the session. After that, only `finish` can commit or roll back the branch.
 
-        Any error is a no vote and rolls the branch back. After a cancellation or a lost connection the outcome is unknown, and `finish`
-        resolves it.
+        If this method raises an error, the branch has voted no and is rolled back. After a cancellation or a lost connection, it is unknown
+        whether the branch was prepared, and `finish` resolves that.
         """
 
     async def commit(self) -> None:
-        """Commits the branch, which decides the transaction. It is called after `prepare` has succeeded and when no other branch can vote
-        no.
+        """Commits the branch, and thereby decides the transaction.
 
-        Raises Uncertain if the outcome is unknown. After any other error, the branch has been rolled back.
+        It is called only after `prepare` has succeeded and no other branch can still vote no. Raises Uncertain if the outcome is unknown.
+        After any other error, the branch has been rolled back.
         """
         raise NotImplementedError(type(self).__name__)
 
@@ -99,19 +100,24 @@ class ResourceManager(ABC):
 
     name: str
     asks_for_decisions = False
-    """True if the resource queries the coordinator about abandoned branches, so that they need not be registered before they
-    are prepared.
+    """True if the resource itself queries the coordinator for the outcome of abandoned branches.
+
+    The branches of such a resource do not have to be registered before they are prepared.
     """
     decides = False
-    """True if the resource cannot prepare. Its commit then decides the transaction, whose only other branch can be messages."""
+    """True if the resource cannot prepare, so that its local commit decides the transaction.
+
+    Such a transaction can contain no other participant except messages.
+    """
     has_details = False
     """True if the resource's branches have `details`, which are known only after a branch has begun."""
 
     @abstractmethod
     async def open(self, coordinator: str) -> None:
-        """Checks the resource's configuration, sets it up, and stores the coordinator's id in it. It is called before the first branch.
+        """Checks the resource's configuration, sets the resource up, and stores the coordinator's id in it.
 
-        Raises BadRequest if another coordinator uses the resource, or with advice if something is missing.
+        This method is called before the first branch begins. Raises BadRequest if another coordinator uses the resource, or if a setting or
+        privilege is missing. The message explains the remedy.
         """
 
     @abstractmethod
@@ -137,10 +143,12 @@ class DecidingResource(ResourceManager):
     """A database whose local commit can decide a transaction."""
 
     settles = False
-    """True if this process responds to status checks for the database's transactions."""
+    """True if this process responds to the broker's status checks, which ask whether a transaction in this database has committed."""
     identity = ""
-    """The name of the database, a colon, and a unique id, set by `open`. The id distinguishes databases with the same name, such as SQLite
-    files on two machines, because a status check must reach the right one.
+    """The database's identity in the form "name:unique id". It is set by `open`.
+
+    The unique id distinguishes databases with the same name, such as SQLite files on two machines, so that a status check reaches the right
+    database.
     """
 
     @abstractmethod
@@ -161,10 +169,10 @@ class LocalResource(ABC):
 
     @abstractmethod
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
-        """Runs `work` with a session at most once, and records that in a barrier row in the same transaction.
+        """Runs `work` with a session at most once. A barrier row, written in the same database transaction, records that the operation ran.
 
-        Returns None if the operation has already run, and for a CANCEL whose TRY never ran. If that TRY arrives later, it raises Refused.
-        An error in `work` rolls everything back.
+        Returns None without running `work` if the operation has already run, or if it is a CANCEL whose TRY never ran. A TRY that arrives
+        after its CANCEL raises Refused. An error in `work` rolls the whole database transaction back.
         """
 
 
@@ -175,8 +183,8 @@ class UndoingResource(ABC):
     async def undo(self, branch: BranchId) -> str:
         """Undoes a local transaction, or makes its commit fail if it has not committed yet.
 
-        Returns an empty string on success, or a description of the rows that could not be restored because they have since been changed.
-        After an error, the call is retried later.
+        Returns an empty string on success. Otherwise, returns a description of the rows that could not be restored because they were
+        changed after the commit. If this method raises an error, it is called again later.
         """
 
     @abstractmethod

@@ -1,4 +1,7 @@
-"""The leader's status report on unfinished transactions: the participants that they are waiting for, for how long, and the last errors."""
+"""The leader's status report on unfinished transactions.
+
+For each transaction, it shows the participants that are pending, how long they have been pending, and their last errors.
+"""
 
 from typing import Any, NamedTuple
 
@@ -21,7 +24,9 @@ class PendingBranch(NamedTuple):
     """The number of connected processes that can finish the branch, or None if it is unknown."""
     attempt_count: int
     next_ms: int
-    """The Unix time of the next attempt, or 0 if none is scheduled because no process could make it."""
+    """The Unix time of the next attempt in milliseconds, or 0 if no attempt is scheduled because no connected process can finish the
+    branch.
+    """
     error: str
     """The error of the last attempt, or the reason for the heuristic outcome."""
 
@@ -43,7 +48,7 @@ class UnfinishedTransaction(NamedTuple):
 
     @property
     def since_ms(self) -> int:
-        """The time since which the transaction has been waiting for its decision or, once decided, for its branches."""
+        """The time at which the transaction was decided, or the time at which it began if it is undecided."""
         return self.transaction.decided_ms or self.transaction.began_ms
 
     @property

@@ -41,8 +41,9 @@ async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
 
 
 async def gather_all(works: Sequence[Awaitable[object]]) -> None:
-    """Awaits all of `works` concurrently, and raises the first error once all have ended. Cancelling a vote would leave its branch in
-    doubt.
+    """Awaits all of `works` concurrently, and raises the first error once all of them have ended.
+
+    An error does not cancel the remaining awaitables, because cancelling a vote would leave its branch in doubt.
     """
     if len(works) < 2:  # This is the common case, which needs no task.
         for work in works:

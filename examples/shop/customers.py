@@ -21,10 +21,10 @@ SHOP, WAREHOUSE, BANK = os.environ["SHOP"], os.environ["WAREHOUSE"], os.environ[
 PRICE = 100
 SOLD, REFUSED = "sold", "refused"
 TOO_MANY = 10**10
-"""A quantity that exceeds every stock."""
+"""A quantity that is larger than any stock level."""
 MODES = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
 BY_MESSAGE = ("messages", "outbox")
-"""The modes in which the other services cannot refuse an order, so customers never order too much."""
+"""The modes in which the warehouse and the bank cannot refuse an order. Customers never order `TOO_MANY` in these modes."""
 
 
 class Customer:
@@ -33,7 +33,9 @@ class Customer:
     def __init__(self, mode: str) -> None:
         self.mode = mode
         self.responses: dict[str, str] = {}
-        """The response to each order, by order id. It is empty if there was no response or the outcome is unknown."""
+        """The response to each order, keyed by order id. The value is an empty string if there was no response or the outcome
+        is unknown.
+        """
 
     async def order(self, http: httpx.AsyncClient, enough: asyncio.Event) -> None:
         while not enough.is_set():

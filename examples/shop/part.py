@@ -1,4 +1,4 @@
-"""The warehouse, which keeps stock in MariaDB, and the bank, which keeps money in PostgreSQL. Both services run this program.
+"""The program that runs both the warehouse service (stock in MariaDB) and the bank service (money in PostgreSQL).
 
 Each service keeps one balance per transaction mode. An order deducts from that balance, which must not fall below zero.
 """
@@ -30,7 +30,7 @@ async def take(session: AsyncSession, goods: str, amount: int) -> None:
     update = text("UPDATE part SET free = free - :amount WHERE goods = :goods AND free >= :amount")
     changed = await session.execute(update, {"amount": amount, "goods": goods})
     if changed.rowcount == 0:
-        raise HTTPException(409, f"the {NAME} does not have enough left")
+        raise HTTPException(409, f"the {NAME} cannot deduct {amount}: its balance is too low")
 
 
 # TCC: try, then confirm or cancel
@@ -126,7 +126,7 @@ async def on_take(mode: str, amount: int) -> None:
             raise HTTPException(404, f"unknown mode {mode!r}")
 
 
-# For the saga, this acts as a third-party service. It does not support transactions, only idempotency keys.
+# In the saga, the following endpoints act as a third-party service that supports idempotency keys but not transactions.
 
 
 @app.put("/bookings/{key}")

@@ -167,7 +167,10 @@ app = FastAPI(lifespan=running)
 
 @app.put("/orders/{mode}/{order}")
 async def on_order(mode: str, order: str, pieces: int) -> str:
-    """Places an order. Status 409 means that it was refused. After any other error, or no response, `GET /orders` shows the outcome."""
+    """Places an order.
+
+    Status 409 means that the order was refused. After any other error, or if there is no response, use `GET /orders` to find the outcome.
+    """
     if mode not in MODES:
         raise HTTPException(404, f"the mode must be one of {', '.join(MODES)}, got {mode!r}")
     await MODES[mode](order, pieces)

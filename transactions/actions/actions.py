@@ -35,11 +35,12 @@ H = TypeVar("H", bound=Handler)
 OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
 ATTEMPTS_MAX = 5
-"""The maximum number of attempts at a saga step whose outcome is unknown. After that, the transaction is rolled back."""
+"""The maximum number of attempts to run a saga step whose outcome is unknown. After the last attempt, the transaction is rolled back."""
 BACKOFF_S = Backoff(0.2, 2.0)
 HANDLER_TIMEOUT_S = 30.0
-"""The timeout of a confirm or cancel handler, which is then retried later. The deciding process, and possibly other branches, wait for the
-handler.
+"""The timeout of a confirm or cancel handler. A handler that times out is retried later.
+
+The timeout is needed because the process that decides the transaction, and possibly other branches, wait for the handler.
 """
 
 _branch: ContextVar[BranchId | None] = ContextVar("quorate_branch", default=None)
@@ -88,7 +89,7 @@ class Action(ABC, Generic[P, T]):
         self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], TransactionContext]
     ) -> None:
         self.name = name
-        """The name in the log, for example "book", or "shop.reserve" for an action of the database "shop"."""
+        """The action's name as stored in the log, for example "book", or "shop.reserve" for an action of the database "shop"."""
         self._function: Function[T] = Function(function, role=f"action {name}", takes_session=self._takes_session)
         self._current = current
 
@@ -144,15 +145,17 @@ class CompensableAction(Action[P, T], BranchFinisher):
 
     @abstractmethod
     async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
-        """Runs the confirm or the cancel handler, and interrupts it after FINISH_S."""
+        """Runs the confirm or the cancel handler, and interrupts it after `HANDLER_TIMEOUT_S`."""
 
     async def _register(
         self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object], *, resource: str = ""
     ) -> BranchId:
-        """Registers the call as a branch. A failure here fails the transaction, because the application may catch the error and
-        continue.
+        """Registers the call as a branch.
+
+        If registration fails, the transaction is marked as failed, because the application might catch the error and continue.
         """
-        # This is outside the `try` because, after a step without a compensation, a commit is better than a rollback.
+        # This check is outside the `try` so that it does not fail the transaction. Once a step without a compensation has run, committing
+        # is better than rolling back.
         transaction.check_open()
         try:
             return await transaction.register_action(self.name, self._packed(args, kwargs), resource=resource)
@@ -182,8 +185,8 @@ class SagaStep(CompensableAction[P, T]):
         transaction = self._current()
         if self._cancel is None and transaction.phases == 3:
             refusal = BadRequest(
-                f"{self.name} has no compensation, and with phases=3 a database may still vote no after it has run; declare "
-                f"`@{self.name}.cancel`, or use phases=2"
+                f"{self.name} has no compensation, but with phases=3 a database can still vote no after the step has run; "
+                f"declare a compensation with `@{self.name}.cancel`, or use phases=2"
             )
             transaction.fail(refusal)
             raise refusal
@@ -271,7 +274,8 @@ class TccAction(CompensableAction[P, T]):
 class XaAction(Action[P, T]):
     """An action that runs in the transaction's XA branch of a database.
 
-    With three phases, the action is first checked without taking locks. It runs at the end of the block, so the call returns None.
+    In three-phase commit, the action is first checked without taking locks. The action itself is deferred to the end of the transaction
+    block, so the call returns None.
     """
 
     def __init__(

@@ -20,15 +20,17 @@ from quorate.errors import BadRequest
 T = TypeVar("T")
 
 THREAD_COUNT_MAX = 32
-"""The maximum number of concurrent calls of one synchronous function. Each function has its own threads, so a slow function delays neither
-other functions nor the event loop's default executor, which resolves host names.
+"""The maximum number of concurrent calls of one synchronous function.
+
+Each function has its own thread pool. A slow function therefore cannot delay other functions, or the host name lookups in the event loop's
+default executor.
 """
 NO_LOOP_MESSAGES = ("no running event loop", "There is no current event loop")
 """The prefixes of the RuntimeError messages that asyncio raises when a task or a future is created in a worker thread."""
 LOOP_NAMES = frozenset({"create_task", "ensure_future", "gather", "get_event_loop", "get_running_loop", "shield", "wrap_future"})
 """The asyncio functions that work only in the event loop's thread."""
 BLOCKING_NAMES = frozenset({"run", "run_coroutine_threadsafe", "run_until_complete"})
-"""The asyncio functions whose use shows that the caller is meant to run in another thread."""
+"""The asyncio functions that indicate that the function calling them is designed to run outside the event loop's thread."""
 PLAIN_VALUE_OPERATIONS = ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "BINARY_OP", "UNARY_", "BUILD_", "FORMAT_")
 """Prefixes of the bytecode operations whose result is not awaitable."""
 
@@ -53,7 +55,7 @@ class Function(Generic[T]):
         self._role = role
         self._takes_session = takes_session
         self._refusal = ""
-        """The error message for all further calls, set once a call has shown that the function cannot work."""
+        """The error message for all further calls. It is set when a call reveals that the function is of an unsupported kind."""
         target = _target(function)
         if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
             raise BadRequest(self._generator_message())
@@ -61,7 +63,8 @@ class Function(Generic[T]):
         if takes_session and not is_async and _returns_only_plain_values(target):
             raise BadRequest(self._session_message())
         self._runs_on_loop = is_async or takes_session or _uses_event_loop(target)
-        self._threads = ThreadPoolExecutor(THREAD_COUNT_MAX, f"quorate-{self.name}")  # Threads start on demand, so this survives a fork.
+        # Threads start on demand, so the pool is still usable after a fork.
+        self._threads = ThreadPoolExecutor(THREAD_COUNT_MAX, f"quorate-{self.name}")
 
     @property
     def runs_in_thread(self) -> bool:
@@ -75,8 +78,8 @@ class Function(Generic[T]):
     async def call(self, args: "tuple[object, ...] | list[object]", kwargs: dict[str, object], *, timeout_s: float | None = None) -> T:
         """Calls the function, and raises TimeoutError if the asynchronous part takes longer than `timeout_s`.
 
-        Time spent in a thread is not limited. The call has to wait for the thread anyway, and discarding the result would only cause a
-        second call.
+        The timeout does not apply to time spent in a worker thread. A thread cannot be interrupted, and discarding its result would only
+        cause the function to be called again.
         """
         if self._refusal:
             raise BadRequest(self._refusal)

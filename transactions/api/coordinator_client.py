@@ -1,4 +1,7 @@
-"""`Coordinator`, the application's client of the replicated coordinator. It starts the background tasks and delegates the rest."""
+"""Defines `Coordinator`, the application's client of the replicated coordinator.
+
+The class starts the background tasks and delegates all other work to the `client` package.
+"""
 
 import asyncio
 import os
@@ -169,7 +172,7 @@ class Coordinator:
         """
         from quorate.transactions.client.keys import GroupKeys, Keys
 
-        self._check_declaring(f"the keys of {group!r}")
+        self._check_declaring(f"the key-value group {group!r}")
         resource = GroupKeys(group, lambda: self._group(group))
         self._participants.add_resource(resource)
         return Keys(resource, self._current)

@@ -69,7 +69,7 @@ class Database(RenamedMembers, Generic[S]):
         if isinstance(url, MAKERS):
             sessionmaker = sessionmaker or url
         sessions = Sessions(sessionmaker) if sessionmaker is not None else None
-        database = cast(str | URL | AsyncEngine, engine_of(url) if isinstance(url, MAKERS) else url)  # Connections checks the type.
+        database = cast(str | URL | AsyncEngine, engine_of(url) if isinstance(url, MAKERS) else url)  # `Connections` validates the type.
         self._at: ATDatabase | None = None
         self._resource: SqlDatabase
         if mode == "at":
@@ -185,14 +185,16 @@ class Database(RenamedMembers, Generic[S]):
         Raises:
             BadRequest: If an argument is invalid, the database already has an outbox, or the coordinator has already been entered.
         """
-        if attempts < 1 or lease <= 0 or backoff <= 0:
-            raise BadRequest(
-                f"attempts must be at least 1, and lease and backoff must be positive, got attempts={attempts}, lease={lease}, "
-                f"backoff={backoff}"
-            )
+        if attempts < 1:
+            raise BadRequest(f"attempts must be at least 1, got {attempts}")
+        for argument, seconds in ("lease", lease), ("backoff", backoff):
+            if seconds <= 0:
+                raise BadRequest(f"{argument} must be positive, got {seconds}")
         self._check_declaring(f"the outbox of {self.name!r}")
         if self._outbox is not None:
-            raise BadRequest(f"database {self.name} already has an outbox; use that one, and let its publisher route messages by topic")
+            raise BadRequest(
+                f"database {self.name} already has an outbox; use the existing outbox, and let its publisher route messages by topic"
+            )
         self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff))
         self._participants.services.append(self._outbox)
         return self._outbox

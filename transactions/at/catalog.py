@@ -44,7 +44,7 @@ class Column(NamedTuple):
     """True if an INSERT without a column list omits the column."""
     is_in_key: bool = False
     is_required: bool = False
-    """True for a NOT NULL column without a default, for which the database would substitute an implicit value."""
+    """True for a NOT NULL column without a default. If an INSERT omitted such a column, the database would substitute an implicit value."""
 
 
 class ReferentialAction(Enum):
@@ -83,34 +83,38 @@ class Table:
     key_index: str = ""
     """The index that a locking read by key must use, on databases where a table scan would also lock other rows."""
     unique: tuple[tuple[str, ...], ...] = ()
-    """The columns of each unique index, except on PostgreSQL. An empty name stands for an expression, a prefix or a partial index."""
+    """The columns of each unique index. This field is not filled in on PostgreSQL.
+
+    An empty column name stands for an expression, a column prefix or a partial index.
+    """
     indexed: frozenset[str] = frozenset()
     foreign: frozenset[str] = frozenset()
     """The columns of the table's own foreign keys."""
     referenced: frozenset[str] = frozenset()
-    """The columns that a foreign key with an action may reference."""
+    """The columns that might be referenced by a foreign key with an ON DELETE or ON UPDATE action."""
     has_triggers: bool = False
-    """True if a trigger may set columns of the written row."""
+    """True if a trigger might modify columns of the row being written."""
     triggered: frozenset[Kind] = frozenset()
     """The kinds of statement that are known to fire a trigger."""
     may_write_elsewhere: bool = False
-    """True if a trigger may write other rows. It is used only for databases that otherwise have no hidden writes."""
+    """True if a trigger might write other rows. It is consulted only if the dialect's `has_hidden_writes` is False."""
     is_partitioned: bool = False
     has_row_security: bool = False
     settings: tuple[str, ...] = ()
-    """The custom settings that policies and triggers may read."""
+    """The names of the custom settings that row-level security policies and triggers might read."""
     counter: Hashable = None
     """The key under which the database counts writes to this table."""
     comment: str = field(default_factory=lambda: f" /* {next(_numbers)} */")
-    """A unique comment that is appended to generated statements, so that a driver does not reuse a statement prepared for an older
-    definition.
+    """A unique SQL comment that is appended to generated statements.
+
+    It prevents a driver from reusing a statement that was prepared for an older definition of the table.
     """
     dry_run_forms: set[Hashable] = field(default_factory=set)
-    """The forms of change whose undo has succeeded in a dry run."""
+    """The kinds of change to this table for which a dry run of the undo has already succeeded."""
 
     @cached_property
     def stored(self) -> tuple[str, ...]:
-        """The columns that determine a row: all except generated columns that are not part of the key."""
+        """The columns needed to recreate a row. Generated columns are excluded unless they are part of the key."""
         return tuple(name for name, column in self.columns.items() if not column.is_computed or name in self.key)
 
     @cached_property
@@ -119,12 +123,13 @@ class Table:
         return tuple(name for name, column in self.columns.items() if name in self.stored or name in self.referenced)
 
     def find(self, name: str) -> str | None:
-        """Returns the name of a column as the table spells it, or None if there is no such column."""
+        """Returns the name of a column as it is spelled in the table definition, or None if there is no such column."""
         return name if name in self.columns else next((own for own in self.columns if own.lower() == name.lower()), None)
 
     def named(self, names: Iterable[str]) -> tuple[str, ...]:
-        """Returns the column names as the table spells them. Unknown names are refused, because one such as SQLite's `rowid` may alias the
-        key.
+        """Returns the column names as they are spelled in the table definition.
+
+        Raises BadRequest for an unknown name, because it could be an alias of the key, such as SQLite's `rowid`.
         """
         found = {name: self.find(name) for name in names}
         if unknown := [name for name, own in found.items() if own is None]:
@@ -133,7 +138,10 @@ class Table:
 
 
 def choose_key(unique: Iterable[tuple[str, ...]], columns: Mapping[str, Column]) -> tuple[str, ...]:
-    """Returns the first unique key that cannot contain NULL, or else the first unique key. The primary key must be listed first."""
+    """Returns the first unique key that cannot contain NULL. If there is no such key, returns the first unique key.
+
+    The primary key must come first in `unique`.
+    """
     usable = [key for key in unique if all(name in columns for name in key)]
     return min(usable, key=lambda key: any(columns[name].is_nullable for name in key), default=())
 
@@ -144,7 +152,7 @@ class SchemaVersion(NamedTuple):
     definition: Hashable
     """A value that differs between any two tables, and changes whenever the table's definition changes."""
     settings: Settings = {}
-    """The current values of the settings that affect images."""
+    """The current values of the session settings that affect row images."""
 
 
 class SchemaReader(ABC):
@@ -156,7 +164,7 @@ class SchemaReader(ABC):
 
     @abstractmethod
     def lock_table(self, sql: SqlExecutor, qualified_name: QualifiedName, *, is_written: bool) -> SchemaVersion:
-        """Blocks changes to the table's definition until the transaction ends, and returns its version."""
+        """Blocks changes to the table's definition until the transaction ends, and returns the version of the definition."""
 
     @abstractmethod
     def describe(self, sql: SqlExecutor, qualified_name: QualifiedName) -> Table:
@@ -164,7 +172,10 @@ class SchemaReader(ABC):
 
     @abstractmethod
     def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
-        """Reads the foreign keys that reference the table and have an action. Raises BadRequest if some may be hidden from the user."""
+        """Reads the foreign keys that reference the table and have an ON DELETE or ON UPDATE action.
+
+        Raises BadRequest if the database user might lack the privileges to see all such foreign keys.
+        """
 
     def settings(self, sql: SqlExecutor, table: Table, custom: Iterable[str]) -> Settings:
         """Returns the settings that an undo in this table needs in addition to those in its `SchemaVersion`.
@@ -187,13 +198,18 @@ class Catalog:
         self._references: dict[Table, list[ForeignKey]] = {}
 
     def table(self, qualified_name: QualifiedName, *, is_written: bool = True) -> Table:
-        """Returns the current definition of a table. The schema may be empty. Raises BadRequest if AT mode cannot undo changes to the
-        table.
+        """Returns the current definition of a table. The schema part of `qualified_name` can be an empty string.
+
+        Raises BadRequest if AT mode cannot undo changes to the table.
         """
         if (table := self._tables.get((qualified_name, True)) or self._tables.get((qualified_name, is_written))) is not None:
             return table
         if is_written and qualified_name[1].lower().startswith("quorate_"):
-            raise cannot_undo(qualified_name[1], "an outbox would publish before the transaction is decided; send to a topic instead")
+            raise cannot_undo(
+                qualified_name[1],
+                "it is one of Quorate's own tables, and an outbox would publish its messages before the transaction is decided; "
+                "send to a topic instead",
+            )
         version, definitions = self._reader.lock_table(self._sql, qualified_name, is_written=is_written), self._reader.definitions
         if (table := definitions.get(version.definition)) is None:
             if len(definitions) >= DEFINITIONS_MAX:
@@ -204,8 +220,9 @@ class Catalog:
         return table
 
     def references(self, table: Table) -> list[ForeignKey]:
-        """Returns the foreign keys that reference the table and have an action. They belong to other tables, so its version does not cover
-        them.
+        """Returns the foreign keys that reference the table and have an ON DELETE or ON UPDATE action.
+
+        These foreign keys belong to other tables, so they are not cached with this table's definition.
         """
         if table not in self._references:
             self._references[table] = self._reader.references(self._sql, table) if table.referenced else []

@@ -30,12 +30,12 @@ class Explanation(NamedTuple):
     locks: tuple[str, ...] = ()
     """The key columns by which rows are locked until the global transaction is decided."""
     keeps: tuple[str, ...] = ()
-    """The columns whose values are saved in the undo log, and compared before the undo writes."""
+    """The columns whose values are saved in the undo log. The undo checks them for changes by other writers before it restores a row."""
     undo: str = ""
     rows: tuple[str, ...] | None = None
     """The keys of the first rows that currently match, or None for an INSERT or a statement with parameters."""
     counts_writes: bool = False
-    """True if a trigger or a function may write other rows. If one does, the session is refused before it commits."""
+    """True if a trigger or a function might write other rows. If such a write happens, AT mode refuses to commit the session."""
     cascades: tuple[str, ...] = ()
     """The tables whose rows are changed directly by foreign key actions. Those rows are also locked and restored."""
 

@@ -1,4 +1,4 @@
-"""Intercepts the statements that SQLAlchemy sends to the driver, runs them through the transaction's recorder, and returns its results."""
+"""Intercepts the statements that SQLAlchemy sends to the driver, and runs them through the transaction's `Recorder` instead."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -51,7 +51,10 @@ class FinishedCursor:
 
 
 class BatchContext(DefaultExecutionContext):
-    """Gives a batched INSERT ("insertmanyvalues") a FinishedCursor from the start, because it keeps reading from its initial cursor."""
+    """An execution context that gives a batched INSERT ("insertmanyvalues") a `FinishedCursor` from the start.
+
+    The cursor cannot be replaced later, because SQLAlchemy keeps reading the results of a batched INSERT from the initial cursor.
+    """
 
     def create_cursor(self) -> Any:
         is_batch = self.execute_style is ExecuteStyle.INSERTMANYVALUES
@@ -81,7 +84,10 @@ def attach(transaction: OpenTransaction, recorder: Recorder) -> None:
 
 
 def install(engine: AsyncEngine) -> None:
-    """Routes the engine's statements to the recorder of their connection, if it has one. Calling this again has no effect."""
+    """Installs listeners that route each of the engine's statements to the connection's recorder, if the connection has one.
+
+    This function is idempotent.
+    """
     # `listen` ignores duplicates. Do not guard it with `event.contains`, which is keyed by `id(engine)`. While the ORM's statement cache
     # keeps the dialect of a garbage-collected engine alive, that function still finds the old listeners for a new engine with the same id.
     # Writes would then commit without being recorded.

@@ -29,7 +29,7 @@ class Change(NamedTuple):
 
 
 class TableChanges(NamedTuple):
-    """The changes that one statement made to one table, with the table's definition at that time."""
+    """The changes that one statement made to one table, together with the columns and key that the table had when the statement ran."""
 
     qualified_name: QualifiedName
     columns: tuple[str, ...]
@@ -49,12 +49,13 @@ class Step(NamedTuple):
 def pack(steps: Iterable[Step]) -> bytes:
     """Encodes the steps, which must be in execution order."""
     encoded = [(dict(step.settings), [_encoded(table) for table in step.tables]) for step in steps]
-    packed: bytes = packb((FORMAT, encoded, None), default=_extension)  # Older releases need three items to report an unsupported format.
+    # Older releases can report an unsupported format only if the array has three items.
+    packed: bytes = packb((FORMAT, encoded, None), default=_extension)
     return packed
 
 
 def decode(data: bytes) -> tuple[int, Any, Any]:
-    """Returns the format of a record and its two other items."""
+    """Unpacks an undo record into a triple: its format number, followed by the two format-specific items."""
     format, first, second = unpackb(data, ext_hook=_from_extension, use_list=False, strict_map_key=False)
     if format > FORMAT:
         raise ValueError(f"the undo record has format {format}, but this release reads only formats up to {FORMAT}")

@@ -41,8 +41,9 @@ class Recorder:
     def __init__(self, images: ImageDialect, connection: Connection, check_free: WaitForRows) -> None:
         self.recorded: list[RecordedStatement] = []
         self.refusal: Exception | None = None
-        """An error that occurred after a statement had written. Even if the application catches it, only a rollback to a savepoint clears
-        it.
+        """An error that occurred after a statement had already written rows.
+
+        The error prevents the commit even if the application catches it. Only a rollback to a savepoint clears the error.
         """
         self._capture = CaptureContext(images, connection)
         self._check_free = check_free
@@ -50,7 +51,7 @@ class Recorder:
         """The name of each open savepoint, and the length of `recorded` when it was set."""
 
     def run(self, text: str, parameters: Any) -> Result | None:
-        """Runs a statement, or returns None if the caller should run it unchanged."""
+        """Runs a statement and returns its result. Returns None, without running the statement, if the caller should run it unchanged."""
         capture = self._capture
         statement = self._analyze_and_bind(text, parameters)
         if isinstance(statement, Insert | Modification):
@@ -76,7 +77,7 @@ class Recorder:
             return None
         runs = [(text, parameters) for parameters in many]
         row = _ROW_OF_PLACEHOLDERS.search(text) if isinstance(statement, Insert) and self._capture.images.language == "mysql" else None
-        if row is not None and row[1].count("%s") == len(many[0]):  # These drivers send all rows in one INSERT.
+        if row is not None and row[1].count("%s") == len(many[0]):  # MySQL drivers send all rows of a batch in one INSERT.
             runs = [
                 (text[: row.start(1)] + ", ".join([row[1]] * len(batch)) + text[row.end(1) :], [value for each in batch for value in each])
                 for batch in batches(many, len(many[0]))
@@ -109,13 +110,13 @@ class Recorder:
                     parameters[key if isinstance(parameters, Mapping) or isinstance(key, int) else index] for index, key in enumerate(keys)
                 ]
             except LookupError as missing:
-                raise BadRequest(f"the statement has {len(keys)} parameters, but a value is missing: {missing}") from None
+                raise BadRequest(f"the statement has {len(keys)} parameters, but at least one of them has no value ({missing})") from None
         return statement
 
     def _write(self, statement: Statement) -> Result:
         assert isinstance(statement, Insert | Modification), statement
         capture = self._capture
-        # If an error aborts the transaction, one check before each savepoint and before the commit is enough.
+        # On a database where an error aborts the transaction, it is enough to check the audit before each savepoint and before the commit.
         checks_each = capture.images.continues_after_errors
         if checks_each and capture.audit.has_unchecked:
             self._check_audit()
@@ -166,8 +167,9 @@ class Recorder:
             yield from ((table, identity(table, row)) for change in changes for row in change if row is not None)
 
     def steps(self) -> list[Step]:
-        """Returns the steps of the undo record. Consecutive statements of the same form on different rows are merged, which is faster to
-        undo.
+        """Returns the steps of the undo record.
+
+        Consecutive statements of the same form that write different rows are merged into one step, which makes the undo faster.
         """
         steps: list[Step] = []
         seen: set[Identity] = set()
@@ -214,7 +216,10 @@ class Recorder:
 
 
 def _reduced(written: WrittenRows) -> TableChanges:
-    """Keeps only the key and the changed columns of an updated row, and omits rows that did not change."""
+    """Returns the changes in the compact form that the undo record stores.
+
+    Unchanged rows are omitted. For an updated row, only the key and the changed columns are kept.
+    """
     table = written.table
     changes = []
     for before, after in written.changes:

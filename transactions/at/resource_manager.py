@@ -41,7 +41,7 @@ IMAGE_DIALECTS: Mapping[str, type[ImageDialect]] = {
 }
 """The dialect classes, keyed by SQLAlchemy's dialect name."""
 CLEANUP_DELAY_S = 0.05
-"""How long obsolete undo records are collected, so that they can be deleted in one transaction."""
+"""How long obsolete undo records are allowed to accumulate before they are deleted together in one transaction."""
 CLEANUP_BATCH_MAX = 200
 """The maximum number of undo records that one statement deletes."""
 
@@ -55,10 +55,16 @@ class WaitForGlobalLocks(Protocol):
 
 
 class ATDatabase(SqlDatabase, UndoingResource):
-    """A database in AT mode. It is created from a URL, or from an AsyncEngine, which it does not close."""
+    """A database in AT mode. It is created from a URL or an `AsyncEngine`. An engine that the caller supplies is never closed by this
+    class.
+    """
 
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, only_finishes: bool = False) -> None:
-        """With `only_finishes`, the undo table is neither created nor cleaned up, because the application that needs it has created it."""
+        """Creates the resource manager.
+
+        With `only_finishes`, this process only finishes the branches of other processes, so it neither creates nor cleans up the undo
+        table.
+        """
         super().__init__(name, database, mode="at")
         self._only_finishes = self.settles = only_finishes
         self.images = IMAGE_DIALECTS[self.engine.dialect.name]()
@@ -104,8 +110,8 @@ class ATDatabase(SqlDatabase, UndoingResource):
                 yield outer.session
                 return
             await transaction.participants.open(self, transaction.log.id)
-            # Nothing may be awaited between this check and the `async with` below, which the end of the global transaction's block waits
-            # for.
+            # Nothing may be awaited between this check and the `async with` below. The global transaction waits for this session only once
+            # the `interruptible` block has been entered.
             transaction.check_open()
             branch = transaction.next_branch(self.name)
 
@@ -181,8 +187,9 @@ class ATDatabase(SqlDatabase, UndoingResource):
             self._cleanup_task = None
 
     async def _in_local_transaction(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
-        """Runs `work` in an internal local transaction. `work` must be idempotent, because it may be retried even after it has
-        committed.
+        """Runs `work` in an internal local transaction.
+
+        `work` must be idempotent, because it can be retried even after the transaction has committed.
         """
         transaction = await self.connections.begin(None, isolation=self._undo_isolation, timeout=ACTION_TIMEOUT_S)
         try:
@@ -218,8 +225,9 @@ class ATLocalTransaction:
         return bool(self._recorder.recorded)
 
     async def commit(self, lock: AcquireLocks) -> None:
-        """Acquires the global row locks and commits. An error means that nothing was committed, except for Uncertain, which means that it
-        is unknown.
+        """Acquires the global row locks and commits the local transaction.
+
+        If this method raises `Uncertain`, the outcome is unknown. Any other error means that nothing was committed.
         """
         database, transaction = self._database, self._transaction
         last = ""

@@ -1,7 +1,7 @@
 """Reads and writes rows by their identity.
 
-A row is identified by its key. A row that has no key, or whose key contains NULL, is *anonymous*. It is identified by all of its values,
-and identical anonymous rows are interchangeable.
+A row is normally identified by its key. A row that has no key, or whose key contains NULL, is called *anonymous*. An anonymous row is
+identified by all of its values, and identical anonymous rows are interchangeable.
 """
 
 import re
@@ -122,15 +122,16 @@ class RowAccess:
         return [self.sql.execute(head + ", ".join(batch)).rowcount for batch in batches(tuples, len(names), self._write_rows_max)]
 
     def update(self, table: Table, identity: Identity, values: Row) -> int:
-        """Updates a row with these values. Other ON UPDATE CURRENT_TIMESTAMP columns keep their current values."""
+        """Sets the given columns of a row. ON UPDATE CURRENT_TIMESTAMP columns that are not in `values` keep their current values."""
         assigned = {name: self.column(name) for name, column in table.columns.items() if column.has_update_timestamp}
         assigned |= {name: self.value(table, name, image) for name, image in values.items() if not table.columns[name].is_computed}
         assignments = ", ".join(f"{self.column(name)} = {value}" for name, value in assigned.items())
         return self.sql.execute(f"UPDATE {table.sql} SET {assignments} WHERE {self.matching(table, [identity])}").rowcount
 
     def delete(self, table: Table, identities: Sequence[Identity]) -> list[int]:
-        """Deletes all rows with these identities, in this order if the order matters. Returns the number of affected rows for each
-        statement.
+        """Deletes all rows with these identities, and returns the number of rows that each statement affected.
+
+        If the database checks foreign keys after each row, the rows are deleted one at a time in the given order.
         """
         rows_max = 1 if self.images.checks_each_row and table.key else self._write_rows_max
         return [

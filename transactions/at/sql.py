@@ -43,13 +43,15 @@ class SqlExecutor:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.values: list[Any] = []
-        """The value of each marker. While an application's statement runs, its parameters come first."""
+        """The value of each parameter marker, by index. While an application's statement runs, that statement's parameters come first in
+        the list.
+        """
         self.default_schema: str | None = None
         """The connection's current database on MariaDB, once it has been read."""
         self._style = connection.dialect.paramstyle
 
     def bind(self, value: object) -> str:
-        """Returns a marker that stands for the value."""
+        """Stores the value as a bound parameter, and returns the marker that represents it in SQL text."""
         self.values.append(value)
         return marker(len(self.values) - 1)
 
@@ -66,7 +68,7 @@ class SqlExecutor:
             cursor.close()
 
     def rows(self, text: str, *values: object) -> list[tuple[Any, ...]]:
-        """Runs a query in which `{0}`, `{1}` and so on stand for the values, if there are any."""
+        """Runs a query and returns its rows. If `values` are given, they are bound to the placeholders `{0}`, `{1}` and so on."""
         return self.execute(text.format(*map(self.bind, values)) if values else text).rows
 
     def _for_driver(self, text: str) -> tuple[str, object]:

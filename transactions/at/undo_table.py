@@ -17,14 +17,14 @@ from quorate.transactions.sql.dialect import Dialect, Failure, verbatim
 from quorate.transactions.sql.tables import Tables, remove_old_rows
 
 PARKED = -1
-"""The position of a branch that an operator has to resolve. No other branch waits for a parked branch."""
+"""The special `position` of a branch that is parked, which means left for an operator to resolve. Other branches do not wait for it."""
 
 
 class UndoLogRow(NamedTuple):
     position: int
     """The position of the branch in its global transaction, in the order of registration with the coordinator."""
     settings: str
-    """The session settings, which only records of format 1 store in this column."""
+    """The session settings. Only undo records of format 1 use this column."""
     changes: bytes
     """The encoded undo record, or empty bytes for a tombstone."""
 
@@ -63,8 +63,9 @@ class UndoTable:
         return self._tables.missing_privileges(self.create, grant)
 
     def insert_statement(self, branch: BranchId, position: int, changes: bytes) -> str:
-        """Returns the INSERT of an undo record, which is the last statement of its local transaction. The INSERT fails if there is a
-        tombstone.
+        """Returns the INSERT statement that stores an undo record.
+
+        It runs as the last statement of the local transaction, and fails if the branch already has a tombstone.
         """
         return (
             f"INSERT INTO {self.name} (gid, branch, place, settings, changes) "
@@ -72,7 +73,10 @@ class UndoTable:
         )
 
     async def insert_tombstone(self, connection: AsyncConnection, branch: BranchId) -> bool:
-        """Inserts a tombstone. Returns False if the branch has already committed. If the branch is committing, it waits for the outcome."""
+        """Inserts a tombstone for the branch. Returns False if the branch has already committed.
+
+        If the branch is in the middle of committing, this method waits for the outcome.
+        """
         values: dict[str, str | int | bytes] = {"gid": branch.gid, "branch": branch.branch, "place": 0, "changes": b""}
         insert = f"INSERT INTO {self.name} (gid, branch, place, settings, changes) VALUES (:gid, :branch, :place, '', :changes)"
         return await self._dialect.insert(connection, insert, values)
@@ -83,7 +87,7 @@ class UndoTable:
         return UndoLogRow(row[0], row[1], bytes(row[2])) if row is not None else None
 
     async def branches(self, connection: AsyncConnection, gid: str, *, after: int, locked: bool = False) -> list[tuple[str, int]]:
-        """Returns the transaction's branches with a place above `after`, and their places, the latest first."""
+        """Returns (branch, position) pairs for the transaction's branches whose position is greater than `after`, in descending order."""
         select = f"SELECT branch, place FROM {self.name} WHERE gid = :gid AND place > :after ORDER BY place DESC{self._locks * locked}"
         return [(branch, position) for branch, position in await connection.execute(text(select), {"gid": gid, "after": after})]
 

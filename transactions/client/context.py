@@ -27,19 +27,19 @@ from quorate.transactions.topics.client.branch import MessagesWork
 
 
 class Status(IntEnum):
-    """The life cycle of a transaction in this process. It only moves forward, in this order."""
+    """The status of a transaction in this process. The status only advances, in the order in which the members are listed."""
 
     NEW = auto()
     NESTED = auto()
-    """The block is nested in another block, whose transaction does all the work."""
+    """The block is nested in another transaction block. All work is delegated to the outer transaction."""
     ACTIVE = auto()
-    """Work is accepted, even after a failure. The failure is stored in `failure` and takes effect when the block ends."""
+    """The transaction accepts work, even after a failure. The failure is stored in `failure` and causes a rollback when the block ends."""
     LAST_STEP_DONE = auto()
-    """A saga step without a compensation has run, so nothing may follow it."""
+    """A saga step without a compensation has run, so no further work is accepted."""
     CLOSED = auto()
-    """The block has ended, and the branches are being prepared or abandoned. A service that joined and never votes stays here."""
+    """The block has ended, and the branches are being prepared or abandoned. This status is final for a joined service that never votes."""
     VOTED = auto()
-    """The vote of a service that joined is ready. The coordinator will have its branches committed or rolled back."""
+    """This service joined the transaction and has voted. The coordinator will arrange for its branches to be committed or rolled back."""
     DECIDING = auto()
     """Every branch has voted yes, and the commit has been requested."""
     IN_DOUBT = auto()
@@ -47,7 +47,7 @@ class Status(IntEnum):
     COMMITTING = auto()
     ROLLING_BACK = auto()
     ENDED = auto()
-    """This process has finished the branches that it could, and `outcome` has the result."""
+    """This process has finished all the branches that it was able to finish, and `outcome` holds the result."""
 
 
 TRANSITIONS = {
@@ -64,11 +64,11 @@ OPEN = (Status.ACTIVE, Status.LAST_STEP_DONE)
 
 
 class OpenBranchStatus(IntEnum):
-    """The life cycle of an open branch, which starts as WORKING and moves to one of the other two statuses."""
+    """The status of an open branch. A branch starts as `WORKING` and moves to either `DECIDING` or `PREPARING`."""
 
     WORKING = auto()
     DECIDING = auto()
-    """The branch's own commit is the decision, so the branch can be abandoned until it commits."""
+    """The branch's local commit decides the global transaction, so the branch can be abandoned until it commits."""
     PREPARING = auto()
     """PREPARE may have been sent. From then on only the decision can end the branch."""
 
@@ -89,7 +89,7 @@ def current_context(log: CoordinatorLog | None = None) -> "TransactionContext":
     """Returns the current transaction. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
     context = current.get()
     if context is None:
-        raise NoTransaction("this must be called inside a transaction; wrap it in `async with coordinator.begin():`")
+        raise NoTransaction("this operation must run inside a transaction; wrap it in `async with coordinator.begin():`")
     if log is not None and context.log is not log:
         raise NoTransaction("the current transaction belongs to another Coordinator")
     return context
@@ -116,7 +116,8 @@ class OpenBranch:
     async def acquire(self, task: "asyncio.Task[object] | None") -> bool:
         """Acquires the branch for a task, because a session can serve only one task at a time.
 
-        Returns False if the task already holds it, as in a nested block. Otherwise the caller must call `release`.
+        Returns True if the branch was acquired, in which case the caller must call `release`. Returns False if the task already holds the
+        branch, for example in a nested block.
         """
         await self.wait_until_free(task)
         was_free, self.used_by = self.used_by is None, task
@@ -130,8 +131,8 @@ class OpenBranch:
     async def prepare(self, ended_by: "asyncio.Task[object] | None") -> None:
         """Prepares the branch once no other task is using it.
 
-        `ended_by` is the task that ends the block. If that task still holds the session, for example in an abandoned generator or across an
-        HTTP response, there is no need to wait for it.
+        `ended_by` is the task that ends the transaction block. This method does not wait for that task, even if the task still holds the
+        session, for example in an abandoned generator or across an HTTP response.
         """
         is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.acquire(asyncio.current_task())
         try:
@@ -148,19 +149,22 @@ class TransactionContext(RenamedMembers, ABC):
 
     phases = 2
     can_be_decided_here = False
-    """True if a local commit can decide the transaction, which requires that it is not in the log and that no other process has joined."""
+    """True if a local commit can decide the transaction.
+
+    This requires that the transaction is not in the coordinator's log and that no other process has joined it.
+    """
     lock_s: float | None = None
     """How long to wait for a global row lock, in seconds. None means that the database's own setting applies."""
 
     def __init__(self, log: CoordinatorLog, participants: Participants, gid: str, suffix: str = "") -> None:
-        """`suffix` distinguishes this process's branch ids from those of other processes."""
+        """Creates the context. `suffix` is appended to this process's branch ids to distinguish them from those of other processes."""
         self.log = log
         self.participants = participants
         self.gid = gid
         self._status = Status.NEW
         self.outcome = Outcome.UNDECIDED
         self.differences: tuple[str, ...] = ()
-        """After the block has ended, one line for each branch that did not follow the decision or has not been undone yet."""
+        """One line of text for each branch that did not follow the decision or has not been undone yet. It is set when the block ends."""
         self.until = 0.0
         """The deadline, on the event loop's clock."""
         self._requested: dict[str, ResourceManager] = {}
@@ -178,28 +182,33 @@ class TransactionContext(RenamedMembers, ABC):
         self.failure: BaseException | None = None
         self._suffix = suffix
         self._opening = asyncio.Lock()
-        """Makes branches begin one at a time, in the order in which the application requests them. If all transactions use the same order,
-        they cannot deadlock on pooled connections.
+        """The lock that makes branches begin one at a time, in the order in which the application requests them.
+
+        If all transactions use the same order, they cannot deadlock on pooled connections.
         """
         self._registering = asyncio.Lock()
         self._registering_early: asyncio.Task[None] | None = None
         self.ended_by: asyncio.Task[object] | None = None
         self._interruptible: dict[asyncio.Timeout, asyncio.Event] = {}
-        """For each running interruptible block, the timeout that interrupts it and the event that is set when it has ended."""
+        """Maps the timeout that interrupts each running `interruptible` block to the event that is set when that block ends."""
         self.working_tasks: list[asyncio.Task[object] | None] = []
         """The tasks that are inside an `interruptible` block."""
         self._last_step = ""
         """The description of the step that caused LAST_STEP_DONE, for error messages."""
         self._counts: dict[str, int] = {}
         self._deferred: list[tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = []
-        """With three phases, the check of each deferred action and the function to run after all checks have passed."""
+        """The actions that three-phase commit has deferred, as (check, run) pairs. The `run` functions are called after all checks have
+        passed.
+        """
 
     def _become(self, status: Status) -> None:
         assert status in TRANSITIONS.get(self._status, ()), f"transaction {self.gid} cannot go from {self._status.name} to {status.name}"
         self._status = status
 
     def _close(self) -> None:
-        """Stops accepting work. This is idempotent, because `abandon` may follow `prepare` or overtake it in another task."""
+        """Stops accepting work. This method is idempotent, because `abandon` can be called after `prepare`, or concurrently from another
+        task.
+        """
         if self._status in OPEN:
             self._become(Status.CLOSED)
 
@@ -214,9 +223,9 @@ class TransactionContext(RenamedMembers, ABC):
         return max(0.001, self.until - asyncio.get_running_loop().time())
 
     def inner_response(self) -> PendingResponse | None:
-        """Returns the response with which to register a session that the calling task holds across an HTTP response.
+        """Returns the pending HTTP response that must end any session which the calling task holds open across that response.
 
-        Returns None unless the end of this block has to end that session.
+        Returns None if this transaction block is not responsible for ending such a session.
         """
         return None
 
@@ -229,7 +238,10 @@ class TransactionContext(RenamedMembers, ABC):
             raise BadRequest(
                 f"{self._last_step} has no compensation, so it must be the last step; do this work before it, or declare a `cancel` handler"
             )
-        raise BadRequest("work on this object would never be committed; use the `tx` of `async with coordinator.begin() as tx`")
+        raise BadRequest(
+            "this object is not an active transaction, so its work would never be committed; use the `tx` from `async with "
+            "coordinator.begin() as tx`"
+        )
 
     def fail(self, error: BaseException) -> None:
         """Marks the transaction as failed, so that it rolls back even if the application catches the exception."""
@@ -252,7 +264,10 @@ class TransactionContext(RenamedMembers, ABC):
                 open_branch.release()
 
     async def idle_work(self, resource: ResourceManager) -> Work:
-        """Returns the branch in a resource once no other task is using it. The caller may use it until its next `await`."""
+        """Returns this transaction's branch in a resource, once no other task is using the branch.
+
+        The caller has exclusive use of the branch only until the caller's next `await`.
+        """
         open_branch = await self._open_branch(resource)
         if open_branch.used_by is not None:
             await open_branch.wait_until_free(asyncio.current_task())
@@ -291,7 +306,7 @@ class TransactionContext(RenamedMembers, ABC):
                 await self.participants.open(resource, self.log.id)
                 branch = BranchId(self.log.id, self.gid, resource.name + self._suffix)
                 work = await resource.begin(branch, timeout=self.left)
-                if self.is_closed:  # Another task ended the block in the meantime, and it does not know about this branch.
+                if self.is_closed:  # Another task ended the block in the meantime, without knowing about this branch.
                     await work.abandon()
                     self.check_open()
                 open_branch = self.open_branches[resource.name] = OpenBranch(resource, work, branch.branch)
@@ -299,7 +314,7 @@ class TransactionContext(RenamedMembers, ABC):
             return open_branch
 
     async def register_action(self, action: str, arguments: bytes, *, resource: str = "") -> BranchId:
-        """Registers a call of an action in the log before it runs, so that it is always confirmed or compensated."""
+        """Registers an action call in the log before the action runs, so that the call is always confirmed or compensated."""
         self.check_open()
         count = self._counts[action] = self._counts.get(action, 0) + 1
         branch = Branch(f"{action}.{count}{self._suffix}", Mode.ACTION, resource, action, arguments, worker=self.log.worker)
@@ -312,7 +327,8 @@ class TransactionContext(RenamedMembers, ABC):
     async def interruptible(self) -> AsyncIterator[None]:
         """Wraps work that no database can roll back.
 
-        The work must end before it is compensated. If it runs in another task when the transaction's block fails, it is interrupted.
+        The work must end before it is compensated. If the transaction's block fails while the work is running in another task, the work is
+        interrupted.
         """
         ended, task = asyncio.Event(), asyncio.current_task()
         try:
@@ -347,7 +363,8 @@ class TransactionContext(RenamedMembers, ABC):
         return BranchId(self.log.id, self.gid, f"{resource}.{count}{self._suffix}")
 
     async def lock(self, branch: BranchId, resource: str, keys: Sequence[bytes], *, wait_s: float) -> int:
-        """Registers an AT branch with global locks on the rows that it has changed, and returns its index among the branches.
+        """Registers an AT branch and acquires global locks on the rows that it has changed. Returns the branch's position in the
+        transaction.
 
         Raises Refused if another transaction does not release one of the rows in time.
         """
@@ -368,7 +385,11 @@ class TransactionContext(RenamedMembers, ABC):
             await self._wait_for(taken, until)
 
     async def _wait_for(self, taken: LockConflict, until: float) -> None:
-        """Waits for the lock holder's decision. A holder that is rolling back needs this transaction's row, so waiting would deadlock."""
+        """Waits until the transaction that holds the lock is decided.
+
+        Raises Refused without waiting if the holder is rolling back. Its undo needs the row that this transaction has locked in the
+        database, so waiting would deadlock.
+        """
         left = min(until, self.until) - asyncio.get_running_loop().time()
         if taken.state != State.ACTIVE or left <= 0:
             since_s = max(0, self.log.now_ms() - taken.since_ms) / 1000
@@ -398,7 +419,10 @@ class TransactionContext(RenamedMembers, ABC):
             self.branches.update((branch.id, branch) for branch in branches)
 
     def _register_early(self, added: ResourceManager) -> None:
-        """Starts registering the branches in the background once there are two databases, because the log is then certain to be needed."""
+        """Starts registering the branches in the background once the transaction uses two databases.
+
+        From that point on, the transaction is certain to need the coordinator's log.
+        """
         if self._registering_early is None and not added.asks_for_decisions and len(self._databases()) > 1:
             self._registering_early = asyncio.create_task(self._register_databases())
 
@@ -455,13 +479,15 @@ class TransactionContext(RenamedMembers, ABC):
             await gather_all([open_branch.prepare(self.ended_by) for open_branch in self.open_branches.values()])
 
     def leftovers(self) -> list[str]:
-        """Returns one line for each local branch whose changes were not completely undone by the rollback."""
+        """Returns one line of text for each local branch whose changes were not completely undone by the rollback."""
         return [
             f"{open_branch.id}: {open_branch.work.leftover}" for open_branch in self.open_branches.values() if open_branch.work.leftover
         ]
 
     async def abandon(self) -> None:
-        """Interrupts running work, and rolls back the branches that are not being prepared. Neither needs a decision."""
+        """Interrupts running work, and rolls back the branches that are not being prepared. Both are safe without the coordinator's
+        decision.
+        """
         self._close()
         if self._registering_early is not None:
             await cancel_all(self._registering_early)

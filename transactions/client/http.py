@@ -123,8 +123,9 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
                 raise
             if response.prepared:
                 raise BadRequest(
-                    f"{request.path} sent its headers before the vote, so transaction {joined.gid} is rolled back; "
-                    "to stream inside a transaction, return web.Response(body=an_async_generator) instead of calling prepare()"
+                    f"the handler for {request.path} sent its response headers before the service could vote, so transaction "
+                    f"{joined.gid} is rolled back; to stream inside a transaction, return web.Response(body=an_async_generator) "
+                    "instead of calling prepare()"
                 )
             response.headers[HEADER] = await joined.vote()
             return response

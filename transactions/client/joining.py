@@ -98,7 +98,8 @@ class JoinedTransaction(TransactionContext):
         if self._status is not Status.VOTED:
             if asyncio.current_task() in self.working_tasks:
                 raise BadRequest(
-                    "vote() must not be called inside an action or an AT session, because it would wait for that block; call it afterwards"
+                    "vote() must not be called inside an action or an AT session, because it waits for them to end; call it "
+                    "after the action or session"
                 )
             self.ended_by = asyncio.current_task()
             if self.failure is None:
@@ -107,7 +108,7 @@ class JoinedTransaction(TransactionContext):
                         await self.prepare()
                 except Exception as error:
                     self.fail(error)
-                    # The header says only that the service failed, and no exception reaches the application.
+                    # Log the reason, because the header reports only that the service failed and no exception reaches the application.
                     application_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=error_text(error))
             if self.failure is not None:
                 await self.abandon()
@@ -126,7 +127,10 @@ def request_header(transaction: TransactionContext) -> str:
 
 
 def record_vote(transaction: TransactionContext, header: str | None, service: str, status: int) -> None:
-    """Records the vote in a service's response. Raises NotJoined if the service did not join, in which case its changes are permanent."""
+    """Records the vote that a service returned in its response header.
+
+    Raises NotJoined if the service did not join the transaction. In that case, the service's changes cannot be rolled back.
+    """
     try:
         gid, values = parse_header(header or "")
     except BadRequest:

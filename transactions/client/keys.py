@@ -2,7 +2,8 @@
 
 Reads are linearizable and take no locks. Writes are buffered in this process. At the end of the block, one command validates and locks the
 read set and the write set (cluster/kv/locks.py). A committed transaction has therefore read and written at a single point in time. A
-transaction with a stale read is refused, so the values that a block reads are guaranteed only once it has committed.
+transaction with a stale read is refused. The values that a block reads are therefore guaranteed to be consistent only if the transaction
+commits.
 """
 
 import asyncio
@@ -25,8 +26,10 @@ from quorate.transactions.resources import BranchId, BranchResult, ResourceManag
 FINISH_TIMEOUT_S = 5.0
 """The timeout of one attempt to commit or roll back a branch."""
 YOUNGER_WAIT_S = 0.05
-"""How long a transaction retries when it conflicts with a lock of an older transaction. The older transaction may be waiting for this one
-in another group, and must not wait forever. An older transaction retries until its deadline.
+"""How long a transaction keeps retrying when an older transaction holds a conflicting lock.
+
+The limit prevents deadlock, because the older transaction might be waiting for the younger one in another group. When the lock holder is
+the younger transaction, the older one retries until its own deadline.
 """
 RETRY_DELAY_S_MAX = 0.02
 
@@ -44,7 +47,9 @@ class GroupKeys(ResourceManager):
     has_details = True
 
     def __init__(self, group: str, client: Callable[[], Client]) -> None:
-        """`client` returns the group's client, which exists only after the coordinator has been entered."""
+        """Creates the resource manager. `client` is a function, because the group's client exists only after the coordinator has been
+        entered.
+        """
         self.name = name_of_group(group)
         self.group = group
         self._client = client
@@ -141,7 +146,7 @@ class KeysWork(Work):
 
     @property
     def left(self) -> float:
-        """The timeout of one request, in seconds. A transaction may last longer than a request."""
+        """The timeout for the next request, in seconds. It is the time until the transaction's deadline, capped at `TIMEOUT_S_MAX`."""
         return min(TIMEOUT_S_MAX, max(0.001, self.until - asyncio.get_running_loop().time()))
 
     async def prepare(self) -> None:
@@ -151,7 +156,7 @@ class KeysWork(Work):
         """Does nothing, because the writes have not left this process."""
 
     async def read(self, key: bytes) -> KeyValue | None:
-        """Returns the key as this transaction sees it. The transaction's own writes have no revisions yet."""
+        """Returns the key as this transaction sees it. A key that this transaction has written has revision 0."""
         if key in self.writes:
             value, lease = self.writes[key]
             return None if value is None else KeyValue(key, value, 0, 0, 0, lease)
@@ -183,7 +188,7 @@ class KeysWork(Work):
         return RangeResult(seen.revision, len(ordered), len(wanted) < len(ordered), tuple(wanted))
 
     async def _fetch(self, start: bytes, end: bytes, needed: int, *, descending: bool) -> ReadRange:
-        """Reads the range until it has `needed` keys, or the whole range if `needed` is 0."""
+        """Reads at least `needed` keys from the range if it has that many, or the whole range if `needed` is 0."""
         found: list[KeyValue] = []
         low, high, revision = start, end, 0
         while True:

@@ -39,11 +39,11 @@ class BranchFinisher(ABC):
 
     @abstractmethod
     async def finish(self, branch: BranchId, arguments: bytes, *, commit: bool) -> BranchState:
-        """Confirms or compensates the branch. After an error, the call is retried later."""
+        """Confirms or compensates the branch. If this method raises an error, it is called again later."""
 
 
 class BackgroundService(ABC):
-    """A background service that runs while the coordinator is entered. The databases stay open while it runs."""
+    """A background service that runs while the `Coordinator` is open. The databases stay open until the service has stopped."""
 
     @abstractmethod
     async def start(self) -> None: ...
@@ -65,7 +65,7 @@ class Participants:
         self.finishing: set[BranchId] = set()
         """The branches that this process is currently committing or rolling back."""
         self.running_steps: dict[BranchId, Callable[[], None]] = {}
-        """The saga steps that are running in this process, each with the function that interrupts it."""
+        """Maps each saga step that is running in this process to the function that interrupts the step."""
 
     def add_resource(self, resource: ResourceManager) -> None:
         if self.resources.setdefault(resource.name, resource) is not resource:
@@ -84,7 +84,9 @@ class Participants:
                     self._open.add(resource.name)
 
     async def open_all(self, coordinator: str) -> None:
-        """Opens all resources. An unreachable resource is opened on first use instead, and a misconfigured one raises BadRequest."""
+        """Opens all resources. A resource that is unreachable now is opened on first use instead. Raises BadRequest if a resource is
+        misconfigured.
+        """
         for resource in self.resources.values():
             try:
                 await self.open(resource, coordinator)
@@ -112,8 +114,10 @@ class Participants:
         yield from (f"action:{name}" for name in self.actions)
 
     async def finish(self, coordinator: str, gid: str, branch: Branch, *, commit: bool) -> tuple[BranchState, str]:
-        """Commits or rolls back a branch, and returns its state and the reason for a heuristic outcome. After an error, it is retried
-        later.
+        """Commits or rolls back a branch.
+
+        Returns a pair: the branch's new state, and the reason if the outcome is heuristic. If this method raises an error, it is called
+        again later.
         """
         id = BranchId(coordinator, gid, branch.id)
         self.finishing.add(id)

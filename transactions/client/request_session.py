@@ -25,12 +25,15 @@ TOO_LATE = (
 
 
 class RequestSession(Generic[S]):
-    """Wraps the context manager of a session. Outside a request, and in a handler's own block, it only delegates."""
+    """Wraps the context manager of a session, so that the start of an HTTP response can end the session.
+
+    Outside a request, or if the handler itself opened the block, the wrapper simply delegates to the wrapped context manager.
+    """
 
     def __init__(self, block: AbstractAsyncContextManager[S]) -> None:
         self._block = block
         self._responses: list[PendingResponse] = []
-        """The responses that this block is registered with. The first one to start ends the block."""
+        """The pending HTTP responses that this block is registered with. The block ends when the first of these responses starts."""
         self._is_ended = False
         self._last_call: greenlet | None = None
         """The greenlet of the latest call. SQLAlchemy runs each awaited call in a new greenlet, which is dead once the call has

@@ -20,21 +20,28 @@ from quorate.transactions.errors import RolledBack
 from quorate.transactions.log import run_to_completion
 
 End = Callable[[BaseException | None], Awaitable[None]]
-"""A function that ends one block as if the block had exited with the given exception, or normally for None."""
+"""A function that ends one block as if the block had raised the given exception. If the argument is None, the block ends normally."""
 
 ASGI_ARGUMENTS = ("scope", "receive", "send")
 LATE_EXIT_STACKS = ("fastapi_inner_astack", "fastapi_astack")
 """The keys of the ASGI scope under which FastAPI stores the exit stack that it closes after the response."""
 EXIT_DEPTH_MAX = 16
-"""The maximum number of frames between a block's exit and FastAPI's exit stack. It allows for a few nested context managers."""
+"""The maximum number of stack frames to search between a block's exit and FastAPI's exit stack. This allows for a few nested context
+managers.
+"""
 
 _pending: ContextVar["PendingResponse | None"] = ContextVar("quorate_response", default=None)
 is_ending: ContextVar[bool] = ContextVar("quorate_is_ending", default=False)
-"""True in the code that flushes, prepares and commits before a response. Unlike the application, that code may still use the sessions."""
+"""True while Quorate flushes, prepares and commits before a response. Unlike application code, this code is still allowed to use the
+sessions.
+"""
 
 
 class PendingResponse:
-    """The blocks that must end before the response to one request starts. Entering it with `with` makes it the current response."""
+    """Tracks the transaction and session blocks that must end before the response to one request starts.
+
+    Entering this object in a `with` statement makes it the current response.
+    """
 
     def __init__(self) -> None:
         self.has_started = False
@@ -54,7 +61,8 @@ class PendingResponse:
     async def start(self, status: int) -> None:
         """Ends the open blocks, innermost first, and raises the error of any block that cannot commit.
 
-        A 5xx status rolls the blocks back, because it may come from a timeout middleware while the handler is halfway through its work.
+        A 5xx status rolls the blocks back, because a timeout middleware might have produced that status while the handler was still
+        working.
         """
         self.has_started = True
         if self.blocks:
@@ -91,11 +99,11 @@ def pending_response() -> PendingResponse | None:
 
 
 def is_held_across_response() -> bool:
-    """Returns True if the block being entered may stay open until after the response, and False if it ends by itself.
+    """Returns True if the block being entered might stay open until after the response, and False if it ends by itself.
 
     Only the call stack distinguishes the two cases. A dependency's block is entered by the request's own task, through an asynchronous
     generator or an exit stack. A middleware's block is entered directly by an ASGI callable. A block in a handler, in a task that the
-    handler has started, or in the body of a streaming response must not be cut short, because half of its work would be committed.
+    handler has started, or in the body of a streaming response must not be ended early, because only part of its work would be committed.
     """
     is_direct, is_suspendable = True, False
     for frame in _callers():
@@ -113,7 +121,10 @@ def is_held_across_response() -> bool:
 
 
 def warn_if_response_was_sent() -> None:
-    """Logs a warning if FastAPI is closing the calling block after the response, which happens only without `TransactionMiddleware`."""
+    """Logs a warning if FastAPI is closing the calling block after the response has been sent.
+
+    This happens only if the application does not use `TransactionMiddleware`.
+    """
     if "fastapi" not in sys.modules:
         return
     for _, frame in zip(range(EXIT_DEPTH_MAX), _callers()):

@@ -49,8 +49,9 @@ class StatusCheckResponder:
             await cancel_all(*opening, *self._responding.values())
 
     async def _open(self, database: DecidingResource) -> None:
-        """Opens a database, with retries. It runs in its own task, so that an unreachable database does not delay the checks of
-        the others.
+        """Opens a database, retrying until it succeeds.
+
+        Each database is opened in its own task, so that an unreachable database does not delay the status checks for other databases.
         """
         while True:
             with suppress(QuorateError):
@@ -60,7 +61,10 @@ class StatusCheckResponder:
             await asyncio.sleep(REOPEN_DELAY_S)
 
     async def _serve(self, checks: Subscription, offered_count: int) -> None:
-        """Responds to checks until the leader no longer knows this process, or another database has been opened and must be announced."""
+        """Responds to status checks until this process needs to subscribe again.
+
+        That is the case when the leader has dropped the subscription, or when another database has been opened and must be announced.
+        """
         taking = asyncio.create_task(self._respond_to_all(checks))
         try:
             while not taking.done():

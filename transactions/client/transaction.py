@@ -1,7 +1,7 @@
 """A transaction in the process that began it: the block, the votes, the decision and phase two. See `Status` in context.py.
 
-Invariant: only this process can request a commit, so until it does, it may roll back without waiting for the coordinator. A branch that
-cannot be finished here is finished later by any process that has declared its database or action.
+Invariant: only this process can request a commit. Until it has done so, it can safely roll back without waiting for the coordinator. A
+branch that cannot be finished here is finished later by any process that has declared the branch's database or action.
 """
 
 import asyncio
@@ -40,9 +40,12 @@ from quorate.transactions.topics.client.branch import MessagesWork
 E = TypeVar("E", bound=BaseException)
 
 DECIDE_TIMEOUT_S = 10.0
-"""How long the decision is requested, even past the transaction's deadline, because the caller needs to know the outcome."""
+"""How long to keep retrying a request for the decision.
+
+Retries continue even past the transaction's deadline, because the caller needs to know the outcome.
+"""
 REMOTE_UNDO_WAIT_S = 5.0
-"""How long a rollback waits for the services that joined to undo their changes, before it reports ROLLING_BACK."""
+"""How long a rollback waits for joined services to undo their changes. After this time, the outcome is reported as `ROLLING_BACK`."""
 
 
 class Transaction(TransactionContext):
@@ -78,16 +81,19 @@ class Transaction(TransactionContext):
         self._outer: TransactionContext | None = None
         """The transaction of the enclosing block, if there is one."""
         self._response: PendingResponse | None = None
-        """The HTTP response before which the block must end, if a dependency or a middleware holds it."""
+        """The HTTP response that must not start until this block has ended. It is set only if a dependency or a middleware
+        holds the block.
+        """
         self._holder: asyncio.Task[object] | None = None
-        """The task that entered the block, until the block ends."""
+        """The task that entered the block, or None once the block has ended."""
         self._inner_response: PendingResponse | None = None
         self._is_in_log = False
-        """True once the first entry has been sent to the log, even if no response has arrived. The entry is sent on demand, in
-        any status.
+        """True once the transaction's first entry has been sent to the log, even if no response has arrived.
+
+        The entry is sent only when it is needed, which can happen in any `Status`.
         """
         self._is_announced = False
-        """True if other services may have joined."""
+        """True if the transaction has been propagated to other services, so that they might have joined it."""
         self._results: dict[str, Branch] = {}
         """The branches that this process has tried to finish, with their resulting state and note."""
 
@@ -119,7 +125,8 @@ class Transaction(TransactionContext):
         if kind is GeneratorExit and not has_loop():
             return  # The event loop was closed without cancelling this task, so nothing can be awaited.
         try:
-            if self._response is not None and self._end_before_response not in self._response.blocks:  # The response has ended the block.
+            # The block was already ended when the response started.
+            if self._response is not None and self._end_before_response not in self._response.blocks:
                 if error is not None and self._status is not Status.NESTED and self._note not in getattr(error, "__notes__", ()):
                     error.add_note(self._note)
                 return
@@ -151,9 +158,10 @@ class Transaction(TransactionContext):
             await super().send(topic, body, key=key, id=id)
 
     def inner_response(self) -> PendingResponse | None:
-        """Returns the response with which sessions of other tasks register, so that the end of this block ends them.
+        """Returns the `PendingResponse` with which other tasks register their sessions, so that those sessions end when this block ends.
 
-        An `@app.middleware("http")` that begins the transaction exits its block while the endpoint's task is still responding.
+        This is needed because an `@app.middleware("http")` function that begins the transaction exits its block while the endpoint's task
+        is still sending the response.
 
         :meta private:
         """
@@ -243,7 +251,10 @@ class Transaction(TransactionContext):
         return not self._is_in_log and self.phases == 2
 
     def _deciding_branch(self) -> OpenBranch | None:
-        """Returns the branch whose own commit is the decision, if there is one, and records that decider with the messages."""
+        """Returns the branch whose local commit decides the transaction, or None.
+
+        If the transaction has messages, this method also records on them which database decides their outcome.
+        """
         messages = self.open_branches.get(TOPICS)
         deciding = self.open_branches.get(self.local.name) if self.local is not None else None
         if messages is not None:
@@ -362,7 +373,9 @@ class Transaction(TransactionContext):
         await self._finish(commit=False)
 
     async def _finish(self, *, commit: bool) -> None:
-        """Runs phase two. Branches that may depend on each other are compensated in reverse order, and all others finish concurrently."""
+        """Runs phase two. Branches that might depend on each other are compensated in reverse order. All other branches finish
+        concurrently.
+        """
         self._become(Status.COMMITTING if commit else Status.ROLLING_BACK)
         self.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
         ordered: dict[str, list[Branch]] = {}
@@ -403,7 +416,7 @@ class Transaction(TransactionContext):
                 return  # A later retry resumes from this step.
 
     async def _finish_branch(self, branch: Branch, *, commit: bool) -> bool:
-        """Commits or rolls back one branch, and returns whether that succeeded. After a failure, the coordinator has the branch retried."""
+        """Commits or rolls back one branch, and returns True on success. After a failure, the coordinator schedules a retry."""
         try:
             state, note = await self.participants.finish(self.log.id, self.gid, branch, commit=commit)
         except Exception as error:

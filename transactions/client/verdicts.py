@@ -19,14 +19,14 @@ POLL_BACKOFF_S = Backoff(0.01, 0.25)
 
 
 class Verdict(NamedTuple):
-    """An outcome, and one line for each branch that has not followed the decision."""
+    """The outcome of a transaction, with one line of text for each branch that has not followed the decision."""
 
     outcome: Outcome
     differences: tuple[str, ...] = ()
 
 
 def verdict_of(decision: Outcome, branches: Iterable[Branch], participants: Participants) -> Verdict:
-    """Combines the decision with the `state` and `note` of each branch."""
+    """Returns the `Verdict` that results from the decision and from the `state` and `note` of each branch."""
     is_commit = decision is Outcome.COMMITTED
     contrary = (BranchState.HEURISTIC, BranchState.ROLLED_BACK if is_commit else BranchState.COMMITTED)
     differences, pending, is_uncertain = [], [], False
@@ -45,9 +45,9 @@ def verdict_of(decision: Outcome, branches: Iterable[Branch], participants: Part
 async def wait_for_verdict(
     log: CoordinatorLog, participants: Participants, gid: str, decision: Outcome, *, finished: Mapping[str, Branch], wait_s: float
 ) -> Verdict:
-    """Returns the verdict for all branches in the log, after waiting up to `wait_s` for it to change from ROLLING_BACK.
+    """Returns the `Verdict` for all branches in the log. If the outcome is `ROLLING_BACK`, waits up to `wait_s` seconds for it to change.
 
-    `finished` holds the branches that this process has finished, which the log may not have recorded yet.
+    `finished` holds the branches that this process has finished. The log might not have recorded them yet.
     """
     loop = asyncio.get_running_loop()
     deadline, pause_s = loop.time() + wait_s, POLL_BACKOFF_S.first

@@ -16,17 +16,19 @@ from quorate.transactions.resources import BranchId
 from quorate.transactions.tasks import cancel_all
 
 HEARTBEAT_INTERVAL_S = 1.0
-"""The heartbeat interval. Several heartbeats fit into the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
+"""The interval between heartbeats. It is a small fraction of the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
 RESUBSCRIBE_DELAY_S = 0.2
-"""The delay before the worker subscribes again."""
+"""The delay before the worker subscribes to the leader again after its subscription has ended."""
 ORDERS_MAX = 32
-"""The maximum number of branches of one database or action that are finished concurrently, so that a recovering database is not flooded.
-Each participant has its own limit, because a participant that hangs would exhaust a shared one.
+"""The maximum number of branches of one database or action that are finished concurrently.
+
+The limit protects a recovering database from being flooded. It applies to each participant separately, because one participant that hangs
+would exhaust a shared limit.
 """
 
 
 class Worker:
-    """Receives phase-two orders from the leader and executes them. `run` continues until it is cancelled."""
+    """Commits or rolls back branches when the coordinator's leader orders it. `run` continues until it is cancelled."""
 
     def __init__(self, log: CoordinatorLog, participants: Participants) -> None:
         self._log = log
@@ -65,19 +67,19 @@ class Worker:
                     self._begin(gid, commit, branch)
 
     async def _send_heartbeats(self) -> None:
-        """Sends heartbeats, and returns when the leader no longer knows this process."""
+        """Sends heartbeats until the leader reports that this process is not registered."""
         is_known = True
         while is_known:
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
             is_known = await self._log.alive()
 
     def _begin(self, gid: str, commit: bool, packed: bytes) -> None:
-        """Starts executing an order, unless this worker or the transaction's own block is already executing it."""
+        """Starts committing or rolling back a branch, unless this process is already doing so."""
         branch = Branch(*unpackb(packed))
         key = gid, branch.id
         id = BranchId(self._log.id, gid, branch.id)
         if (interrupt := self._participants.running_steps.get(id)) is not None:
-            interrupt()  # The compensation must not overtake its step. The leader will resend the order.
+            interrupt()  # A compensation must not run before its step has ended. The leader will resend the order.
         elif key not in self._running and id not in self._participants.finishing:
             task = self._running[key] = asyncio.create_task(self._execute(gid, branch, commit=commit))
             task.add_done_callback(lambda _: self._running.pop(key, None))

@@ -1,7 +1,9 @@
-"""Branches in HTTP services that the nodes call: `POST <service>/<action>` for the try phase, and then `/confirm` or `/cancel`.
+"""Runs branches in HTTP services by calling the services from the nodes.
 
-Invariant: a service is called only at its configured address, and redirects are not followed. Any call may be retried. Its headers identify
-the transaction and the branch.
+The try phase is `POST <service>/<action>`. It is followed by a request to the same path plus `/confirm` or `/cancel`.
+
+Invariant: a service is called only at its configured address, and redirects are not followed. Any call can be retried. The request headers
+identify the transaction and the branch.
 """
 
 import asyncio
@@ -49,7 +51,9 @@ class CallbackOptions(NamedTuple):
     """Specifies which callbacks a branch needs. The log stores it as the branch's details."""
 
     is_tried: bool = True
-    """If this is False, the committing client has already called the service and vouches for its vote."""
+    """True if the node runs the try phase. If False, the committing client has already called the service, and the branch counts as voting
+    yes.
+    """
     is_confirmed: bool = True
     is_cancelled: bool = True
 
@@ -86,14 +90,16 @@ class Votes:
     refused: list[str] = field(default_factory=list)
     """The branches that were definitely refused, so that nothing is reserved for them."""
     reason: str = ""
-    """The reason given by the first response that was not a yes vote."""
+    """The reason given by the first service that did not vote yes."""
 
 
 class Callbacks:
     """The HTTP client with which one node calls the services. Leaving the `async with` block closes its connections."""
 
     def __init__(self, addresses: Mapping[str, str], tls: TlsFiles | None = None) -> None:
-        """With `tls`, the client trusts the cluster's CA and presents the node's certificate to HTTPS services that request one."""
+        """Creates the client. With `tls`, it trusts the cluster's CA and presents the node's certificate to HTTPS services that request
+        one.
+        """
         self._tls = FileReloader(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
         self._addresses = addresses
         self._limits = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
@@ -178,7 +184,7 @@ class Callbacks:
 
 
 class LeaderWorker(ConnectedWorker):
-    """The leader node in its role as a worker, which never expires."""
+    """The worker that represents the leader node itself. Unlike other workers, it never times out."""
 
     def is_gone(self, now_ms: int) -> bool:
         return False
@@ -198,7 +204,7 @@ class ServiceFinisher:
         await cancel_all(*self._running.values())
 
     def _begin(self, order: BranchOrder) -> None:
-        """Starts executing an order, unless it is already being executed."""
+        """Starts confirming or cancelling a branch, unless that is already in progress."""
         key = order.transaction.gid, order.branch.id
         if key not in self._running:
             task = self._running[key] = asyncio.create_task(self._execute(order))
@@ -219,7 +225,9 @@ class ServiceFinisher:
 
 
 class NodeClients:
-    """A node's own clients of the coordinator's log and of the services. Each is opened on first use, and closed when the node stops."""
+    """A node's clients of the coordinator's log and of the HTTP services. Each client is opened on first use and closed when the node
+    stops.
+    """
 
     def __init__(self, node: HostingNode, services: Mapping[str, str]) -> None:
         self._node = node

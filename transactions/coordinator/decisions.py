@@ -57,20 +57,22 @@ from quorate.transactions.records import (
 )
 
 TRANSACTIONS_MAX = 100_000
-"""The maximum number of unfinished transactions. Each takes 1 to 2 kB in memory and in every snapshot. Reaching the limit means that
-transactions are not being finished.
+"""The maximum number of unfinished transactions.
+
+Each transaction takes 1 to 2 kB in memory and in every snapshot. Reaching the limit indicates that transactions are not being finished.
 """
 BRANCHES_MAX = 100
 """The maximum number of branches in one transaction. Every branch must vote before the transaction can commit."""
 BRANCH_BYTES_MAX = 65_536
-"""The maximum size of a branch, which consists mostly of its arguments. Data belongs in the databases, and the log should hold only
-references to it.
+"""The maximum size of a branch record, which consists mostly of the action's arguments.
+
+Large data belongs in the databases, and the log should hold only references to that data.
 """
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 10, 30 * 24 * 3_600_000
 """The range of transaction timeouts. A saga may last for weeks."""
 NOTE_LENGTH_MAX = 1_000
 TRANSACTION_BYTES, BRANCH_BYTES = 500, 450
-"""The memory overhead of an unfinished transaction, and that of a branch excluding its arguments and details."""
+"""The memory overhead of one unfinished transaction, and the overhead of one branch without its arguments and details."""
 
 _read_branch = row_reader(Branch, len(get_args(Registration)))
 _read_report = row_reader(Report)
@@ -89,11 +91,13 @@ class Decisions:
         self.outcomes = Outcomes()
         self.locks = RowLocks()
         self.on_decided: Callable[[str], None] | None = None
-        """The leader's callback for a decided transaction that has open branches in other processes. It receives the gid."""
+        """The callback that receives the gid when a transaction is decided and has open branches in other processes. Only the leader sets
+        it.
+        """
         self.on_settled: Callable[[str], None] | None = None
-        """The leader's callback for a decided transaction that holds row locks. It receives the gid."""
+        """The callback that receives the gid when a transaction that holds row locks is decided. Only the leader sets it."""
         self.counts = {COMMITTED: 0, ROLLED_BACK: 0}
-        """The number of decisions of each kind since this replica started."""
+        """The number of commit decisions and of rollback decisions since this replica started."""
 
     # The decision
 
@@ -176,7 +180,7 @@ class Decisions:
         return Registered(now_ms + command.timeout_ms, now_ms)
 
     def _start(self, now_ms: int, command: Begin | Lock, branches: Iterable[Branch]) -> Ended | None:
-        """Stores a new transaction. If a transaction with this gid has already ended, it returns that result instead."""
+        """Stores a new transaction and returns None. If a transaction with this gid has already ended, returns its result instead."""
         _check_gid(command.gid)
         if (ended := self._ended(command.gid)) is not None:
             return ended
@@ -301,7 +305,9 @@ class Decisions:
     # Reading
 
     def knows(self, gid: str) -> bool:
-        """Returns whether the log has this transaction or its outcome, or may have forgotten it."""
+        """Returns True if the transaction is unfinished, has a retained outcome, or is old enough for its outcome to have been
+        discarded.
+        """
         return gid in self.unfinished or self._ended(gid) is not None
 
     def _ended(self, gid: str) -> Ended | None:
@@ -311,7 +317,7 @@ class Decisions:
         return Forgotten() if is_gid(gid) and self.outcomes.may_have_forgotten(gid) else None
 
     def taken(self, gid: str, keys: Sequence[bytes]) -> LockConflict | None:
-        """Returns the first of these rows that another transaction has locked, or None."""
+        """Returns a `LockConflict` for the first row in `keys` that another transaction has locked, or None."""
         if (taken := self.locks.taken(gid, keys)) is None:
             return None
         key, holder = taken
@@ -343,7 +349,10 @@ def _checked_keys(keys: Sequence[Item[bytes]]) -> Sequence[bytes]:
 
 
 def _merged(branches: tuple[Branch, ...], added: Iterable[Branch]) -> tuple[Branch, ...]:
-    """Appends the branches that are new. A branch that already exists was registered by an earlier attempt of the same command."""
+    """Returns `branches` with the new branches from `added` appended.
+
+    A branch that already exists is skipped, because an earlier attempt of the same command registered it.
+    """
     found = {branch.id: branch for branch in branches} if branches else {}
     for branch in added:
         size = len(branch.arguments) + len(branch.details)

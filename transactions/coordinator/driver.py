@@ -15,19 +15,25 @@ from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import Branch, Mode, State, TransactionRecord, capability
 
 HEARTBEAT_TIMEOUT_MS = 5_000
-"""The time without a heartbeat after which a process is presumed dead and its undecided transactions are rolled back. Processes send a
-heartbeat every second.
+"""The time without a heartbeat after which a process is presumed dead and its undecided transactions are rolled back.
+
+Processes send a heartbeat every second.
 """
 RECONNECT_TIMEOUT_MS = 1_500
-"""The time that a process has to reconnect after its connection has closed, for example because the network or a node failed."""
+"""How long a process is given to reconnect after its connection has closed, for example because of a network or node failure."""
 GRACE_MS = 400
-"""The time that the deciding process has to finish its own branches. After that, the remaining branches are assigned to workers."""
+"""How long the process that decided a transaction is given to finish its own branches. Any remaining branches are then assigned
+to workers.
+"""
 BACKOFF_MS = Backoff(250, 30_000)
 """The backoff between attempts to finish a branch. A branch is retried indefinitely."""
 SCAN_INTERVAL_MS = 200
 """The interval between scans of the unfinished transactions, while there are any."""
 SCANNED_MAX = 2_000
-"""The maximum number of transactions in one scan, which takes a few milliseconds. The next scan continues where this one stopped."""
+"""The maximum number of transactions that one scan examines.
+
+A scan of this size takes a few milliseconds. Each scan continues where the previous one stopped.
+"""
 EXPIRED_MAX = 500
 """The maximum number of transactions that one command rolls back."""
 
@@ -112,7 +118,7 @@ class Driver:
         return True
 
     def on_decided(self, gid: str) -> None:
-        """Moves a newly decided transaction to the front of the next scan."""
+        """Schedules a newly decided transaction to be examined first in the next scan."""
         self._decided.append(gid)
 
     def on_failed(self, gid: str, branch: str, error: str) -> None:
@@ -121,7 +127,7 @@ class Driver:
             attempts.error = error
 
     def retry(self, now_ms: int, *, gid: str = "", database: str = "") -> int:
-        """Makes the open branches of a transaction or a database due immediately, and returns their number."""
+        """Schedules an immediate retry of the open branches of a transaction or a database. Returns the number of branches."""
         count = 0
         for each in [gid] if gid else list(self.machine.unfinished):
             transaction = self.machine.unfinished.get(each)
@@ -149,7 +155,7 @@ class Driver:
         return SCAN_INTERVAL_MS if self.machine.unfinished else None
 
     def scan(self, now_ms: int, unix_ms: int) -> DriverWork:
-        """Scans the newly decided transactions and the next batch of all others, and returns the work that is due."""
+        """Examines the newly decided transactions and the next batch of the other unfinished transactions. Returns the work that is due."""
         due = DriverWork()
         for worker in [worker for worker in self.workers.values() if worker.is_gone(now_ms)]:
             del self.workers[worker.id]
@@ -184,7 +190,10 @@ class Driver:
         return now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and unix_ms - transaction.began_ms >= HEARTBEAT_TIMEOUT_MS
 
     def _carry_out(self, transaction: TransactionRecord, now_ms: int, due: DriverWork, *, spared: str) -> None:
-        """Adds an order for each branch that is due, except for the branches that the process `spared` is still finishing."""
+        """Adds a `BranchOrder` to `due` for each branch that is due.
+
+        Branches that belong to the process whose id is `spared` are skipped, because that process is still finishing them.
+        """
         for branch in transaction.due_branches:
             if spared and branch.worker == spared:
                 continue
@@ -198,10 +207,13 @@ class Driver:
                 due.orders.append((worker, BranchOrder(transaction, branch)))
 
     def _worker_for(self, branch: Branch, attempts: RetryState) -> ConnectedWorker | None:
-        """Chooses the worker for a branch: first the process that ran it, if that process is alive, and then the others in turn.
+        """Chooses the worker that will finish a branch.
 
-        A saga step has no barrier in a database, so it stays with its own process until that process reports a failure. Only that process
-        knows whether the step or its compensation is still running.
+        The first choice is the process that ran the branch, if that process is alive. Retries go to the capable workers in round-robin
+        order.
+
+        A saga step is an exception, because no database row guards it against concurrent execution. It stays assigned to its own process
+        until that process reports a failure. Only that process knows whether the step or its compensation is still running.
         """
         capable_workers = self.capable_workers(branch)
         capable_workers.sort(key=lambda worker: worker.id != branch.worker)

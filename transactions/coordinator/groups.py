@@ -1,8 +1,9 @@
 """Finishes abandoned branches in the cluster's own groups. The nodes do this without the help of any application process.
 
-This module never decides a branch. The leader of the branch's group reads the decision from the coordinator's log, which every node
-replicates, and applies it. The coordinator's leader then sees the result in its own replica of the group and records it. If the log has no
-record of the transaction, the leader first writes a rollback, because the caller may still be about to commit.
+This module never decides the outcome of an individual branch. The leader of the branch's group reads the decision from the coordinator's
+log, which every node replicates, and applies the decision. The coordinator's leader then sees the result in its own replica of the group,
+and records the result in the log. If the log has no record of the transaction, the coordinator's leader first writes a rollback decision,
+because the caller might otherwise still commit.
 """
 
 import asyncio
@@ -33,14 +34,16 @@ if TYPE_CHECKING:
 SCAN_INTERVAL_S = 0.2
 """The interval at which a group's leader checks its prepared branches, while there are any."""
 ABANDONED_AFTER_MS = 500
-"""The age at which a prepared branch is presumed abandoned, and the interval between later queries for its outcome. The caller usually
-finishes a branch within milliseconds.
+"""The age at which a prepared branch is presumed abandoned. It is also the interval between further queries for the branch's outcome.
+
+The caller usually finishes a branch within milliseconds.
 """
 QUERIES_MAX = 100
 """The maximum number of branches whose outcome is queried at once."""
 UNKNOWN_TIMEOUT_S = 2.0
-"""The time after which a prepared branch whose transaction is not in the log is presumed abandoned. A live caller requests the decision
-immediately, and again after a leader change.
+"""The time after which a prepared branch is presumed abandoned if its transaction is not in the log.
+
+A caller that is alive requests the decision immediately, and repeats the request after a leader change.
 """
 CALL_TIMEOUT_S = 5.0
 
@@ -52,8 +55,9 @@ STATES = {
 
 
 async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyValueMachine, coordinator: str) -> None:
-    """Finishes abandoned prepared branches while this node leads the group. `coordinator` is the name of the group that holds the
-    decisions.
+    """Finishes abandoned prepared branches while this node leads the group.
+
+    `coordinator` is the name of the group that stores the decisions.
     """
     prepared = asyncio.Event()
     machine.on_prepared = prepared.set
@@ -69,7 +73,7 @@ async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyVal
             left = [id for id, since_ms in since.items() if now_ms - since_ms >= ABANDONED_AFTER_MS][:QUERIES_MAX]
             since.update(dict.fromkeys(left, now_ms))
             branches = [branch for id in left if (branch := BranchId.parse(id)) is not None]
-            with suppress(BadRequest):  # An engine that can lose decisions does not host the coordinator.
+            with suppress(BadRequest):  # A cluster whose consensus engine can lose decisions does not host the coordinator.
                 log = node.replica(coordinator)
                 await asyncio.gather(*(_finish_as_decided(log, replica, branch) for branch in branches))
     finally:
@@ -110,7 +114,7 @@ async def roll_back_unknown(node: HostingNode, log: "Replica", machine: Coordina
 
 async def expire(node: HostingNode, log: "Replica", expired: list[Expiry]) -> None:
     if expired:
-        with suppress(QuorateError):  # They are due again at the next scan, on this leader or the next one.
+        with suppress(QuorateError):  # These transactions will be found again by the next scan, on this leader or its successor.
             await log.propose(stamped(node.unix_ms(), packb(Expire(expired).row)), timeout=CALL_TIMEOUT_S)
 
 
@@ -125,7 +129,7 @@ def _messages_state(machine: TopicsMachine, id: str, *, commit: bool) -> BranchS
 
 
 class GroupWorker:
-    """The coordinator's leader in its role as the worker for branches in the groups that it also hosts."""
+    """The worker through which the coordinator's leader records the outcomes of branches in the cluster's own groups."""
 
     def __init__(self, node: HostingNode, log: "Replica", machine: CoordinatorMachine, driver: Driver) -> None:
         self._node = node
@@ -146,7 +150,7 @@ class GroupWorker:
         self._driver.workers[self._worker.id] = self._worker
 
     async def _record_outcome(self, order: BranchOrder) -> None:
-        """Records the outcome of a branch in the log, once its group has finished it."""
+        """Records the outcome of a branch in the log, if the branch's group has finished the branch."""
         gid, branch = order.transaction.gid, order.branch
         try:
             group = TOPICS if branch.resource == TOPICS else str(unpackb(branch.details)["group"])

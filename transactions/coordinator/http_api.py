@@ -41,11 +41,17 @@ B = TypeVar("B", bound=BaseModel)
 REQUEST_TIMEOUT_S = 5.0
 """The timeout of a request to the log."""
 REPORT_TIMEOUT_S = 2.0
-"""The timeout of a status report from the leader. It is shorter because this node can fall back to its own replica."""
+"""The timeout for fetching a status report from the leader.
+
+It is shorter than `REQUEST_TIMEOUT_S`, because this node can fall back to its own replica.
+"""
 SHOWN_ON_PAGE = 200
 """The maximum number of rows on the HTML page."""
 DECIDE_TIMEOUT_S = 10.0
-"""How long the decision is requested, even past the transaction's deadline, because the caller needs to know the outcome."""
+"""How long to keep retrying a request for the decision.
+
+Retries continue even past the transaction's deadline, because the caller needs to know the outcome.
+"""
 
 
 class BeginBody(BaseModel):
@@ -120,7 +126,10 @@ class HttpApi:
         return web.json_response(found.as_json() | {"stale": stale or None}, headers=headers)
 
     async def _report(self, *, limit: int) -> tuple[StatusReport, str]:
-        """Returns the leader's report. If the leader is unavailable, it returns this node's own report and the reason."""
+        """Returns a pair: the leader's report, and an empty string.
+
+        If the leader is unavailable, the pair holds this node's own report and the error message instead.
+        """
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S):
                 return await self._connections.log().status(limit=limit, timeout=REPORT_TIMEOUT_S), ""
@@ -148,7 +157,7 @@ class HttpApi:
     # Writing
 
     def _with_conflicts(self, handler: Handler) -> Handler:
-        """Wraps a handler so that a change after the decision gets the response 409 Conflict."""
+        """Wraps a handler so that an attempt to change a decided transaction gets a 409 Conflict response."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
             try:
@@ -239,5 +248,8 @@ async def _body(request: web.Request, kind: type[B]) -> B:
 
 
 def _outcome(gid: str, outcome: Outcome, reason: str, *, wanted: Outcome) -> web.Response:
-    """Returns the response for a decision. The status is 409 if it is not the requested outcome, for scripts that check only the status."""
+    """Returns the HTTP response for a decision.
+
+    The status is 409 if the outcome differs from `wanted`, so that scripts need to check only the status.
+    """
     return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=200 if outcome is wanted else 409)

@@ -22,18 +22,25 @@ from quorate.transactions.records import TransactionRecord, pack
 LIST_ITEMS_MAX = 1_000
 """The maximum number of items in one response."""
 SLICE_ITEMS = 500
-"""The number of transactions or outcomes that one step of a snapshot writes or reads."""
+"""The number of transactions or outcomes in one slice of a snapshot. A snapshot is written and read one slice at a time."""
 CHUNK_BYTES = 1 << 20
-"""The approximate chunk size for a slice of transactions. With large arguments, one slice can take most of a node's memory."""
+"""The approximate size of the chunks into which an encoded slice of transactions is split.
+
+If the transactions have large arguments, an unsplit slice could take most of a node's memory.
+"""
 SNAPSHOT_VERSION = 2
-"""The latest snapshot format. Format 1 has no row locks. It is still written when there are none, so that older releases can read it."""
+"""The latest snapshot format.
+
+Format 1 cannot store row locks. It is still written whenever no rows are locked, so that older releases can read the snapshot.
+"""
 KEYS_SHOWN = 3
 """The number of row keys of each branch that are shown to operators."""
 ROW_LOCK_BYTES = 200
-"""The memory that a row lock takes."""
+"""The estimated memory that one row lock takes."""
 SMALL_COMMAND_BYTES = 1_024
-"""The size up to which a running transaction may add branches and row locks even when storage is full. Larger commands count as new data,
-because a few hundred sagas with large arguments would otherwise exhaust a node's memory.
+"""The maximum size of a command that can add branches or row locks to a running transaction even when storage is full.
+
+Larger commands count as new data, because a few hundred sagas with large arguments would otherwise exhaust a node's memory.
 """
 
 _COMMANDS: Mapping[int, type[AnyCommand]] = by_tag(AnyCommand)
@@ -49,7 +56,7 @@ class SnapshotHeader(NamedTuple):
     forgotten_ms: int
     outcome_count: int
     locking_branch_count: int = 0
-    """Format 1 does not have this field."""
+    """The number of branches that hold row locks. Format 1 does not have this field."""
 
 
 def extends_transaction(command: bytes) -> bool:
@@ -183,7 +190,10 @@ class CoordinatorMachine(Decisions, StateMachine):
 
 
 def _packed_in_chunks(transactions: list[TransactionRecord]) -> Iterator[bytes]:
-    """Yields the bytes of `packb(transactions)`, which the digests of existing backups depend on."""
+    """Yields the bytes of `packb(transactions)` in chunks.
+
+    The bytes must be exactly the same, because the digests of existing backups depend on them.
+    """
     chunk = bytearray(Packer().pack_array_header(len(transactions)))
     for transaction in transactions:
         if len(chunk) >= CHUNK_BYTES:

@@ -1,7 +1,7 @@
-"""The outcomes of ended transactions, retained for as long as a client may query them or retry a request.
+"""The outcomes of ended transactions, retained for as long as a client might query them or retry a request.
 
-A gid starts with the time at which the transaction began. This shows whether an unknown transaction may have been forgotten or was never
-committed: a transaction that began after the latest forgotten one cannot have been forgotten.
+A gid starts with the time at which the transaction began. That time distinguishes a transaction that never committed from one whose outcome
+might have been evicted ("forgotten"). If a transaction began later than every evicted transaction, its outcome cannot have been evicted.
 """
 
 from collections import deque
@@ -15,7 +15,7 @@ from quorate.transactions.records import COMMITTED, ROLLED_BACK, State, began_ms
 RETENTION_MS = 3_600_000
 """How long an outcome is retained. Retries arrive within seconds, and a client that is in doubt queries within minutes."""
 RETAINED_MAX = 200_000
-"""The maximum number of retained outcomes, which take about 40 MB."""
+"""The maximum number of retained outcomes. This many outcomes take about 40 MB."""
 OLDEST_COUNT = 1_000
 """The number of eviction candidates that are looked up at once."""
 
@@ -27,10 +27,11 @@ class Outcomes:
         self.forgotten_ms = forgotten_ms
         """The latest start time of any transaction whose outcome has been forgotten."""
         self._ended: dict[str, int] = {}
-        """For each gid, the time at which the transaction ended, with its state in the lowest bit."""
+        """For each gid, an integer that packs the transaction's end time (upper bits) and a committed flag (lowest bit)."""
         self._oldest: deque[str] = deque()
-        """The first keys of `_ended`. They are looked up in batches, because a dict has to skip all deleted entries to find its
-        first key.
+        """The oldest keys of `_ended`, which are the next to be evicted.
+
+        They are fetched in batches, because a dict has to skip all deleted entries to find its first key.
         """
 
     def __len__(self) -> int:
@@ -46,7 +47,7 @@ class Outcomes:
 
     def add(self, gid: str, state: State, now_ms: int) -> None:
         self._ended[gid] = now_ms << 1 | (state == COMMITTED)
-        # Evicting up to two outcomes for each new one shrinks the table after a busy hour, without any long step.
+        # Evicting up to two outcomes for each new one gradually shrinks the table after a busy period, without a long pause.
         for _ in 0, 1:
             if not self._oldest:
                 self._oldest.extend(islice(self._ended, OLDEST_COUNT))
@@ -62,7 +63,7 @@ class Outcomes:
         return other
 
     def encode(self, slice_items: int) -> Iterator[bytes]:
-        """Yields packed lists of rows, which `extend` accepts once they are decoded."""
+        """Yields the outcomes as msgpack-encoded lists of rows. Pass each decoded list to `extend` to restore it."""
         rows = iter(self._ended.items())
         while rows_of_slice := list(islice(rows, slice_items)):
             yield packb(rows_of_slice)

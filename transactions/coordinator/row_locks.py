@@ -8,7 +8,7 @@ The row is free once all of them have released it.
 from collections.abc import Iterable, Iterator, Sequence
 
 HELD_MAX = 500_000
-"""The maximum total number of locked rows, which take about 100 MB on each node."""
+"""The maximum total number of locked rows. This many locks take about 100 MB on each node."""
 
 
 class RowLocks:
@@ -16,7 +16,7 @@ class RowLocks:
         self._holders: dict[bytes, str] = {}
         """The gid of the transaction that holds each row."""
         self._shared: dict[bytes, int] = {}
-        """For rows that several branches of one transaction hold, the number of additional branches."""
+        """For each row that is locked by several branches of one transaction, the number of those branches minus one."""
         self.branches: dict[tuple[str, str], tuple[bytes, ...]] = {}
         """The rows that each branch holds, by gid and branch."""
 
@@ -24,11 +24,11 @@ class RowLocks:
         return len(self._holders)
 
     def taken(self, gid: str, keys: Iterable[bytes]) -> tuple[bytes, str] | None:
-        """Returns the first of these rows that another transaction holds, and that transaction's gid."""
+        """Finds the first row in `keys` that another transaction has locked. Returns the row's key and that transaction's gid, or None."""
         return next(((key, holder) for key in keys if (holder := self._holders.get(key, gid)) != gid), None)
 
     def take(self, gid: str, branch: str, keys: Sequence[bytes]) -> None:
-        """Locks those of the rows that no other transaction holds."""
+        """Locks the rows in `keys` for a branch, skipping any row that another transaction has locked."""
         known = dict.fromkeys(self.branches.get((gid, branch), ()))
         new = tuple(dict.fromkeys(key for key in keys if key not in known and self._holders.get(key, gid) == gid))
         for key in new:

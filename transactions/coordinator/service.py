@@ -1,7 +1,7 @@
 """The coordinator's service on a node: handles client commands and queries, and runs the leader's background work.
 
-Each command is prefixed with the leader's time. Participating processes keep a subscription to the leader. They receive phase-two orders
-over it, and the leader uses it to detect whether they are alive.
+Each command is prefixed with the leader's time. Every participating process keeps a subscription to the leader. The leader uses the
+subscription to send commit and rollback orders, and to detect whether the process is alive.
 """
 
 import asyncio
@@ -36,7 +36,10 @@ if TYPE_CHECKING:
     from quorate.transactions.coordinator.callbacks import NodeClients
 
 PARTICIPANT, READER = (Permission(Verb.WRITE, GROUP),), (Permission(Verb.READ, GROUP),)
-"""The permissions cover all transactions, because any process may finish the branches of another."""
+"""The permissions to take part in transactions and to read them.
+
+They cover all transactions, because any process can finish the branches of another process.
+"""
 WAITING_MAX = 10_000
 """The maximum number of requests that wait for decisions. Further requests get an immediate response, and their clients retry."""
 WAIT_MS_MAX = 60_000
@@ -99,7 +102,10 @@ class TransactionsService(Service):
         return self.settings.hosts
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """Returns the permissions for a route. A participant does not need `operate`, which would also let it back up all data."""
+        """Returns the permissions that an HTTP route requires.
+
+        Participants are not required to have the `operate` permission, because it would also let them back up all data.
+        """
         if method == "POST":
             return PARTICIPANT
         return OPERATOR if path == "/transactions" else READER
@@ -116,11 +122,15 @@ class TransactionsService(Service):
     # Client requests
 
     def _write(self, connection: ServerConnection, id: int, command: bytes) -> None:
-        """Replicates one command. The response is the status byte of a sessionless command, followed by the state machine's result."""
+        """Replicates one command.
+
+        The response consists of the status byte that precedes the result of any command sent without a client session, followed by the
+        state machine's result.
+        """
         self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
 
     def _work(self, connection: ServerConnection, id: int, number: int, worker_id: str, capabilities: list[str]) -> None:
-        """Registers a process as a worker. It receives its orders as notifications."""
+        """Registers a process as a worker. The process then receives commit and rollback orders as notifications."""
         driver = self._leading()
 
         def send(order: BranchOrder) -> None:
@@ -136,7 +146,7 @@ class TransactionsService(Service):
         connection.reply(id, self.node.replica(GROUP).core.status.term)
 
     def _leave(self, connection: ServerConnection, id: int, number: int) -> None:
-        """Only acknowledges the request, because a subscription ends when its connection closes or its heartbeats stop."""
+        """Acknowledges the request and does nothing else. A subscription ends only when its connection closes or its heartbeats stop."""
         connection.reply(id, None)
 
     def _alive(self, connection: ServerConnection, id: int, worker_id: str) -> None:

@@ -45,9 +45,9 @@ def local_machine(node: HostingNode) -> CoordinatorMachine:
 def build_report(
     machine: CoordinatorMachine, driver: Driver | None, *, gid: str = "", limit: int, now_ms: int, unix_ms: int
 ) -> StatusReport:
-    """Returns a report on one transaction, or on the most urgent transactions.
+    """Returns a report on one transaction, or on the most urgent transactions if `gid` is empty.
 
-    A node that is not the leader has no driver, so its report contains no attempts.
+    `driver` is None on a node that is not the leader. The report then contains no attempt counts or retry times.
     """
     clock_ms = unix_ms - now_ms
     if gid:
@@ -109,7 +109,9 @@ def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
 
 
 def status_line(machine: CoordinatorMachine, unix_ms: int) -> StatusLine:
-    """Returns the dashboard's status line, which is flagged if a decided transaction has been unfinished for too long."""
+    """Returns the transactions line of the dashboard. The line is flagged as alarming if a decided transaction has been unfinished for too
+    long.
+    """
     first = next(iter(machine.unfinished.values()), None)
     if first is None:
         return StatusLine("Transactions", "none unfinished", path="/transactions")

@@ -35,11 +35,11 @@ class OutboxStatus:
     database: str
     """The name of the database."""
     waiting: int
-    """The number of unpublished messages, including those that are claimed."""
+    """The number of unpublished messages, including those that a relay has claimed for publishing."""
     oldest_ms: int
     """The age of the oldest unpublished message, in milliseconds."""
     claimed: Mapping[str, int]
-    """The number of messages that each relay has claimed, by host and process id."""
+    """The number of messages that each relay has claimed for publishing, keyed by the relay's host and process id."""
     error: str | None
     """The last error of the oldest message that has failed, or None."""
     dead: int
@@ -85,7 +85,7 @@ class OutboxAdministration:
             )
 
     async def retry(self, ids: Collection[str]) -> int:
-        """Moves the given dead letters, or all of them if `ids` is empty, to the end of the outbox. Returns their number."""
+        """Moves the given dead letters, or all dead letters if `ids` is empty, to the end of the outbox. Returns the number moved."""
         copied = [name for name in (column.name for column in DEAD_LETTERS.c) if name not in ("seq", "attempts", "died_at")]
         return await self._remove(ids, [*copied, "attempts", "due_at"], [*(DEAD_LETTERS.c[name] for name in copied), literal(0), self._now])
 
@@ -93,7 +93,10 @@ class OutboxAdministration:
         return await self._remove(ids)
 
     async def _remove(self, ids: Collection[str], names: Collection[str] = (), values: Collection[ColumnElement[object]] = ()) -> int:
-        """Deletes dead letters and returns their number. If columns and values are given, it first copies the letters to the outbox."""
+        """Deletes dead letters and returns the number deleted.
+
+        If `names` and `values` are given, each dead letter is first copied back to the outbox with those columns and values.
+        """
         count = 0
         wanted = select(DEAD_LETTERS.c.seq).where(DEAD_LETTERS.c.id.in_(ids) if ids else true()).limit(MOVED_MAX)
         while True:

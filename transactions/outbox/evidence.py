@@ -1,8 +1,9 @@
 """Decides whether an unclassified publisher error was caused by the message or by an outage.
 
-A client library may raise the same exception for both, so the relay compares the message with others.
+A client library can raise the same exception in both cases, so the relay checks whether other messages can be published. A message is
+*singled out* when it fails and a later message of the same batch is published.
 
-Invariant: while no message is being published, a relay blames at most one message that had not already been singled out.
+Invariant: as long as no message is published successfully, a relay blames at most one message that has not been singled out.
 """
 
 from dataclasses import dataclass, field
@@ -12,8 +13,9 @@ from itertools import count
 from socket import gaierror
 
 SUSPECT_COUNT_MAX = 20_000
-"""The maximum number of failing messages that a relay tracks, which is as many as one claim examines. Forgetting a message only delays the
-point at which it becomes a dead letter.
+"""The maximum number of failing messages that a relay tracks. It equals the number of messages that one claim query examines.
+
+If a message is dropped from tracking, it merely takes longer to become a dead letter.
 """
 CHAIN_LENGTH_MAX = 16
 """The maximum number of chained exceptions to examine. Client libraries wrap an error a few times, and a chain may contain a cycle."""
@@ -45,8 +47,9 @@ class Cause(Enum):
 @dataclass
 class _Suspect:
     is_singled_out: bool = False
-    """True once a later message of the same claim has been published after this one failed. The start of an outage looks different, because
-    then the earlier attempts succeed and the later ones fail.
+    """True once this message has failed and a later message of the same batch has been published.
+
+    An outage cannot cause this pattern, because at the start of an outage the earlier attempts succeed and the later ones fail.
     """
     failure_count: int = 0
     """The number of failures since the relay last published any message."""
@@ -54,11 +57,11 @@ class _Suspect:
 
 @dataclass
 class Batch:
-    """The attempts of one claim."""
+    """The attempts to publish one batch of messages that were claimed together."""
 
     size: int
     failures: list[tuple[int, _Suspect]] = field(default_factory=list)
-    """The index of each failed attempt, and its message."""
+    """The index of each failed attempt, paired with the failure history of its message."""
 
 
 class FailureClassifier:
@@ -69,9 +72,9 @@ class FailureClassifier:
         self._indexes = count()
         self._suspects: dict[str, _Suspect] = {}
         self._failing: dict[str, _Suspect] = {}
-        """The suspects that have failed since the last success."""
+        """The messages that have failed since the relay last published any message, by id."""
         self._unexplained: set[str] = set()
-        """The failing messages that have not been singled out."""
+        """The ids of the failing messages for which an outage has not been ruled out (see `_Suspect.is_singled_out`)."""
         self._lookahead_depth = 1
 
     @property
@@ -80,7 +83,7 @@ class FailureClassifier:
         return len(self._failing)
 
     def begin(self) -> int:
-        """Returns the index of an attempt that begins now."""
+        """Returns the sequence number for a new attempt to publish."""
         return next(self._indexes)
 
     def on_published(self, id: str, batch: Batch, attempt_index: int) -> None:
@@ -112,11 +115,11 @@ class FailureClassifier:
         return Cause.MESSAGE if suspect.is_singled_out else Cause.ONLY_FAILURE
 
     def take_lookahead(self, id: str) -> int:
-        """Returns how many messages behind this failing one may be tried now, which is usually 0.
+        """Returns the number of messages queued behind this failing message that can be tried now. The result is usually 0.
 
-        Consecutive bad messages with the same key look like an outage until a message behind them is published. If a real outage ends
-        during such a lookahead, good messages become dead letters. Each lookahead therefore waits twice as long as the previous one and
-        goes twice as far.
+        Consecutive bad messages with the same key look like an outage until a message behind them is published. Trying those later messages
+        is called a lookahead. It is risky, because good messages become dead letters if a real outage ends during a lookahead. Each
+        lookahead therefore waits twice as long as the previous one and covers twice as many messages.
         """
         depth, suspect = self._lookahead_depth, self._failing.get(id)
         if suspect is None or suspect.failure_count < depth * self._attempts:

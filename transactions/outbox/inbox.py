@@ -54,7 +54,7 @@ class Inbox:
                 self._is_created = True
 
     async def remove_old(self, connection: AsyncConnection) -> int:
-        """Deletes expired rows and returns their number. A result of REMOVED_MAX means that there may be more."""
+        """Deletes expired rows and returns the number deleted. A result of `REMOVED_MAX` means that more expired rows might remain."""
         if not self._is_created:
             return 0
         dialect = self._connections.dialect

@@ -12,10 +12,15 @@ if TYPE_CHECKING:
 
 
 OPTIONS = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0.1}
-"""The connection options. The relay does its own retries, and with the defaults one connection attempt would take two minutes."""
+"""The connection options, which disable the client's retries.
+
+The relay does its own retries. With the default options, one connection attempt would take two minutes.
+"""
 EMPTY_HEADER_BLOCK = b"NATS/1.0\r\n\r\n"
 STREAM_STATE_ERRORS = (10002, 10109)
-"""The JetStream errors with status 400 that concern the stream and not the message: account limits exceeded, and stream sealed."""
+"""The JetStream error codes that have status 400 but are caused by the stream, not the message: "account limits exceeded" and "stream
+sealed".
+"""
 
 
 class JetStream(Broker["Client"]):
@@ -37,7 +42,7 @@ class JetStream(Broker["Client"]):
     :meta private:
     """
     library = ("nats", "nats-py", "nats")
-    """The client's module, its package, and the extra that installs it.
+    """The client library's module name, its package name, and the Quorate extra that installs it.
 
     :meta private:
     """
@@ -87,9 +92,9 @@ class JetStream(Broker["Client"]):
 
 
 def _check(subject: str, headers: Mapping[str, object], body_size: int, size_max: int) -> None:
-    """Rejects a message that the server would ignore, or that would make it close the shared connection."""
+    """Raises MessageRejected for a message that the server would ignore, or that would make the server close the shared connection."""
     if not all(subject.split(".")) or any(character in subject for character in " \t\r\n"):
-        raise MessageRejected(f"{subject!r} is not a NATS subject: it contains whitespace or an empty token")
+        raise MessageRejected(f"{subject!r} is not a valid NATS subject, because it contains whitespace or an empty token")
     size = len(EMPTY_HEADER_BLOCK) + body_size
     for name, value in headers.items():
         if not isinstance(value, str):
@@ -103,4 +108,6 @@ def _check(subject: str, headers: Mapping[str, object], body_size: int, size_max
 
 
 async def _ignore(error: Exception) -> None:
-    """Ignores an error. The client also raises it, and the relay logs it then."""
+    """Ignores an error that the client reports through its callback. The client also raises the error, and the relay logs it at
+    that point.
+    """

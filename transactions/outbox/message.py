@@ -19,8 +19,8 @@ NAME_LENGTH_MAX = 255
 class MessageRejected(Refused):
     """The message itself is invalid and cannot be published.
 
-    A publisher raises this error to distinguish a bad message from an outage. The message becomes a dead letter after the outbox's
-    `attempts`.
+    A publisher raises this error to distinguish a bad message from an outage. The message becomes a dead letter once it has failed as many
+    times as the `attempts` argument of `Database.outbox` allows.
     """
 
 

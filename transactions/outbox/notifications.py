@@ -1,8 +1,8 @@
 """Wakes the relays of other processes with PostgreSQL's LISTEN and NOTIFY.
 
-NOTIFY is sent after the commit, on a separate connection, and once for all messages since the previous notification. A transaction that
-contains a NOTIFY cannot be prepared, and the commits of such transactions block each other. If a notification is lost, the relay finds the
-messages by polling a second later.
+NOTIFY is sent after the commit, on a separate connection. One notification covers all messages since the previous one. NOTIFY is kept out
+of the application's transaction for two reasons: a transaction that contains it cannot be prepared, and the commits of such transactions
+block each other. If a notification is lost, the relay finds the messages by polling a second later.
 
 A connection pooler in transaction mode accepts LISTEN, but delivers the notifications to other clients or drops them. Behind a pooler, the
 relay therefore polls for new messages instead.
@@ -40,7 +40,7 @@ class _Psycopg(Protocol):
 
 
 async def notify(connections: Connections, has_sent: asyncio.Event) -> None:
-    """Sends a notification whenever the event is set, until it is cancelled."""
+    """Sends a notification whenever `has_sent` is set. Runs until it is cancelled."""
     while True:
         await has_sent.wait()
         has_sent.clear()
@@ -50,7 +50,7 @@ async def notify(connections: Connections, has_sent: asyncio.Event) -> None:
 
 
 async def listen(connections: Connections, wake: Callable[[], None]) -> None:
-    """Calls `wake` for each notification, until it is cancelled. It occupies one connection of the pool."""
+    """Calls `wake` for each notification. Runs until it is cancelled, and occupies one pooled connection for that time."""
     while True:
         with suppress(Exception):  # Drivers raise many different errors for a lost connection.
             connection = await connections.connect(timeout=CONNECT_TIMEOUT_S)
@@ -81,7 +81,7 @@ async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], N
 
 
 async def _poll(connection: AsyncConnection, wake: Callable[[], None]) -> None:
-    """Wakes the relay whenever the newest message changes, until the connection is lost."""
+    """Polls the outbox and calls `wake` whenever its highest sequence number changes. Runs until the connection is lost."""
     known = None
     while True:
         newest = await connection.scalar(select(func.max(OUTBOX.c.seq)))

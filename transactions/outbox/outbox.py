@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from sqlalchemy.pool import ConnectionPoolEntry
 
 HAS_SENT = "quorate_has_sent"
-"""The key that marks a connection that has written messages. It is cleared when the connection returns to the pool, by which time the
-transaction has ended.
+"""The key in `connection.info` that is set when a connection has written messages.
+
+It is cleared when the connection returns to the pool, by which time the transaction has ended.
 """
 DELAY_S_MAX = 30 * 24 * 3600.0
 
@@ -196,7 +197,7 @@ class Outbox(BackgroundService, RenamedMembers):
 
 
 async def own_connection(connections: Connections, session: AsyncSession | AsyncConnection) -> AsyncConnection:
-    """Returns the connection of the caller's transaction. Raises BadRequest if it belongs to another engine."""
+    """Returns the connection of the caller's transaction. Raises BadRequest if the connection belongs to another engine."""
     connection = session if isinstance(session, AsyncConnection) else await session.connection()
     if connection.sync_engine.pool is not connections.engine.sync_engine.pool:
         raise connections.bad(f"the session belongs to another engine; create it from {connections.name}.engine")

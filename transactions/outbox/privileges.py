@@ -31,8 +31,9 @@ POSTGRESQL_SCHEMA_OF = "SELECT CAST(CAST(relnamespace AS regnamespace) AS text) 
 async def with_privilege_advice(
     connections: Connections, tables: Collection[Table], control: AsyncConnection | None = None
 ) -> AsyncIterator[None]:
-    """Raises BadRequest with the required statements if the block lacks a privilege. `control` is the caller's control
-    connection, if any.
+    """Converts a missing-privilege error in the block into a BadRequest that lists the statements an administrator must run.
+
+    `control` is the connection on which to look up those statements. If it is None, a new connection is opened.
     """
     try:
         yield
@@ -51,7 +52,8 @@ async def _advice(connections: Connections, connection: AsyncConnection, tables:
     is_postgresql = dialect.label == "PostgreSQL"
     statements: list[str] = []
     for table in tables:
-        # A table may exist further down the search path. A new one in the first schema would hide it and its messages.
+        # The table might already exist in a later schema of the search path. Creating it in the first schema would hide the existing table
+        # and its messages.
         found = await scalar(connection, POSTGRESQL_SCHEMA_OF, name=table.name) if is_postgresql else None
         schema = str(found or own.schema)
         statements.append(create_statement(connection, table, schema))

@@ -19,10 +19,14 @@ C = TypeVar("C")
 Publish = Callable[[str, OutboxMessage], object]
 
 DISCONNECT_TIMEOUT_S = 2.0
-"""The timeout for closing a connection. A broker that has stopped reading, as RabbitMQ does during an alarm, never confirms the close."""
+"""The timeout for closing a connection.
+
+A broker that has stopped reading from its socket never confirms the close. RabbitMQ does this during a resource alarm, for example.
+"""
 LATE_CALL_COUNT_MAX = 1_000
-"""The maximum number of synchronous calls whose result is kept after a timeout. If another relay takes over the message, the result is
-never read.
+"""The maximum number of synchronous `publish` calls whose results are kept after they have timed out.
+
+The limit is needed because a result is never read if another relay takes over the message.
 """
 
 
@@ -66,7 +70,7 @@ class Publisher(ABC):
 
 
 def is_outage(error: BaseException) -> bool:
-    """Returns True if the error means that the receiver is unavailable, which implies nothing about the message."""
+    """Returns True if the error means that the receiver is unavailable. Such an error says nothing about the validity of the message."""
     return isinstance(error, (Unavailable, Uncertain, Overloaded, ConnectionError, TimeoutError))
 
 
@@ -79,10 +83,14 @@ class Destination:
         self._publish: Function[object] = Function(publish, role="the publisher of an outbox")
         self._free_threads = asyncio.Semaphore(THREAD_COUNT_MAX)
         self._calls: dict[str, asyncio.Task[object]] = {}
-        """The calls in worker threads by message id. A call is kept until an attempt has read its result."""
+        """The `publish` calls that run in worker threads, keyed by message id. A call is kept until an attempt has read its result."""
 
     async def publish(self, message: OutboxMessage, *, timeout_s: float) -> None:
-        """Makes one attempt. A thread cannot be interrupted, so after a timeout the next attempt waits for the same call."""
+        """Makes one attempt to publish a message.
+
+        A worker thread cannot be interrupted. If a synchronous call times out, the next attempt therefore waits for that call instead of
+        starting another.
+        """
         async with asyncio.timeout(timeout_s):
             if not self._publish.runs_in_thread and message.id not in self._calls:
                 await self._publish(message.topic, message)
@@ -109,7 +117,9 @@ class Destination:
         return isinstance(error, MessageRejected) or (self._publisher is not None and self._publisher._is_rejection(error))
 
     async def close(self) -> None:
-        """Closes the publisher without waiting for blocked threads, because closing it may be what unblocks them."""
+        """Closes the publisher without waiting for blocked threads, because those threads might not return until the publisher
+        is closed.
+        """
         for call in self._calls.values():
             call.cancel()
         if self._publisher is not None:
@@ -121,7 +131,7 @@ class Broker(Publisher, Generic[C]):
 
     label: str
     library: tuple[str, str, str]
-    """The client's module, its package, and the extra that installs it."""
+    """The client library's module name, its package name, and the Quorate extra that installs it."""
 
     def __init__(self, url: str) -> None:
         module, name, extra = self.library

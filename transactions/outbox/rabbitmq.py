@@ -13,8 +13,9 @@ if TYPE_CHECKING:
 ROUTING_KEY_BYTES_MAX = 255
 FRAME_OVERHEAD_BYTES = 8
 ISOLATED_COUNT_MAX = 10_000
-"""The maximum number of remembered ids of messages that have caused a channel to close. A forgotten message closes the shared channel once
-more.
+"""The maximum number of message ids that are remembered as having caused a channel to close.
+
+Remembered messages are published on a dedicated channel. If an id is evicted, that message closes the shared channel one more time.
 """
 
 
@@ -45,7 +46,7 @@ class RabbitMQ(Broker[Link]):
     :meta private:
     """
     library = ("aio_pika", "aio-pika", "rabbitmq")
-    """The client's module, its package, and the extra that installs it.
+    """The client library's module name, its package name, and the Quorate extra that installs it.
 
     :meta private:
     """
@@ -90,7 +91,10 @@ class RabbitMQ(Broker[Link]):
             raise Unavailable(f"RabbitMQ did not confirm the message: {type(error).__name__}: {error}") from None
 
     async def _publish_shared(self, routing_key: str, sent: "Message") -> bool:
-        """Publishes on the shared channel. Returns False if RabbitMQ closed the channel, which any message in flight may have caused."""
+        """Publishes on the shared channel, and returns True on success.
+
+        Returns False if RabbitMQ closed the channel. Any of the messages in flight could have caused that.
+        """
         from aio_pika.exceptions import ChannelPreconditionFailed
 
         link = await self.connection()
@@ -102,7 +106,7 @@ class RabbitMQ(Broker[Link]):
         return True
 
     async def _publish_isolated(self, routing_key: str, sent: "Message", id: str) -> None:
-        """Publishes on a dedicated channel, where an error can be caused only by this message and affects no other."""
+        """Publishes on a dedicated channel, so that an error can be attributed to this message and does not affect other messages."""
         from aio_pika.exceptions import ChannelPreconditionFailed
 
         if len(self._isolated) >= ISOLATED_COUNT_MAX:

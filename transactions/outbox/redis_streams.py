@@ -14,8 +14,10 @@ if TYPE_CHECKING:
 
 CONNECTIONS_MAX = 8
 REJECTIONS = ("WRONGTYPE", "invalid bulk length", "too large to be stored", "exhausted the last possible ID")
-"""Substrings of the errors that concern one message or its key. Every other error concerns the server: OOM, MISCONF, NOREPLICAS, READONLY,
-LOADING, BUSY, MASTERDOWN, CLUSTERDOWN, NOAUTH, NOPERM and so on.
+"""Substrings of the Redis errors that are caused by one message or by its stream's key.
+
+Every other error indicates a problem with the server, for example OOM, MISCONF, NOREPLICAS, READONLY, LOADING, BUSY, MASTERDOWN,
+CLUSTERDOWN, NOAUTH or NOPERM.
 """
 ALWAYS_ACCEPTED_BYTES = 1_000_000
 """A size that every server accepts, because proto-max-bulk-len and client-query-buffer-limit cannot be set below 1 MiB."""
@@ -41,7 +43,7 @@ class RedisStreams(Broker["Redis"]):
     :meta private:
     """
     library = ("redis", "redis-py", "redis")
-    """The client's module, its package, and the extra that installs it.
+    """The client library's module name, its package name, and the Quorate extra that installs it.
 
     :meta private:
     """
@@ -84,8 +86,8 @@ class RedisStreams(Broker["Redis"]):
             size = len(message.data) + len(headers)
             if isinstance(error, ConnectionError) and size > ALWAYS_ACCEPTED_BYTES and await _is_reachable(redis):
                 raise MessageRejected(
-                    f"Redis is available, but closed the connection on a message of {size:,} bytes; raise its proto-max-bulk-len and "
-                    f"client-query-buffer-limit"
+                    f"Redis is available, but it closed the connection when it received a message of {size:,} bytes; increase "
+                    "its proto-max-bulk-len and client-query-buffer-limit"
                 ) from None
             raise Unavailable(f"Redis is not accepting messages: {type(error).__name__}: {error}") from None
 

@@ -23,11 +23,14 @@ from quorate.transactions.outbox.store import ClaimedMessage, ClaimOrder, Outbox
 from quorate.transactions.tasks import wait_until_set
 
 IN_FLIGHT_MAX = 512
-"""The maximum number of claimed messages in memory. They take 512 MiB if all of them have the largest possible body."""
+"""The maximum number of claimed messages in memory. This many messages take 512 MiB if each has the largest possible body."""
 BATCH_MAX = 256
-"""The maximum number of messages in one claim."""
+"""The maximum number of messages that the relay claims from the table at once."""
 PROBE_COUNT = 8
-"""The number of messages in each probe during an outage. A single message might be the cause of its own failure."""
+"""The number of messages that the relay tries at a time during an outage, to detect recovery.
+
+One message would not be enough, because that message might itself be invalid.
+"""
 POLL_INTERVAL_S = 1.0
 """The polling interval. The relay must poll because other processes also send messages and because delays expire."""
 STOP_TIMEOUT_S = 5.0
@@ -45,8 +48,9 @@ class RelaySettings:
     """The maximum delay between two attempts."""
 
     def counts(self, attempts: int) -> bool:
-        """Returns True if an attempt during an outage is counted. The backoff must grow, but half of the attempts are kept for
-        afterwards.
+        """Returns True if a failed attempt during an outage counts towards the message's limit of attempts.
+
+        Early attempts are counted so that the backoff grows. The second half of the limit is reserved for after the outage.
         """
         return attempts <= max(1, self.attempts // 2)
 
@@ -75,10 +79,10 @@ class Relay:
         self._stopping = asyncio.Event()
         self._failed_claims = 0
         self._unresponsive_count = 0
-        """The number of consecutive claims in which the receiver did not respond to any message."""
+        """The number of consecutive batches in which the receiver did not respond to any message."""
         self._response_count = 0
         self._in_flight = 0
-        """The number of messages that are claimed but not settled yet."""
+        """The number of claimed messages whose results have not been recorded in the table yet."""
         self._published: list[ClaimedMessage] = []
         self._returned: list[ReturnedMessage] = []
         self._has_results = asyncio.Event()
@@ -143,7 +147,7 @@ class Relay:
         return claimed
 
     async def _wait(self, *, is_more: bool) -> None:
-        """Waits until another claim may find messages and there is room for them."""
+        """Waits until new messages might be available and there is room to claim them."""
         if self._failed_claims:
             await wait_until_set(self._stopping, self._settings.backoff_s(self._failed_claims, self._rng))
             return
@@ -182,7 +186,9 @@ class Relay:
             self._return(*passed, *(ReturnedMessage(each, is_tried=False) for each in waiting))
 
     def _lookahead_count(self, failure: _Failure) -> int:
-        """Returns how many messages behind a failed one should be tried to find out whether the failure is an outage."""
+        """Returns the number of messages queued behind a failed message that should be tried, to find out whether the failure
+        is an outage.
+        """
         if failure.cause is Cause.OUTAGE:
             return self._classifier.take_lookahead(failure.returned.claimed.message.id)
         return 1 if failure.cause is Cause.ONLY_FAILURE and failure.returned.is_dead else 0
@@ -206,7 +212,8 @@ class Relay:
             cause = None if is_classified else self._classifier.on_failed(claimed.message.id, batch, attempt_index)
             if cause is Cause.ONLY_FAILURE and is_network_error(error):
                 cause = Cause.OUTAGE
-            # As long as fewer messages fail than fit in a batch, they cannot crowd others out of a claim, so the relay does not back off.
+            # If fewer than a full batch of messages are failing, they cannot keep other messages from being claimed, so the relay does not
+            # back off.
             if not is_outage(error) and (cause is not Cause.OUTAGE or self._classifier.failing_count < BATCH_MAX):
                 self._on_response()
                 self._warn("outbox message was rejected", error, message=claimed.message.id)
@@ -274,7 +281,7 @@ class Relay:
         self._in_flight -= len(published) + len(returned)
         self._has_settled.set()
         if any(each.message.key is not None for each in published) or returned:
-            self.wake()  # The messages behind them can now be published.
+            self.wake()  # Later messages with the same keys can now be published.
         for each in returned:
             if 0 < each.backoff_s < POLL_INTERVAL_S:
                 asyncio.get_running_loop().call_later(each.backoff_s, self.wake)

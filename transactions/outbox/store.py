@@ -1,10 +1,12 @@
 """The outbox's database operations: claiming messages and recording the results.
 
+A relay *claims* a message by taking a lease on its row, which reserves the message for that relay.
+
 Invariants:
 
-- A relay holds a lock on a singleton row while it claims, so it sees what other relays have claimed. Otherwise two relays could claim
-  messages with the same key.
-- A claim is a lease with a token. A later update of a message has no effect if its row has a different token.
+- A relay holds a lock on a singleton row while it claims messages, so it sees what other relays have claimed. Otherwise two relays could
+  claim messages with the same key.
+- Each lease has a token. A later update of a message has no effect if the message's row has a different token.
 - The relay keeps no cursor, so a message whose transaction commits late is found like any other.
 """
 
@@ -42,19 +44,24 @@ TRANSACTION_TIMEOUT_S = 5.0
 transaction so that other relays can continue.
 """
 EXAMINED_MAX = 20_000
-"""The maximum number of due messages that one claim examines to find some that are not blocked. This takes at most 0.1 s."""
+"""The maximum number of due messages that one claim query examines in search of messages that are not blocked.
+
+Examining this many messages takes at most 0.1 s.
+"""
 ERROR_LENGTH_MAX = 500
 HOST_LENGTH_MAX = 64
 MYSQL_HEADERS_BYTES_MAX = 65_535
 """The capacity of a TEXT column in MariaDB and MySQL. Outside strict mode, these servers truncate a longer value without an error."""
 WITHOUT_SYNC = {"PostgreSQL": "SET LOCAL synchronous_commit = off"}
-"""The statements that turn off synchronous commit, which would double the latency. If the database's machine crashes, a claim or a deletion
-may be lost, and a message may be published again.
+"""The statement that turns off synchronous commit for the relay's transactions, by database.
+
+Synchronous commit would double the latency. Without it, a crash of the database server can lose a lease or a deletion, which only causes a
+message to be published again.
 """
 
 
 class ClaimOrder(Enum):
-    """The order in which a claim prefers due messages."""
+    """The order in which the relay chooses among the messages that are due."""
 
     OLDEST = "the oldest"
     OLDEST_OF_EACH_TOPIC = "the oldest of as many topics as possible"
@@ -82,7 +89,7 @@ class ReturnedMessage:
     claimed: ClaimedMessage
     error: str | None = None
     backoff_s: float = 0.0
-    """The delay before the message may be claimed again."""
+    """The delay before the message can be claimed again."""
     is_tried: bool = True
     is_dead: bool = False
 
@@ -134,7 +141,7 @@ class OutboxStore:
         return [_claimed(row, token) for row in rows]
 
     async def lock_claims(self, connection: AsyncConnection) -> None:
-        """Locks out the claims of other relays until the end of the transaction."""
+        """Prevents other relays from claiming messages until the end of the transaction."""
         await connection.execute(select(CLAIMS.c.singleton).with_for_update())
 
     def _due(self, choice: ClaimOrder) -> Select[tuple[object, ...]]:
@@ -155,8 +162,9 @@ class OutboxStore:
         return select(OUTBOX).join(chosen, chosen.c.seq == OUTBOX.c.seq).order_by(OUTBOX.c.seq)
 
     def _is_held_back(self, topic: ColumnElement[str], key: ColumnElement[str]) -> ColumnElement[bool]:
-        """Returns the condition that a message is blocked by another with the same topic and key that is being published or
-        awaits a retry.
+        """Returns the SQL condition that is true for a blocked message.
+
+        A message is blocked while another message with the same topic and key is being published or is waiting for a retry.
         """
         # Comparing each message with earlier ones would take seconds when 100,000 messages are queued behind a failed one. MySQL also runs
         # the subquery once per message, unless a hint makes it materialize the subquery and no compared value can be NULL.
@@ -170,7 +178,10 @@ class OutboxStore:
         return OUTBOX.c.lease_token == token
 
     async def settle(self, published: Iterable[ClaimedMessage], returned: Iterable[ReturnedMessage]) -> None:
-        """Deletes the published messages and reschedules the others. Messages that another relay has since claimed are left unchanged."""
+        """Deletes the published messages and reschedules the returned messages.
+
+        Messages that another relay has claimed in the meantime are left unchanged.
+        """
         by_token: dict[str, list[int]] = {}
         for claimed in published:
             by_token.setdefault(claimed.token, []).append(claimed.seq)
@@ -224,5 +235,8 @@ def _claimed(row: Row[Any], token: str) -> ClaimedMessage:
 
 
 def _storable(text: str) -> str:
-    """Removes or escapes characters that databases reject. One such error text would prevent the whole batch from being settled."""
+    """Removes or escapes the characters of an error message that databases reject.
+
+    A single such character would prevent the results of the whole batch from being recorded.
+    """
     return text.replace("\0", "").encode(errors="backslashreplace").decode()

@@ -59,10 +59,10 @@ OUTBOX = Table(
     _METADATA,
     Column("seq", _NUMBER, primary_key=True, autoincrement=True),
     *_content(),
-    Column("due_at", BigInteger, nullable=False),  # When the message can next be claimed, after a delay, a backoff or a lease.
+    Column("due_at", BigInteger, nullable=False),  # The earliest time at which a relay can claim the message.
     Column("lease_token", String(128)),
     UniqueConstraint("due_at", "seq"),  # Every database creates this index together with the table.
-    sqlite_autoincrement=True,  # A deleted number is never reused.
+    sqlite_autoincrement=True,  # The sequence number of a deleted row is never reused.
     **_OPTIONS,
 )
 """The unpublished messages. All times are Unix times in milliseconds, on the database's clock."""
@@ -92,7 +92,10 @@ _NOW_MS = {
     "SQLite": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
 }
 _MYSQL_NOW_MS = "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(3)) DIV 1000)"
-"""The current time in MySQL. UNIX_TIMESTAMP(NOW()) converts through local time, which is ambiguous when daylight saving time ends."""
+"""The MySQL expression for the current Unix time in milliseconds.
+
+UNIX_TIMESTAMP(NOW()) is avoided, because it converts through local time, which is ambiguous when daylight saving time ends.
+"""
 _BY_PRIMARY_KEY = "FORCE INDEX (PRIMARY)"
 
 

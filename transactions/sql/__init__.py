@@ -1,4 +1,7 @@
-"""SQL databases as resource managers: XA on PostgreSQL and MariaDB, and idempotent local transactions on these and on SQLite."""
+"""SQL databases as resource managers.
+
+XA is supported on PostgreSQL and MariaDB. Idempotent local transactions are supported on PostgreSQL, MariaDB and SQLite.
+"""
 
 try:
     import sqlalchemy  # noqa: F401

@@ -15,7 +15,7 @@ from quorate.transactions.sql.open_transaction import OpenTransaction, Stage, di
 from quorate.transactions.sql.tables import Mark, Tables, is_tombstone
 
 CONNECTION_HOLD_S = 5.0
-"""How long a prepared branch keeps its connection, so that phase two needs no new one. After that, the connection is released for other
+"""How long a prepared branch keeps its connection, so that phase two can reuse it. After this time, the connection is released for other
 work.
 """
 
@@ -55,7 +55,7 @@ class _BranchWork(Work):
 
 
 class SqlWork(_BranchWork):
-    """An XA branch. Once its database's `works` no longer lists it, another task or process finishes it."""
+    """An XA branch. Once the branch is removed from `SqlDatabase.works`, another task or process is responsible for finishing it."""
 
     def __init__(self, database: Owner, branch: BranchId, transaction: OpenTransaction) -> None:
         super().__init__(database, branch, transaction)
@@ -67,7 +67,11 @@ class SqlWork(_BranchWork):
         return f"<SqlWork {self._branch} {self._transaction.stage.name}>"
 
     async def prepare(self) -> None:
-        """Prepares the branch. Raises Uncertain if the response was lost and the database is unreachable, and a retry then checks again."""
+        """Prepares the branch.
+
+        Raises Uncertain if the response was lost and the database is unreachable. Calling this method again then checks whether the branch
+        was prepared.
+        """
         if self._preparing is None:
             self._preparing = self._database.spawn(self._prepare())
         elif self._preparing.done() and isinstance(self._preparing.exception(), Uncertain):
@@ -104,7 +108,9 @@ class SqlWork(_BranchWork):
             self._held = asyncio.get_running_loop().call_later(CONNECTION_HOLD_S, lambda: self._database.spawn(self.leave()))
 
     async def _check_prepared(self) -> None:
-        """Checks whether a PREPARE whose response was lost succeeded. If it did not, this ensures that it never will."""
+        """Checks whether a PREPARE succeeded after its response was lost. If the branch is not prepared, this method ensures that it never
+        will be.
+        """
         try:
             if self._branch in await self._database.prepared():
                 return
@@ -126,9 +132,10 @@ class SqlWork(_BranchWork):
                 self._database.abandoned(self._branch)
 
     async def finish(self, *, commit: bool) -> bool:
-        """Commits or rolls back the branch on its own connection. Returns False if another connection has to do it.
+        """Commits or rolls back the branch on its own connection.
 
-        The caller must have removed the branch from `works`.
+        Returns False if that is not possible, in which case the caller must finish the branch on another connection. The caller must
+        already have removed the branch from `works`.
         """
         if self._preparing is not None:
             try:
@@ -171,8 +178,8 @@ class SqlWork(_BranchWork):
 class LocalWork(_BranchWork):
     """A local transaction whose commit decides the global transaction, because no other branch can vote no.
 
-    It inserts a row into `quorate_branches`, which proves the commit for as long as the row is retained. A process that checks the outcome
-    before the commit inserts a tombstone with the same key, which makes the commit fail.
+    The transaction inserts a row into `quorate_branches`. For as long as that row is retained, it proves that the transaction committed. A
+    process that checks the outcome before the commit inserts a tombstone with the same key, which makes the commit fail.
     """
 
     async def prepare(self) -> None:

@@ -24,12 +24,18 @@ from quorate.transactions.sql.urls import make_engine, supported
 CONNECT_TIMEOUT_S = 5.0
 """The connect timeout when no transaction deadline applies."""
 CONTROL_TIMEOUT_S = 30.0
-"""The timeout for all work on a control connection. Without it, a paused database would hold the connection forever."""
+"""The timeout for all work on a control connection, which is a connection that runs Quorate's own statements (see `Connections.control`).
+
+Without the timeout, a paused database would block the connection forever.
+"""
 OWNER = "quorate_owner"
 """The key in a connection's `info` for the process id and the event loop that opened it."""
 
 _inherited: list[object] = []
-"""The connections inherited from the parent process, at most one pool for each engine. Finalizing one would close it for the parent too."""
+"""The connections inherited from the parent process (at most one pool's worth per engine).
+
+They are kept referenced, because garbage-collecting such a connection would also close it for the parent.
+"""
 _watched: WeakSet[Engine] = WeakSet()
 
 
@@ -83,7 +89,9 @@ class Connections:
         raise AssertionError("unreachable")
 
     async def isolation(self) -> str | None:
-        """Returns the engine's default isolation level, if the dialect has to name it when it begins a transaction."""
+        """Returns the engine's default isolation level if the dialect has to specify it when beginning a transaction, and None
+        otherwise.
+        """
         connection = await self.connect(timeout=CONNECT_TIMEOUT_S)
         try:
             return await self.dialect.isolation(connection)
@@ -150,7 +158,7 @@ def replace_inherited_connections(engine: AsyncEngine) -> None:
     Pools with Multiprocessing or os.fork()".
     """
     if isinstance(engine.pool, StaticPool):
-        return  # The only connection may hold an in-memory database.
+        return  # The pool's only connection might hold an in-memory database.
     if engine.sync_engine in _watched:
         return
     _watched.add(engine.sync_engine)

@@ -1,7 +1,8 @@
 """A SQL database as a participant in distributed transactions.
 
-Invariant: the database alone proves the outcome of a branch. If its row in `quorate_branches` is visible, the branch has committed. If it
-is prepared, it is undecided. If a tombstone has taken the row's place, it has been rolled back permanently.
+Invariant: the outcome of a branch can be determined from the database alone. If the branch's row in `quorate_branches` is visible, the
+branch has committed. If the branch is prepared, it is undecided. If a tombstone has taken the row's place, the branch has been rolled back
+permanently.
 """
 
 import asyncio
@@ -29,16 +30,23 @@ T = TypeVar("T")
 FINISH_TIMEOUT_S = 10.0
 """The timeout of one attempt to commit or roll back a branch. The coordinator retries failed attempts."""
 FINISH_ATTEMPTS = 5
-"""The maximum number of times that `_finish` checks a branch, because another connection may prepare or finish it between two steps."""
+"""The maximum number of attempts that `_finish` makes for one branch.
+
+Several attempts can be needed, because another connection can prepare or finish the branch between two statements.
+"""
 ACTION_TIMEOUT_S = 30.0
 """The lock timeout and the idle timeout of a TCC action's transaction."""
 ABANDONED_MAX = 10_000
-"""The maximum number of abandoned branches that are remembered, which take about 3 MB. The decision normally follows immediately."""
+"""The maximum number of abandoned branches that are remembered. This many entries take about 3 MB.
+
+An entry is normally removed almost immediately, when the transaction is decided.
+"""
 CLEANUP_INTERVAL_S = 600.0
 """The interval between cleanups of old rows."""
 MARGIN_MS = 24 * 3_600_000
-"""The period before a row may be deleted during which it is no longer relied on. It allows for clock skew, including skew between the nodes
-of a database cluster.
+"""A safety margin at the end of a row's retention period. A row that is within this margin of being deleted is not trusted.
+
+The margin allows for clock skew, including skew between the nodes of a database cluster.
 """
 CLEANUP_WAIT_S = 5.0
 """How long `close` waits for a cleanup that is in progress."""
@@ -67,7 +75,10 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         self._isolation: str | None = None
         self._role_reset = ""
         self.removers: list[Callable[[AsyncConnection], Awaitable[int]]] = []
-        """Functions that delete old rows from Quorate's other tables and return their number. REMOVED_MAX means that there may be more."""
+        """The functions that delete old rows from Quorate's other tables.
+
+        Each function returns the number of rows that it deleted. A result of `REMOVED_MAX` means that more old rows might remain.
+        """
         self._cleaning: asyncio.Task[None] | None = None
         self._closing: asyncio.Event
         if mode == "xa" and not self.dialect.has_xa:
@@ -101,7 +112,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         if known != coordinator:
             raise self.connections.bad(
                 f"it is used by coordinator {known}, but this is coordinator {coordinator}, and the two would not see each "
-                "other's transactions. Use the first coordinator's cluster or data directory. If that is permanently lost, "
+                "other's transactions. Use the first coordinator's cluster or data directory. If its data is permanently lost, "
                 f"run: DELETE FROM {tables.coordinator};"
             )
         self._isolation = await self.connections.isolation()
@@ -150,7 +161,9 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         return await self.connections.begin(branch, isolation=self._isolation, timeout=timeout, for_application=True)
 
     def in_own_role(self, statement: str = "") -> str:
-        """Returns `statement`, prefixed with a reset of the application's SET ROLE. It is used at the end of a transaction."""
+        """Returns `statement`, preceded by SQL that undoes any SET ROLE that the application has run. It is used at the end of a
+        transaction.
+        """
         return "; ".join(filter(None, (self._role_reset, statement)))
 
     async def prepare(self, transaction: OpenTransaction, branch: BranchId) -> None:
@@ -182,7 +195,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             except Exception as error:
                 if self.dialect.failure(error) not in (Failure.UNKNOWN_BRANCH, Failure.BLOCKED):
                     raise
-            if str(branch) in await self.dialect.prepared(connection):  # Another connection holds it, or it was only just prepared.
+            if str(branch) in await self.dialect.prepared(connection):  # Another connection holds the branch, or it was only just prepared.
                 await self.dialect.free(connection, details)
                 continue
             try:
@@ -244,7 +257,10 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         return result
 
     async def commit(self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]], last: str = "") -> None:
-        """Runs the statement `last` and commits a local transaction. If the response is lost, `has_committed` determines the outcome."""
+        """Commits a local transaction, after first running the SQL statement in `last` if one is given.
+
+        If the response to COMMIT is lost, `has_committed` is called to determine the outcome.
+        """
         try:
             async with asyncio.timeout(transaction.timeout):
                 await self.dialect.commit(transaction.send, last)
@@ -261,9 +277,10 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             await transaction.release()
 
     async def _has_committed(self, branch: BranchId, operation: Operation) -> bool:
-        """Returns whether a TCC operation committed, after the response to its COMMIT was lost.
+        """Returns True if a TCC operation committed. It is called after the response to the operation's COMMIT was lost.
 
-        Inserting the operation's row again fails if it committed, and blocks while its transaction is still open.
+        The check inserts the operation's row again. That insert fails if the operation committed, and blocks while the operation's
+        transaction is still open.
         """
         try:
             transaction = await self.connections.begin(None, isolation=self._isolation, timeout=ACTION_TIMEOUT_S)
@@ -281,7 +298,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     @property
     def tables(self) -> Tables:
         if self._tables is None:
-            raise self.connections.bad("it has not been opened yet")
+            raise self.connections.bad("the database is not open yet")
         return self._tables
 
     def abandoned(self, branch: BranchId) -> None:
@@ -291,10 +308,13 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
 
 
 async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, operation: Operation) -> bool:
-    """Records a TCC operation at the start of its local transaction, and returns whether its function has to run.
+    """Records a TCC operation at the start of its local transaction. Returns True if the operation's function has to run.
 
-    Raises Refused for a try after its cancel, and BadRequest for a sequence of operations that no coordinator would send. It always inserts
-    before it reads, so one of two concurrent calls waits for the other, and neither locks a gap that the other needs.
+    Raises Refused for a try phase that arrives after its cancel phase. Raises BadRequest for a sequence of operations that no coordinator
+    would send.
+
+    The function always inserts before it reads. Of two concurrent calls, one therefore waits for the other, and neither takes a gap lock
+    that the other needs.
     """
     own, tried = row(branch, Mark(operation.value)), row(branch, Mark.TRY)
     if not await tables.insert(connection, own):
@@ -303,9 +323,10 @@ async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, 
             return False
         if operation is Operation.TRY:
             raise Refused(f"branch {branch} was cancelled before its try phase ran")
-        raise BadRequest(f"branch {branch}: cannot {operation.value} after {before}")
+        raise BadRequest(f"cannot {operation.value} branch {branch}, because its {before} phase has already run")
     if operation is Operation.CANCEL:
-        return not await tables.insert(connection, own._replace(phase=tried.phase))  # In an empty rollback, this row blocks a late try.
+        # If the try phase never ran, this row blocks a late try.
+        return not await tables.insert(connection, own._replace(phase=tried.phase))
     if operation is Operation.CONFIRM and await tables.written_by(connection, tried) != Mark.TRY:
         raise BadRequest(f"branch {branch} cannot be confirmed because its try phase has not run")
     return True

@@ -17,17 +17,22 @@ from quorate.errors import QuorateError
 from quorate.transactions.resources import BranchId
 
 CONNECTIONS_MAX = 64
-"""The pool size of an engine. Connections are opened on demand and kept, because opening one takes longer than a transaction. Servers allow
-100 to 151 connections by default. With a smaller pool, transactions that span two databases would wait for each other's connections.
+"""The size of an engine's connection pool.
+
+Connections are opened on demand and then kept, because opening a connection takes longer than running a transaction. Servers allow 100 to
+151 connections by default. With a smaller pool, transactions that span two databases would wait for each other's connections.
 """
 
 ENDED_UNSEEN = (
-    "the database transaction was ended by something that could not be checked beforehand, such as a stored procedure, dynamic SQL or a "
-    "call on the driver's own connection. If that committed, the statements before it remain committed"
+    "the database transaction was ended by something that could not be checked beforehand, such as a stored procedure, dynamic "
+    "SQL or a call on the driver's own connection. If it ended with a commit, the earlier statements remain committed"
 )
 
 Send = Callable[[str], Awaitable[str]]
-"""Runs statements, separated by semicolons, in one round trip. Returns the last command tag, or on MariaDB and MySQL the last rows."""
+"""A function that runs semicolon-separated statements in one round trip.
+
+It returns the command tag of the last statement. On MariaDB and MySQL, it returns the rows of the last result set as text instead.
+"""
 
 
 class Failure(Enum):
@@ -54,9 +59,11 @@ class Dialect(ABC):
     """The execution options of a control connection, whose statements are outside any application transaction."""
     has_xa = True
     is_prepared_bound = False
-    """True if only its own connection can finish a prepared branch while that connection is open."""
+    """True if a prepared branch can be finished only on the connection that prepared it, for as long as that connection is open."""
     is_rollback_durable = True
-    """True if the rollback of a prepared branch is on disk when the server responds. Otherwise the next commit flushes it."""
+    """True if the rollback of a prepared branch is on disk when the server responds. If False, the rollback is flushed by the server's next
+    commit.
+    """
     has_one_writer = False
     """True if an open transaction blocks all other writers."""
     table_options = ""
@@ -72,14 +79,14 @@ class Dialect(ABC):
 
     @abstractmethod
     def has_left_transaction(self, driver: str, connection: object) -> bool:
-        """Returns True if the server's last response on the driver's connection reported no open transaction. It sends nothing."""
+        """Returns True if the server's last response on the driver's connection reported no open transaction. No request is sent."""
 
     async def refresh_status(self, send: Send) -> None:  # noqa: B027
         """Brings `has_left_transaction` up to date after a statement has failed."""
 
     @abstractmethod
     def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
-        """Returns the keywords in `sql` that would end the open transaction, or None if there are no known ones."""
+        """Returns the keywords in `sql` that would end the open transaction, or None if no such keywords are recognized."""
 
     def product(self, connection: AsyncConnection) -> str:
         """Returns the product name of the connected server."""
@@ -121,7 +128,7 @@ class Dialect(ABC):
         """Raises the error that the statement would raise, for example for a missing privilege, without letting it take effect."""
 
     async def isolation(self, connection: AsyncConnection) -> str | None:
-        """Returns the engine's default isolation level, if `begin` has to name it explicitly."""
+        """Returns the engine's default isolation level if `begin` has to specify it explicitly, and None otherwise."""
         return None
 
     async def details(self, connection: AsyncConnection) -> Mapping[str, str | int]:
@@ -138,8 +145,9 @@ class Dialect(ABC):
 
     @abstractmethod
     async def commit(self, send: Send, last: str = "") -> None:
-        """Runs the statement `last`, if there is one, and commits a local transaction. Both share one round trip if the driver
-        allows it.
+        """Commits a local transaction, after first running the SQL statement in `last` if one is given.
+
+        The statement and the commit share one round trip if the driver allows it.
         """
 
     async def rollback(self, send: Send, branch: BranchId | None) -> str:
@@ -152,21 +160,22 @@ class Dialect(ABC):
         raise NotImplementedError(self.label)
 
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
-        """Commits or rolls back a prepared branch, on its own connection or on another, and returns the same as `rollback`.
+        """Commits or rolls back a prepared branch. `is_own` is True if `send` uses the connection that prepared the branch.
 
-        The error for a branch that does not exist is classified as UNKNOWN_BRANCH.
+        Returns a description of any changes that the server could not undo, or an empty string. If the branch does not exist, the driver's
+        error is classified as `Failure.UNKNOWN_BRANCH`.
         """
         raise NotImplementedError(self.label)
 
     async def free(self, connection: AsyncConnection, details: Mapping[str, str | int]) -> None:  # noqa: B027
-        """Detaches a prepared branch from the connection that still holds it, so that this connection can finish it."""
+        """Detaches a prepared branch from the connection that still holds it, so that `connection` can finish the branch."""
 
     async def prepared(self, connection: AsyncConnection) -> list[str]:
         """Returns the names of all prepared transactions, including those that Quorate did not create."""
         return []
 
     async def ensure_table(self, connection: AsyncConnection, name: str, create: str) -> None:
-        """Runs `create` if the table is missing, and tolerates other processes that do the same.
+        """Runs the statement `create` if the table is missing. It is safe for several processes to do this concurrently.
 
         The connection must use `control_options`, because PostgreSQL rejects every statement after an error inside a transaction.
         """
@@ -185,7 +194,10 @@ class Dialect(ABC):
                     raise refusal from None
 
     async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
-        """Inserts a row, and returns False if its key already exists. It waits for any open transaction that has inserted the same key."""
+        """Inserts a row. Returns False if its key already exists.
+
+        If an open transaction has inserted the same key, this method waits for that transaction to end.
+        """
         return (await connection.execute(text(f"{statement} ON CONFLICT DO NOTHING"), parameters)).rowcount == 1
 
     def install(self, engine: AsyncEngine) -> None:  # noqa: B027
@@ -209,7 +221,7 @@ def first_line(error: BaseException) -> str:
 
 
 async def verbatim(connection: AsyncConnection, statement: str) -> None:
-    """Runs a statement in which neither a colon nor a percent sign marks a parameter."""
+    """Runs a statement verbatim, without treating colons or percent signs as parameter placeholders."""
     await connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
 
 

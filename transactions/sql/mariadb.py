@@ -39,7 +39,10 @@ FAILURES = {
 CLIENT_ERRORS = range(2000, 3000)
 """The error numbers that drivers use for client-side errors."""
 ROLLED_BACK = (1399, 1402, 1613, 1614)
-"""The errors of XA END after the server has rolled the branch back, for example after a deadlock. XA ROLLBACK is still needed."""
+"""The error numbers that XA END returns if the server has already rolled the branch back, for example after a deadlock.
+
+XA ROLLBACK is still needed after these errors.
+"""
 NO_SAVEPOINT = 1305
 INCOMPLETE_ROLLBACK = "Warning 1196 "
 """The prefix of the SHOW WARNINGS row after a rollback that could not undo every change."""
@@ -50,7 +53,7 @@ XA_VERSIONS_MIN = {"MariaDB": (10, 5, 2), "MySQL": (5, 7, 7)}
 TIMEOUT_S_MAX = 31_536_000
 """The largest value of lock_wait_timeout and of the idle timeouts."""
 KILL_WAIT_S = 0.005
-"""The wait after killing a connection, which releases its branch about 3 ms later."""
+"""How long to wait after killing a connection. The server releases the connection's branch about 3 ms after the kill."""
 
 SAVE = (
     "SET @quorate_lock_wait = @@innodb_lock_wait_timeout, @quorate_table_wait = @@lock_wait_timeout"
@@ -60,12 +63,15 @@ RESTORE = (
     "SET innodb_lock_wait_timeout = @quorate_lock_wait, lock_wait_timeout = @quorate_table_wait"
     " /*M! , idle_transaction_timeout = @quorate_idle */ /*!50700 , wait_timeout = @quorate_idle */"
 )
-"""The statement that restores the timeouts. They cannot be scoped to a transaction, and the application may use the connection next. MySQL
-has no idle_transaction_timeout, so wait_timeout is used instead. Only MariaDB runs /*M! comments, and only MySQL runs /*!50700 comments.
+"""The statement that restores the session's timeouts.
+
+The timeouts cannot be scoped to a transaction, and the application might use the connection next. MySQL has no idle_transaction_timeout, so
+wait_timeout is used instead. Only MariaDB runs /*M! comments, and only MySQL runs /*!50700 comments.
 """
 WITNESS = "quorate_begun"
-"""The name of a savepoint that is set when a local transaction begins. If it is missing at commit, the server has ended that transaction
-and silently begun another.
+"""The name of a savepoint that is set when a local transaction begins.
+
+If the savepoint is missing at commit time, the server has ended that transaction and silently begun another.
 """
 
 
@@ -136,7 +142,7 @@ class MariaDB(Dialect):
 
     def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
         def definition_of(routine: Routine) -> str:
-            """Returns the body of a stored procedure, or an empty string if the user may not read it."""
+            """Returns the body of a stored procedure, or an empty string if the database user lacks the privilege to read it."""
             if is_branch:  # Inside XA the server itself refuses to commit.
                 return ""
             with closing(connection.connection.cursor()) as cursor:
@@ -198,7 +204,10 @@ class MariaDB(Dialect):
         await connection.exec_driver_sql("PREPARE quorate_statement FROM @quorate_statement")
 
     async def details(self, connection: AsyncConnection) -> Mapping[str, str | int]:
-        """Returns the connection id and the client's address and port. Connection ids alone are reused after a server restart."""
+        """Returns the connection id and the client's address and port.
+
+        The id alone does not identify a connection, because ids are reused after a server restart.
+        """
         known = (await connection.get_raw_connection()).info
         if "quorate_details" not in known:
             client = "SELECT id, host FROM information_schema.processlist WHERE id = CONNECTION_ID()"
@@ -258,7 +267,9 @@ class MariaDB(Dialect):
         await asyncio.sleep(KILL_WAIT_S)
 
     async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
-        """Inserts a row and catches the duplicate key error, which undoes only this statement. INSERT IGNORE would make drivers print a
+        """Inserts a row. Returns False if its key already exists.
+
+        The duplicate key error is caught, and rolls back only this statement. INSERT IGNORE is avoided, because drivers would print a
         warning.
         """
         try:

@@ -26,8 +26,10 @@ from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Sen
 from quorate.transactions.sql.statements import is_ordinary
 
 OPTION = "quorate_transaction"
-"""The execution option through which a connection's event listeners find their transaction. It holds a weak reference, because a reference
-cycle would leave each session and connection to the garbage collector.
+"""The name of the execution option through which a connection's event listeners find the `OpenTransaction`.
+
+The option holds a weak reference. A strong one would create a reference cycle, so that sessions and connections would be freed only by the
+garbage collector.
 """
 
 
@@ -35,6 +37,7 @@ RESPONSE_TIMEOUT_S = 1.0
 """The timeout for statements that need no locks. If the database takes longer, the connection is closed, and the database rolls back its
 open transaction.
 """
+ALREADY_ENDED = "this transaction has already ended; start a new one"
 
 
 class Stage(Enum):
@@ -49,8 +52,9 @@ MakeSession = Callable[[AsyncConnection], AsyncSession]
 
 
 class OpenTransaction:
-    """An open database transaction. `begin` creates it. Its owner ends it with `dialect` and `send`, and then calls `release`
-    or `discard`.
+    """An open database transaction, created by `begin`.
+
+    The owner ends the transaction by passing `send` to a method of the dialect, and then calls `release` or `discard`.
     """
 
     def __init__(
@@ -72,7 +76,10 @@ class OpenTransaction:
         self._is_used = False
         self._has_begun = False
         self._end_reason = ""
-        """The reason why the server has ended the transaction. The stage stays OPEN, because the connection still needs a rollback."""
+        """The reason why the server has ended the transaction, or an empty string.
+
+        Even when it is set, `stage` stays `OPEN`, because the connection still needs a rollback.
+        """
         self._is_flushed = False
         self.leftover = ""
         """A description of the changes that the rollback did not undo, or an empty string if there are none."""
@@ -96,7 +103,9 @@ class OpenTransaction:
                     self.details = await dialect.details(connection)
 
                 def begin(connection: Connection) -> None:
-                    """Does all the setup in one call, because each switch from asyncio into SQLAlchemy costs as much as a statement."""
+                    """Does all the setup in one call, because each switch from asyncio into SQLAlchemy costs as much as running a
+                    statement.
+                    """
                     connection.execution_options(**{OPTION: ref(self)}, **dialect.transaction_options)
                     # Quorate's BEGIN comes first, so that a SET LOCAL in the application's "begin" listener runs inside the transaction.
                     self._now(connection, lambda send: dialect.begin(send, branch, isolation=isolation, timeout=timeout))
@@ -155,22 +164,30 @@ class OpenTransaction:
         await discard(self.connection)
 
     async def revoke(self) -> None:
-        """Aborts the transaction by closing its connection, even if the application is using it, because it was decided elsewhere."""
+        """Aborts the transaction by closing its connection, even if the application is still using the connection.
+
+        It is called when the global transaction has been decided elsewhere.
+        """
         if self.stage is Stage.OPEN:
             self.stage = Stage.REVOKED
             await discard(self.connection)
 
     def check(self) -> None:
-        """Raises Refused if the application may no longer use the transaction."""
+        """Raises Refused if the transaction has ended, so that the application can no longer use it."""
         if self.stage is Stage.OPEN and self._has_begun and not self._end_reason and self._dialect.has_left_transaction(*self._driver):
             self._end_reason = ENDED_UNSEEN
         if self._end_reason:
             raise Refused(self._end_reason)
+        if self.stage is Stage.ENDED:
+            raise Refused(ALREADY_ENDED)
         if self.stage is not Stage.OPEN:
             raise Refused(f"this transaction has been {self.stage.value}")
 
     async def flush(self, *, closes: bool = False) -> None:
-        """Does the work that the session's own commit would do before COMMIT. Raises Refused if the transaction can no longer commit."""
+        """Flushes the session and runs its `before_commit` listeners, as `session.commit()` would, but does not send COMMIT.
+
+        Raises Refused if the transaction can no longer commit.
+        """
         self.check()
         if self.session.in_transaction():
             await self.session.run_sync(_flush, closes)
@@ -262,7 +279,10 @@ async def discard(connection: AsyncConnection) -> None:
 
 
 def install(engine: AsyncEngine) -> None:
-    """Forwards the engine's events to each connection's OpenTransaction, if it has one. The call is idempotent."""
+    """Installs listeners that forward the engine's events to each connection's `OpenTransaction`, if the connection has one.
+
+    This function is idempotent.
+    """
     for name, listener in _LISTENERS.items():
         event.listen(engine.sync_engine, name, listener)
 
@@ -276,7 +296,7 @@ def _on_begin(connection: Connection) -> None:
     if (transaction := transaction_of(connection)) is not None:
         transaction.check()
     elif OPTION in connection.get_execution_options():
-        raise Refused(f"this transaction has been {Stage.ENDED.value}")
+        raise Refused(ALREADY_ENDED)
 
 
 def _on_commit(connection: Connection) -> None:

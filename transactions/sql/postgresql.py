@@ -32,7 +32,10 @@ LOST = ("08", "57P")
 TIMEOUT_MS_MAX = 2**31 - 1
 """The largest value of lock_timeout and idle_in_transaction_session_timeout: 24.8 days."""
 CONTROL = "quorate_control"
-"""The execution option of control connections, and the key in `Connection.info` that is set while one of their statements runs."""
+"""The name of the execution option that marks a control connection (see `Connections.control`).
+
+It is also the key in `Connection.info` that is set while a statement runs on such a connection.
+"""
 PSYCOPG_IDLE = 0
 """The value of psycopg.pq.TransactionStatus.IDLE."""
 
@@ -42,8 +45,10 @@ SCHEMA = """
         JOIN pg_namespace ON trim(path.name) IN (nspname, quote_ident(nspname)) ORDER BY position LIMIT 1
     )))
 """
-"""The query for the current schema. current_schema() skips schemas without the USAGE privilege. If none remains, the query returns the
-first schema in the search path, so that errors can suggest a GRANT.
+"""The query that returns the current schema.
+
+current_schema() skips schemas on which the user lacks the USAGE privilege. If it skips all of them, the query returns the first schema in
+the search path instead, so that error messages can suggest a GRANT.
 """
 
 
@@ -108,7 +113,9 @@ class PostgreSQL(Dialect):
         return standard_ending(sql)
 
     async def is_pooled(self, driver: str, connection: object) -> bool:
-        """Returns True if the driver is connected to a pooler, which reports a fake backend process ID."""
+        """Returns True if the driver is connected to a connection pooler. A pooler is detected by the fake backend process ID that it
+        reports.
+        """
         pid = cast(_Asyncpg, connection).get_server_pid() if driver == "asyncpg" else cast(_Psycopg, connection).pgconn.backend_pid
         return await self.sender(driver, connection)(f"SELECT 1 WHERE pg_backend_pid() = {pid}") == "SELECT 0"
 
@@ -119,7 +126,10 @@ class PostgreSQL(Dialect):
         return [f"GRANT USAGE ON SCHEMA {schema.removesuffix('.')} TO {grantee}"]
 
     async def role_reset(self, connection: AsyncConnection) -> str:
-        """Returns the statement that restores the role. Only the role that prepared a transaction, or a superuser, can finish it."""
+        """Returns the statement that restores the connection's current role.
+
+        The role must be restored before PREPARE, because only the role that prepared a transaction, or a superuser, can finish it.
+        """
         names = "quote_literal(session_user), quote_literal(current_user), quote_literal(current_setting('role'))"
         has_plpgsql = "EXISTS (SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege('public', oid, 'USAGE'))"
         session_user, current_user, role, can_branch = (await connection.execute(text(f"SELECT {names}, {has_plpgsql}"))).one()
@@ -144,7 +154,10 @@ class PostgreSQL(Dialect):
     async def schema(self, connection: AsyncConnection) -> str:
         found = await scalar(connection, SCHEMA)
         if found is None:
-            raise BadRequest("no schema in the search_path exists; set one, as in ALTER ROLE ... SET search_path = ...")
+            raise BadRequest(
+                "none of the schemas in search_path exists; set search_path to an existing schema, for example with ALTER ROLE ... "
+                "SET search_path = ..."
+            )
         return f"{found}."
 
     async def check_xa(self, connection: AsyncConnection) -> None:

@@ -33,7 +33,7 @@ class Sessions:
     """The session factory of one database."""
 
     def __init__(self, factory: Callable[..., AsyncSession]) -> None:
-        """Raises BadRequest unless `factory` is a subclass of AsyncSession, or a sessionmaker for one."""
+        """Creates the factory. Raises BadRequest unless `factory` is a subclass of `AsyncSession` or a sessionmaker for such a subclass."""
         made: object = getattr(factory, "class_", None) if isinstance(factory, MAKERS) else factory
         if not (isinstance(made, type) and issubclass(made, AsyncSession)):
             raise BadRequest(f"sessionmaker must be an async_sessionmaker or a subclass of AsyncSession, got {type(factory).__name__}")

@@ -1,15 +1,14 @@
 """Recognizes SQL statements that would end the open transaction, so that they can be refused before they run.
 
-The check is lexical. OpenTransaction detects the cases that it misses, such as SQL that is built at run time, after they have run.
-
-Source: "Statements That Cause an Implicit Commit" in the MySQL and MariaDB manuals.
+The check is lexical, so it misses some cases, such as SQL that is built at run time. `OpenTransaction` detects those cases after the
+statement has run. Source: "Statements That Cause an Implicit Commit" in the MySQL and MariaDB manuals.
 """
 
 import re
 from collections.abc import Callable
 
 Routine = tuple[str | None, str]
-"""The schema and the name of a stored procedure. None stands for the current database."""
+"""The schema and the name of a stored procedure. A schema of None means the current database."""
 
 _FLAGS = re.IGNORECASE | re.DOTALL | re.VERBOSE
 _ORDINARY = re.compile(r"\s*(?:SELECT|INSERT|UPDATE|DELETE|WITH)\b", _FLAGS)
@@ -42,7 +41,7 @@ _MYSQL_CALL = re.compile(r"\bCALL\s+(?:(`[^`]+`|[\w$]+)\s*\.\s*)?(`[^`]+`|[\w$]+
 
 
 def is_ordinary(sql: str) -> bool:
-    """Returns True for a single query or row change, which needs no further check."""
+    """Returns True if `sql` is a single SELECT, INSERT, UPDATE or DELETE statement. Such a statement needs no further check."""
     return ";" not in sql and _ORDINARY.match(sql) is not None
 
 
@@ -56,7 +55,10 @@ def standard_ending(sql: str, *, is_single: bool = False) -> str | None:
 
 
 def mysql_ending(sql: str, definition_of: Callable[[Routine], str]) -> str | None:
-    """Returns the keywords that end a MySQL or MariaDB transaction, in `sql` or in any stored procedure that it calls, even indirectly."""
+    """Returns the keywords in `sql` that would end a MySQL or MariaDB transaction, or None.
+
+    Stored procedures that `sql` calls, directly or indirectly, are also checked.
+    """
     code = _mysql_code(sql)
     if found := (_MYSQL_END_IN_BODY if _MYSQL_COMPOUND.match(code) else _MYSQL_END).search(code):
         return _keywords(found)

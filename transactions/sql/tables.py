@@ -1,8 +1,8 @@
-"""Quorate's tables in a participating database, which record its coordinator and the progress of each branch.
+"""Quorate's tables in a participating database, which record the database's coordinator and the progress of each branch.
 
-A row of `quorate_branches` is written in the transaction that it describes, so it exists if and only if that transaction committed. The
-primary key contains the phase instead of the operation. Of two operations in the same phase, only the first can insert its row, and the
-second can see which operation that was.
+A row of `quorate_branches` is written in the transaction that it describes, so the row exists if and only if that transaction committed.
+The primary key contains the phase instead of the operation. If two operations belong to the same phase, only the first can insert its row.
+The second can then read that row to find out which operation came first.
 """
 
 from collections.abc import Sequence
@@ -19,8 +19,10 @@ from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, root, scalar, verbatim
 
 RETENTION_MS = 60 * 24 * 3_600_000
-"""How long rows are retained after their transaction began: 60 days. A transaction lasts at most 30 days. A database or service that is
-unavailable for another 30 days may find no proof of its outcome, and the branch is then reported as heuristic.
+"""How long rows are retained after their transaction began (60 days).
+
+A transaction lasts at most 30 days. If a database or service is unavailable for a further 30 days, the proof of a branch's outcome might
+have been deleted. The branch is then reported as heuristic.
 """
 IDENTITY = "identity"
 """The gid of the row that holds the database's identity. It sorts after every real gid, so the row is never deleted."""
@@ -29,7 +31,10 @@ REMOVED_MAX = 500
 
 
 class Mark(StrEnum):
-    """The operation that wrote a row. Phase one determines whether there is anything to finish, and phase two how it is finished."""
+    """The operation that wrote a row of `quorate_branches`.
+
+    A phase-one row records whether the branch took effect. A phase-two row records whether a TCC action was confirmed or cancelled.
+    """
 
     PREPARE = "prepare"
     ROLLBACK = "rollback"
@@ -115,7 +120,7 @@ class Tables:
             return ""
 
     async def dry_run(self, connection: AsyncConnection) -> None:
-        """Raises BadRequest if the user lacks a privilege that `open` or a branch needs. It changes nothing."""
+        """Raises BadRequest if the database user lacks a privilege that `open` or a branch needs. The database is not changed."""
         uses = (
             f"INSERT INTO {self.coordinator} SELECT singleton, id FROM {self.coordinator} WHERE 1 = 0",
             f"INSERT INTO {self.branches} VALUES ('', '', 1, '')",
@@ -124,7 +129,10 @@ class Tables:
         await self.dry_run_statements(connection, uses, self.create())
 
     async def dry_run_statements(self, connection: AsyncConnection, uses: Sequence[str], creates: Sequence[str]) -> None:
-        """Checks the privileges for the statements in `uses`. If one of their tables is missing, it also checks those in `creates`."""
+        """Checks that the database user has the privileges to run the statements in `uses`.
+
+        If any of those statements refers to a missing table, the statements in `creates` are also checked.
+        """
         if any([await self._lacks_table(connection, statement) for statement in uses]):
             for statement in creates:
                 await self._lacks_table(connection, statement)
@@ -144,7 +152,10 @@ class Tables:
             raise error
 
     def missing_privileges(self, *further: str) -> BadRequest:
-        """Returns an error that lists the statements that an administrator must run for these tables, followed by `further`."""
+        """Returns an error that lists the SQL statements that an administrator must run to set up these tables.
+
+        The statements in `further` are appended to the list.
+        """
         grants = [f"GRANT SELECT, INSERT, DELETE ON {table} TO {self.grantee}" for table in (self.coordinator, self.branches)]
         statements = [*self.create(), *self._dialect.schema_grants(self.schema, self.grantee), *grants, *further]
         return self.advice("lacks the privileges to create or use the required tables", statements)
@@ -153,7 +164,9 @@ class Tables:
         return BadRequest(f"{self.grantee} {problem}. As an administrator, run: {'; '.join(statements)};")
 
     async def check_recovery(self, connection: AsyncConnection) -> None:
-        """Raises BadRequest if the user may not list prepared branches. The error also lists any missing table privileges."""
+        """Raises BadRequest if the database user lacks the privilege to list prepared branches. The error also lists any missing table
+        privileges.
+        """
         if grants := await self._dialect.missing_xa_grants(connection):
             try:
                 await self.dry_run(connection)
@@ -173,13 +186,16 @@ class Tables:
         return known or coordinator
 
     def marker(self, branch: BranchId, operation: Mark = Mark.PREPARE) -> str:
-        """Returns the statement that inserts the row that proves a branch's commit. The statement fails if there is a tombstone."""
+        """Returns the INSERT statement for the row that proves that a branch committed. The statement fails if the branch has a
+        tombstone.
+        """
         values = row(branch, operation)
         return f"INSERT INTO {self.branches} VALUES ('{values.gid}', '{values.branch}', {values.phase}, '{values.operation}')"
 
     async def insert(self, connection: AsyncConnection, row: Row) -> bool:
-        """Inserts a row, and returns False if an operation of the same phase came first. It waits for such an operation that is in
-        progress.
+        """Inserts a row. Returns False if another operation of the same phase has already written its row.
+
+        If such an operation is still in progress, this method waits for it to end.
         """
         insert = f"INSERT INTO {self.branches} (gid, branch, phase, operation) VALUES (:gid, :branch, :phase, :operation)"
         return await self._dialect.insert(connection, insert, {**row._asdict(), "operation": str(row.operation)})
@@ -191,8 +207,9 @@ class Tables:
         return None if found is None else str(found)
 
     async def identity(self, connection: AsyncConnection) -> str:
-        """Returns the unique id of this database, and creates it on first use. It distinguishes databases that are declared with the same
-        name.
+        """Returns the unique id of this database, creating the id on first use.
+
+        The id distinguishes databases that are declared with the same name.
         """
         select = f"SELECT operation FROM {self.branches} WHERE gid = '{IDENTITY}'"
         known = await scalar(connection, select)
@@ -208,8 +225,9 @@ class Tables:
 
 
 async def remove_old_rows(connection: AsyncConnection, table: str, now_ms: int) -> int:
-    """Deletes the rows whose gid is older than RETENTION_MS, and returns the number of transactions. REMOVED_MAX means that there may be
-    more.
+    """Deletes the rows of transactions that began more than `RETENTION_MS` ago, and returns the number of those transactions.
+
+    A result of `REMOVED_MAX` means that more old rows might remain.
     """
     # The rows are selected first, because a range DELETE would wait for the rows of branches that are still prepared.
     select = f"SELECT DISTINCT gid FROM {table} WHERE gid < :first_kept LIMIT {REMOVED_MAX}"

@@ -28,7 +28,7 @@ DIALECTS: Mapping[str, Dialect] = {"postgresql": POSTGRESQL, "mariadb": MARIADB,
 """The supported dialects, by SQLAlchemy's backend name."""
 ALIASES = {"postgres": "postgresql", "mysql2": "mysql"}
 OTHER_CLIENTS = frozenset({"connection_limit", "pool_timeout", "reconnect", "supa"})
-"""Parameters that providers add for Prisma, Rails and their own statistics. They are ignored."""
+"""The URL parameters that are ignored. Hosting providers add them for Prisma, for Rails or for usage statistics."""
 
 _HOST_LIST = re.compile(r"(?P<start>postgres[\w+]*://(?:[^/?]*@)?)(?P<hosts>[^/?@]*,[^/?@]*)(?P<rest>[/?].*)?", re.DOTALL)
 _HOST_AND_PORT = re.compile(r"\[?(?P<host>.*?)\]?(?::(?P<port>\d+))?")
@@ -109,12 +109,15 @@ ASYNCPG_DSN = (
     *("sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl", "sslpassword", "ssl_min_protocol_version", "ssl_max_protocol_version"),
     *("passfile", "target_session_attrs", "application_name", "options"),
 )
-"""The libpq parameters that asyncpg accepts in a DSN, but not as the keyword arguments into which SQLAlchemy converts a URL."""
+"""The libpq parameters that must be passed to asyncpg in a DSN.
+
+SQLAlchemy would convert them to keyword arguments, which asyncpg does not accept.
+"""
 ASYNCPG_NUMBERS = {"connect_timeout": float, "timeout": float, "command_timeout": float, "statement_cache_size": int}
 ASYNCPG_ARGUMENTS = ("host", "port", "user", "database", "ssl", "prepared_statement_cache_size", "direct_tls")
-"""Parameters that SQLAlchemy passes on correctly."""
+"""The URL parameters that SQLAlchemy passes to asyncpg correctly."""
 ASYNCPG_IF_KNOWN = ("service", "servicefile", "krbsrvname", "gsslib")
-"""Keyword arguments of recent versions of asyncpg."""
+"""The URL parameters that only recent versions of asyncpg accept as keyword arguments."""
 LIBPQ_TUNING = (
     *("keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
     *("client_encoding", "fallback_application_name", "sslcompression", "sslsni"),
@@ -128,8 +131,9 @@ WITHOUT_PREPARED_STATEMENTS: Mapping[str, Mapping[str, object]] = {
     "asyncpg": {"statement_cache_size": 0, "prepared_statement_cache_size": 0, "prepared_statement_name_func": lambda: ""},
     "psycopg": {"prepare_threshold": None},
 }
-"""The arguments that disable named prepared statements. Behind a pooler, the next transaction may run on another server connection, where
-the statement is missing or its name is taken.
+"""The connection arguments that disable named prepared statements, by driver.
+
+Behind a pooler, the next transaction can run on another server connection, where the statement is missing or its name is already in use.
 """
 
 
@@ -174,7 +178,9 @@ def _asyncpg_arguments(url: URL) -> tuple[URL, dict[str, Any]]:
 
 
 def _adapt_to_pooler(engine: AsyncEngine, is_pooled: bool | None) -> None:
-    """Disables named prepared statements behind a pooler. If `is_pooled` is None, the first connection detects the pooler."""
+    """Disables named prepared statements behind a pooler. If `is_pooled` is None, the presence of a pooler is detected on the first
+    connection.
+    """
     driver = "asyncpg" if engine.dialect.driver == "asyncpg" else "psycopg"
 
     @event.listens_for(engine.sync_engine, "do_connect")
@@ -197,7 +203,9 @@ MYSQL_TLS = (
     *("sslmode", "sslca", "sslcapath", "sslcert", "sslkey", "sslcipher", "sslcheckhostname"),
     *("ssl", "usessl", "sslaccept", "sslverifycert", "sslverifyidentity"),
 )
-"""The TLS parameters, in lower case and without hyphens or underscores, because each client spells them differently."""
+"""The names of the TLS parameters. They are normalized to lower case without hyphens or underscores, because each client spells them
+differently.
+"""
 CLIENT_SSL = 0x800
 """The capability flag with which a server offers TLS."""
 NEEDS_TLS = (2061, 3159)
@@ -267,7 +275,11 @@ def _require_tls(engine: AsyncEngine, context: ssl.SSLContext) -> None:
 
 
 def _negotiate_tls(engine: AsyncEngine, context: ssl.SSLContext, *, is_preferred: bool) -> None:
-    """Tries TLS first if it is preferred, and otherwise only when the server requires it. The drivers cannot negotiate this."""
+    """Makes the engine negotiate TLS, which the drivers cannot do themselves.
+
+    With `is_preferred`, each connection tries TLS first and falls back to plain text. Otherwise, TLS is used only if the server requires
+    it.
+    """
 
     @event.listens_for(engine.sync_engine, "do_connect")
     def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:

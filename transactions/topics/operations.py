@@ -13,7 +13,7 @@ from quorate.transactions.topics.records import FailedMessage, Failure, GroupSta
 
 
 class Operation(IntEnum):
-    """The tag of an operation. A number is never reused."""
+    """The numeric tag that identifies an operation type. Tag values are never reused."""
 
     SEND = 1
     HOLD = 2
@@ -102,7 +102,7 @@ class DeadLetters(Record, tag=ResultTag.OK):
 
 
 class Send(Request[Done], tag=Operation.SEND):
-    """Publishes messages, except for those whose id their topic has already seen."""
+    """Publishes messages. A message is skipped if its topic has already received a message with the same id."""
 
     messages: Sequence[Item[NewMessage]]
 
@@ -113,7 +113,10 @@ class Hold(Request[Done | AlreadyDecided], tag=Operation.HOLD):
     id: str
     worker: str
     decider: str
-    """The identity of the database whose commit decides, or empty for the coordinator. A status check follows after `lasts_ms`."""
+    """The identity of the database whose commit decides the transaction, or an empty string if the coordinator decides.
+
+    If no decision arrives within `lasts_ms`, the leader starts a status check.
+    """
     lasts_ms: int
     messages: Sequence[Item[NewMessage]]
 
@@ -126,7 +129,7 @@ class Decide(Request[Decision | Unknown], tag=Operation.DECIDE):
 
 
 class Publish(Request[Decision], tag=Operation.PUBLISH):
-    """Holds and commits messages in one step, for a transaction that contains only messages."""
+    """Publishes the messages of a transaction that contains only messages, and records it as committed in the same step."""
 
     id: str
     messages: Sequence[Item[NewMessage]]
@@ -166,7 +169,7 @@ class Replay(Request[Position], tag=Operation.REPLAY):
 
 
 class Revive(Request[Changed], tag=Operation.REVIVE):
-    """Redelivers the given dead letters, or all of them if none is given."""
+    """Redelivers the given dead letters, or all of the group's dead letters if `sequences` is empty."""
 
     topic: str
     group: str
@@ -174,7 +177,7 @@ class Revive(Request[Changed], tag=Operation.REVIVE):
 
 
 class Drop(Request[Changed], tag=Operation.DROP):
-    """Deletes the given dead letters, or all of them if none is given."""
+    """Deletes the given dead letters, or all of the group's dead letters if `sequences` is empty."""
 
     topic: str
     group: str
@@ -182,7 +185,7 @@ class Drop(Request[Changed], tag=Operation.DROP):
 
 
 class Forget(Request[Done], tag=Operation.FORGET):
-    """Removes a group. With an empty `group`, removes a topic that has no groups."""
+    """Removes a consumer group. If `group` is an empty string, removes the topic instead, provided that the topic has no groups."""
 
     topic: str
     group: str
@@ -225,7 +228,7 @@ class ListDead(Request[DeadLetters], tag=Query.DEAD):
 
 
 class Find(Request[Position | Unknown], tag=Query.FIND):
-    """Finds the first message that was published at this time or later."""
+    """Finds the first message that was published at or after `time_ms`."""
 
     topic: str
     time_ms: int

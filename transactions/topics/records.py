@@ -8,9 +8,15 @@ from quorate.transactions.records import GID_LENGTH
 BODY_BYTES_MAX = 262_144
 """The maximum size of a message body. Larger data should be stored elsewhere, with its key in the message."""
 FAILURES_MAX = 16
-"""The number of failures after which a message becomes a dead letter. With the backoff in broker/topic.py, this takes about 45 minutes."""
+"""The number of failures after which a message becomes a dead letter.
+
+With the backoff in broker/topic.py, reaching this number takes about 45 minutes.
+"""
 GONE = -1
-"""A special generation that tells consumers to resubscribe, because their group was removed or their process was presumed dead."""
+"""A special value of a group's generation that tells consumers to resubscribe.
+
+It is sent when their group has been removed or their process has been presumed dead.
+"""
 
 
 class NewMessage(NamedTuple):
@@ -40,7 +46,7 @@ class Failure(NamedTuple):
 
     sequence: int
     earlier_count: int
-    """The number of earlier failures of this message, which distinguishes a retried report from a new failure."""
+    """The number of earlier failures of this message. It distinguishes a retried report from a new failure."""
     delay_ms: int
     """The time until the next delivery, or -1 for exponential backoff."""
     error: str
@@ -62,16 +68,16 @@ class FailedMessage(NamedTuple):
 
 
 class HeldMessages(NamedTuple):
-    """The half messages of an undecided transaction."""
+    """The messages of an undecided transaction, which are held back from consumers until it commits."""
 
     id: str
-    """The gid of the transaction. A process that has joined the transaction appends its own suffix."""
+    """The gid of the transaction, followed by a process-specific suffix if the sender joined the transaction instead of beginning it."""
     worker: str
-    """The process that will report the decision if it stays alive."""
+    """The id of the process that sent the messages. That process reports the decision unless it dies."""
     decider: str
     held_ms: int
     due_ms: int
-    """The time after which the leader may start a status check."""
+    """The time after which the leader can start a status check to find out whether the transaction committed."""
     messages: tuple[NewMessage, ...]
 
 

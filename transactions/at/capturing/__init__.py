@@ -1,1 +1,1 @@
-"""Runs each kind of statement so that its before and after images are captured, and checks that it wrote no other rows."""
+"""Captures the before and after images of each kind of statement, and checks that the statement wrote no other rows."""

@@ -1,6 +1,7 @@
-"""Detects writes that AT mode did not record, by comparing the database's write counters with the writes that the statements explain.
+"""Detects writes that AT mode did not record, by comparing the database's write counters with the writes expected from the statements.
 
-The audit needs no knowledge of triggers, functions or views, so it also detects writes by those that the user is not allowed to see.
+The audit does not inspect triggers, functions or views. It therefore detects their writes even if the database user lacks the privileges to
+see their definitions.
 """
 
 from collections import Counter
@@ -18,41 +19,45 @@ class WriteAudit:
         self._images = images
         self._sql = sql
         self._expected: Counter[Hashable] | None = None
-        """The highest counter values that the statements can explain, or None while the audit is stopped."""
+        """The highest counter values that the recorded statements account for, or None while the audit is stopped."""
         self._reinserting: set[Hashable] = set()
         self.has_unchecked = False
         """True if a write may have happened since the last check."""
         self.is_continuous = False
-        """True if the application can write directly through the driver at any time, so the audit must not have a gap."""
+        """True if the application can write directly through the driver at any time. The audit must then run without interruption."""
         self._has_gap = False
 
     def start(self, tables: Iterable[Table] = ()) -> None:
-        """Starts counting before a statement that writes to these tables, unless the statement cannot cause hidden writes."""
+        """Starts counting writes before a statement that writes to `tables`. Does nothing if the statement cannot cause hidden writes."""
         if self._images.has_hidden_writes or self.is_continuous or any(table.may_write_elsewhere for table in tables):
             self.has_unchecked = True
             if self._expected is None:
                 self._expected = self._images.count_writes(self._sql)
 
     def stop(self) -> None:
-        """Discards the counts, because they include work that failed or was rolled back."""
+        """Discards the write counts. It is called when the counts include work that failed or was rolled back."""
         self._has_gap |= self.is_continuous
         self._expected, self.has_unchecked = None, False
 
     def expect(self, table: Table, row_count: int, *, deleted_count: int = 0, statement_count: int = 1) -> None:
-        """Records expected writes, of which `deleted_count` are deletions. Rows changed by a foreign key have a `statement_count` of 0."""
+        """Records that `row_count` row writes are expected, of which `deleted_count` are deletions.
+
+        Pass `statement_count=0` for rows that a foreign key action changes.
+        """
         if self._expected is not None:
             self._expected[table.counter] += statement_count if self._images.counts_statements else row_count
             self._expected[DeletionCounter(table.counter)] += deleted_count
 
     def allow(self, table: Table, row_count: int) -> None:
-        """Tolerates writes that foreign keys may or may not cause. It does nothing if all tables share a counter, as that could hide a
-        trigger.
+        """Tolerates up to `row_count` additional writes that foreign key actions might cause.
+
+        Does nothing if all tables share one counter, because the allowance could then hide a trigger's writes.
         """
         if table.counter is not None:
             self.expect(table, row_count, statement_count=0)
 
     def allow_reinsertions(self, table: Table) -> None:
-        """Tolerates pairs of one insertion and one deletion, which PostgreSQL counts when an upsert loses a race."""
+        """Tolerates matching numbers of extra insertions and deletions. PostgreSQL counts one of each when an upsert loses a race."""
         self._reinserting.add(table.counter)
 
     def check(self) -> str:

@@ -42,7 +42,7 @@ class CaptureContext:
         """The number of write statements that the application has run."""
 
     def write(self, table: Table, text: str, *, row_count: int = 0, deletes: bool = False) -> Result:
-        """Runs the application's statement under the audit. `row_count` is used if the driver does not report a row count."""
+        """Runs the application's statement and audits its writes. `row_count` is used if the driver does not report a row count."""
         self.audit.start([table])
         result = self.sql.execute(text + table.comment)
         self.write_count += 1
@@ -51,7 +51,10 @@ class CaptureContext:
         return result
 
     def check_no_cascade(self, table: Table, changes: Sequence[Change], followed: Collection[str]) -> None:
-        """Refuses an update that cascaded from a column whose foreign keys were not followed before the statement ran."""
+        """Raises BadRequest if an update cascaded to dependent rows that were not captured before the statement ran.
+
+        `followed` names the columns whose dependent rows were captured.
+        """
         others = table.referenced.difference(followed)
         changed = {name for before, after in changes if before and after for name in others if before[name] != after[name]}
         for reference in self.catalog.references(table) if changed else ():

@@ -11,7 +11,7 @@ from quorate.transactions.records import KEYS_MAX
 
 
 class AffectedRows(NamedTuple):
-    """The rows of one table that are deleted, or in which some columns are updated."""
+    """The rows of one table that a statement or a foreign key action deletes or updates."""
 
     table: Table
     rows: Sequence[Row]
@@ -26,7 +26,7 @@ class Dependents:
     rows: dict[Identity, list[Row]] = field(default_factory=dict)
     written: set[str] = field(default_factory=set)
     reached: Counter[Identity] = field(default_factory=Counter)
-    """The number of times that the database may write each row. Several foreign keys can affect the same row."""
+    """The maximum number of times that the database can write each row. Several foreign keys can affect the same row."""
 
 
 def children(catalog: Catalog, rows: RowAccess, parent: AffectedRows) -> Iterator[AffectedRows]:
@@ -58,14 +58,19 @@ def _referring(rows: RowAccess, parent: AffectedRows, reference: ForeignKey, chi
 
 
 def dependents(catalog: Catalog, rows: RowAccess, parents: Sequence[AffectedRows]) -> dict[Table, Dependents]:
-    """Returns the dependent rows at all levels, with parents before their children. Raises BadRequest if their changes cannot be undone."""
+    """Returns the direct and indirect dependent rows of `parents`, ordered so that parent tables precede their children.
+
+    Raises BadRequest if the changes to these rows cannot be undone.
+    """
     found: dict[Table, Dependents] = {}
     followed: set[tuple[Table, Identity, Set[str] | None]] = set()
     queue = deque(parents)
     while queue:
         for table, reached, written in children(catalog, rows, queue.popleft()):
             if written is not None and (not written.isdisjoint(table.key) or any(is_anonymous(table.key, row) for row in reached)):
-                raise cannot_undo(table.name, "a foreign key would update the key of its rows, or rows that have no key")
+                raise cannot_undo(
+                    table.name, "a foreign key action would update the key of rows in this table, or would update rows that have no key"
+                )
             known = found.setdefault(table, Dependents())
             known.written.update(written or ())
             known.reached.update(identity(table, row) for row in reached)
@@ -78,7 +83,7 @@ def dependents(catalog: Catalog, rows: RowAccess, parents: Sequence[AffectedRows
 
 
 def by_identity(table: Table, rows: Sequence[Row]) -> dict[Identity, list[Row]]:
-    """Groups rows by identity. Only anonymous rows can share an identity."""
+    """Groups rows by identity. Only rows without a usable key can share an identity."""
     grouped: dict[Identity, list[Row]] = {}
     for row in rows:
         grouped.setdefault(identity(table, row), []).append(row)

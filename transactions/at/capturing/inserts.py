@@ -1,7 +1,8 @@
-"""Captures INSERT, upserts and REPLACE.
+"""Captures the row images of INSERT, upserts and REPLACE.
 
-The after images come from RETURNING. The existing row that an upsert updates is known only while the statement runs, so its update clause
-copies the before image into a session variable. This takes no additional locks, and works with any kind of unique index.
+The after images come from RETURNING. The existing row that an upsert updates is known only while the statement runs, so the upsert's update
+clause is rewritten to copy the before image into a session variable. This technique takes no additional locks, and works with any kind of
+unique index.
 """
 
 import json
@@ -57,7 +58,10 @@ def _read_again(capture: CaptureContext, table: Table, rows: Sequence[Row]) -> l
 
 
 def _check_updates(capture: CaptureContext, table: Table, changes: Sequence[Change], *, is_upsert: bool) -> None:
-    """Refuses an upsert that changed a key or cascaded. Its rows are not known in advance, so their dependents cannot be captured."""
+    """Raises BadRequest if an upsert changed a key or cascaded to other rows.
+
+    The rows that an upsert updates are not known in advance, so their dependent rows cannot be captured.
+    """
     for before, after in changes if is_upsert else ():
         if before and (after is None or is_anonymous(table.key, before) or identity(table, before) != identity(table, after)):
             raise cannot_undo(table.name, "an upsert changed the key of a row, or updated a row that has no key")
@@ -92,9 +96,10 @@ def _upsert_in_postgresql(capture: CaptureContext, statement: Insert, table: Tab
 
 
 def _rows_that_sqlite_updates(capture: CaptureContext, statement: Insert, table: Table) -> list[Row]:
-    """Finds the rows that an upsert will update, by running it and rolling it back.
+    """Finds the rows that an upsert will update, by running the upsert and rolling it back.
 
-    SQLite has no session variables, but a dry run has no lasting effect on SQLite, not even on generated keys.
+    SQLite has no session variables to copy the rows into. However, a dry run leaves no trace in SQLite and does not even consume generated
+    keys.
     """
     sql, rows = capture.sql, capture.rows
     # `id = excluded.id` changes nothing if the key is the only thing that can conflict.
@@ -129,7 +134,9 @@ def _insert_in_mariadb(capture: CaptureContext, statement: Insert, table: Table)
     result, returned = _run_returning(capture, statement, table, text)
     copies = _copied_rows(capture, table) if statement.assignments else []
     events = list(_paired_with_copies(table, returned, copies, table.named(each.column for each in statement.assignments)))
-    if not statement.returning:  # With a result set, MariaDB reports neither the row count nor the insert id. An updated row counts twice.
+    # With a result set, MariaDB reports neither the row count nor the insert id, so both are computed here. MariaDB counts an updated row
+    # twice.
+    if not statement.returning:
         rowcount = sum(1 if before is None or before == after else 2 for before, after in events)
         result = result._replace(rowcount=rowcount, lastrowid=_insert_id(capture, statement, table, events))
     if not copies:
@@ -140,7 +147,8 @@ def _insert_in_mariadb(capture: CaptureContext, statement: Insert, table: Table)
     for before, after in events:  # The statement may write a row several times.
         key = identity(table, after or {})
         changes[key] = Change(changes[key].before if key in changes else before, after)
-    if any(column.has_update_timestamp for column in table.columns.values()):  # Only the table shows whether a timestamp was updated.
+    # Rereading the rows is the only way to find out whether an ON UPDATE timestamp changed.
+    if any(column.has_update_timestamp for column in table.columns.values()):
         for row in capture.rows.read(table, (identity(table, row) for row in copies), capture.images.locks):
             changes[identity(table, row)] = changes[identity(table, row)]._replace(after=row)
     return result, list(changes.values())
@@ -164,8 +172,9 @@ def _paired_with_copies(table: Table, returned: Sequence[Row], copies: Sequence[
 
 
 def _copying_old_rows(capture: CaptureContext, statement: Insert, table: Table) -> str:
-    """Returns the upsert with an extra first assignment, which changes nothing but appends the before image to a variable in
-    hexadecimal.
+    """Returns the text of the upsert with an extra assignment at the start of its update clause.
+
+    The assignment leaves the row unchanged, but appends the row's before image, in hexadecimal, to a session variable.
     """
     qualifier = statement.target.qualifier
     images = ", ".join(f"IFNULL(HEX({image}), '-')" for image in capture.rows.expressions(table, table.imaged, qualifier))
@@ -189,7 +198,10 @@ def _copied_rows(capture: CaptureContext, table: Table) -> list[Row]:
 
 
 def _insert_id(capture: CaptureContext, statement: Insert, table: Table, events: Sequence[Change]) -> int:
-    """Returns the first generated key, or else the key of the last row that the statement tried to write."""
+    """Returns the insert id that MariaDB would have reported.
+
+    This is the first generated key or, if no key was generated, the key of the last row that the statement tried to write.
+    """
     column = next((name for name, each in table.columns.items() if each.is_auto_increment), None)
     keys = [(before, after[column]) for before, after in events if column and after]
     inserted = [key for before, key in keys if before is None]
@@ -204,7 +216,7 @@ def _insert_id(capture: CaptureContext, statement: Insert, table: Table, events:
 
 
 def _replace(capture: CaptureContext, statement: Insert, table: Table) -> CaptureResult | None:
-    """Captures a REPLACE by looking up the rows that it deletes through their unique keys. Returns None if no conflict is possible."""
+    """Captures a REPLACE, using the table's unique keys to find the rows that it will delete. Returns None if no conflict is possible."""
     rows, given = capture.rows, constant_rows(capture, statement, table)
     names = given_columns(statement, table)
     keys = [key for key in table.unique if not any(name and table.columns[name].is_auto_increment and name not in names for name in key)]
@@ -225,5 +237,5 @@ def _replace(capture: CaptureContext, statement: Insert, table: Table) -> Captur
     after = rows.select(table, condition, capture.images.locks)
     new: set[Identity] = {identity(table, row) for row in after}
     if result.rowcount > len(given) + len(before) or len(new) != len(given):
-        raise cannot_undo(table.name, "REPLACE deleted or inserted rows that do not have the given unique values")
+        raise cannot_undo(table.name, "REPLACE deleted or inserted rows that do not match the unique key values in the statement")
     return CaptureResult(result, [WrittenRows(table, table.stored, differences(table, before, after)), *capture.read_back(reached)])

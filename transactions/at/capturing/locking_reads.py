@@ -1,7 +1,7 @@
 """Runs SELECT ... FOR UPDATE and FOR SHARE so that they return only rows that no undecided global transaction has written.
 
-The statement runs with its own locking clause and with the keys as extra columns. The global row locks are checked afterwards. If the
-holder of a lock commits, the rows that were read are final. If it rolls back, the read is refused.
+The statement runs with its own locking clause, and the row keys are selected as extra columns. The global row locks are checked afterwards.
+If the transaction that holds a lock commits, the rows that were read are final. If that transaction rolls back, the read is refused.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,8 @@
-"""Captures UPDATE and DELETE.
+"""Captures the row images of UPDATE and DELETE.
 
-In the general case, the rows and their foreign key dependents are read and locked first. The statement then runs restricted to exactly
-those rows, and they are read again. On PostgreSQL, the common cases need only one statement, which returns the images.
+In the general case, the target rows and their foreign key dependents are read and locked first. The statement is then restricted to exactly
+those rows and executed. Finally, the rows are read again. On PostgreSQL, the common cases need only one statement, which returns the
+images.
 """
 
 import json
@@ -53,7 +54,9 @@ def targets_of(capture: CaptureContext, statement: Modification, *, is_written: 
     targets = [Target(source, catalog.table(source[:2], is_written=is_written), columns) for source, columns in assigned.items()]
     for target in targets:
         if not target.table.key:
-            raise cannot_undo(target.table.name, "the table has no primary key or unique key, so its rows can only be inserted and deleted")
+            raise cannot_undo(
+                target.table.name, "the table has no primary key or unique key, so AT mode supports only INSERT and DELETE on it"
+            )
     return targets
 
 
@@ -103,13 +106,17 @@ def _update_returning(
     result = capture.write(table, text)
     count = len(names)
     changes = [Change(rows.decoded(table, names, row[-2 * count :]), rows.decoded(table, names, row[-count:])) for row in result.rows]
-    if len({identity(table, before) for before, _ in changes if before}) < len(changes):  # A deferred key may have duplicates.
+    # A key with a deferred constraint can contain duplicates.
+    if len({identity(table, before) for before, _ in changes if before}) < len(changes):
         raise cannot_undo(table.name, "the table's key does not uniquely identify the rows that the statement wrote")
     return CaptureResult(result.without_last(2 * count), [WrittenRows(table, assigned, changes)])
 
 
 def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
-    """Returns a column that can be assigned its own value. It avoids unique columns, because assigning one can take a stronger lock."""
+    """Returns a column that can be used for a no-op assignment (`c = c`), or None.
+
+    Unique columns are avoided, because assigning to a unique column can take a stronger lock.
+    """
     spare = [
         name for name, column in table.columns.items() if name not in assigned and not (column.is_computed or column.is_auto_increment)
     ]
@@ -119,9 +126,9 @@ def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
 def _joined_update_returning(
     capture: CaptureContext, statement: Modification, source: Source, table: Table, assigned: dict[str, str], spare: str
 ) -> CaptureResult:
-    """Captures an UPDATE with a join on PostgreSQL. The join is evaluated only once, which a job queue with SKIP LOCKED requires.
+    """Captures an UPDATE with a join on PostgreSQL. The join is evaluated only once, as job queues that use SKIP LOCKED require.
 
-    A no-op assignment copies each before image into a variable just before the row is updated, and RETURNING reads the variable just after.
+    Just before each row is updated, a no-op assignment copies its before image into a variable. RETURNING then reads that variable.
     """
     rows = capture.rows
     names = _updated_columns(table, assigned)
@@ -178,7 +185,8 @@ def _find(capture: CaptureContext, statement: Modification, target: Target) -> S
                 table.name, "row-level security allows deleting rows that AT mode is not allowed to lock; add a policy for UPDATE"
             )
     if statement.is_joined and any(is_anonymous(table.key, row) for row in found):
-        found = rows.read(table, new_keys, images.locks)  # A join selects either all identical rows or none of them.
+        # If several rows are identical, a join selects either all of them or none of them.
+        found = rows.read(table, new_keys, images.locks)
     return SelectedRows(target, found, {old: new for old, new in new_keys.items() if new != old})
 
 
@@ -192,7 +200,7 @@ def _modify_locked_rows(capture: CaptureContext, statement: Modification, found:
         selected = [identity(table, row) for row in before]
         identities = [*selected, *new_keys.values()]
         condition = rows.matching(table, selected, source.qualifier)
-        if len(found) > 1:  # One table may have no row in an outer join.
+        if len(found) > 1:  # In an outer join, one of the tables might have no matching row.
             condition += f" OR ({' AND '.join(f'{rows.column(name, source.qualifier)} IS NULL' for name in table.key or table.stored)})"
         conditions.append(f"({condition})")
         # A row that the statement does not touch can have one of the new keys, or be identical to a selected row.
@@ -238,7 +246,10 @@ def _changed_columns(found: SelectedRows) -> frozenset[str] | None:
 
 
 def _updates(table: Table, before: list[Row], after: list[Row], new_keys: dict[Identity, Identity]) -> list[Change]:
-    """Pairs the before and after images. One row may be paired by elimination, because the database may have converted its new key."""
+    """Pairs the before and after images of updated rows.
+
+    At most one row is paired by elimination, which is necessary if the database converted the row's new key to a different value.
+    """
     unpaired = {identity(table, row): row for row in after}
     changes = [Change(row, unpaired.pop(new_keys.get(key := identity(table, row), key), None)) for row in before]
     missing_count = sum(change.after is None for change in changes)

@@ -23,7 +23,7 @@ _CONSTANT = re.compile(rf"(?:{_VALUE})|(?:UUID_TO_BIN|UNHEX)\s*\(\s*(?:{_VALUE})
 
 
 def constant_rows(capture: CaptureContext, statement: Insert, table: Table) -> list[dict[str, str]]:
-    """Returns the constant expressions of each row in the VALUES list, excluding those that request a generated key."""
+    """Returns the constant expressions of each row in the VALUES list. Values that request a generated key, such as NULL, are omitted."""
     names = given_columns(statement, table)
     return [
         {
@@ -51,7 +51,7 @@ def _is_generated(capture: CaptureContext, value: str) -> bool:
 
 
 class NewRows:
-    """Identifies the rows that one INSERT adds. It must be created before the statement runs."""
+    """Identifies the rows that one INSERT adds. Create this object before the statement runs."""
 
     def __init__(self, capture: CaptureContext, statement: Insert, table: Table) -> None:
         self._capture = capture
@@ -71,7 +71,9 @@ class NewRows:
             self._before = capture.rows.select(table, self._candidates, "", limit=CANDIDATES_MAX + 1)
             if len(self._before) > CANDIDATES_MAX:
                 raise cannot_undo(
-                    table.name, "MySQL does not return new rows, and the table is too large to search; pass each key as a parameter"
+                    table.name,
+                    "MySQL does not return inserted rows, and the table is too large to search for them; pass each row's key "
+                    "as a parameter",
                 )
 
     def _candidate_condition(self, given: Sequence[dict[str, str]], names: Sequence[str]) -> str:
@@ -110,7 +112,9 @@ class NewRows:
         new = [row for row in new if identity(table, row) not in old]
         if len(new) != inserted_count or (len(old) != len(copies) and not statement.values):
             raise cannot_undo(
-                table.name, "MySQL does not return new rows, and they could not be identified; pass each key once, as a parameter"
+                table.name,
+                "MySQL does not return inserted rows, and AT mode could not identify them; pass each row's key as a parameter, "
+                "without duplicates",
             )
         return updates + [Change(None, row) for row in new]
 

@@ -11,7 +11,7 @@ from quorate.transactions.at.sql import SqlExecutor
 
 
 class DeletionCounter(NamedTuple):
-    """The key under which `count_writes` reports how many of a table's written rows were deleted, if the database counts deletions."""
+    """The key under which `count_writes` reports the number of rows deleted from a table, if the database counts deletions."""
 
     counter: Hashable
 
@@ -29,13 +29,14 @@ class ImageDialect(SchemaReader):
     update_locks = " FOR UPDATE"
     """The clause that takes the same row locks as UPDATE."""
     wait_s = 1.0
-    """How long a session waits for a global row lock. Meanwhile it holds the row's database lock, which the other transaction needs for an
-    undo.
+    """How long a session waits for a global row lock.
+
+    While it waits, the session holds the database's lock on the row, which prevents the other transaction from undoing its change.
     """
     has_hidden_writes = True
     """True if any statement can write through a function, or through a trigger or foreign key that the user cannot see."""
     continues_after_errors = True
-    """True if a transaction remains usable after a failed statement. The counters then include the writes of that statement."""
+    """True if a transaction remains usable after a failed statement. The write counters then include the writes of the failed statement."""
     checks_each_row = False
     """True if foreign keys are checked after each row rather than at the end of the statement."""
     counts_statements = False
@@ -51,7 +52,7 @@ class ImageDialect(SchemaReader):
         return f"x'{data.hex()}'"
 
     def undo_isolation(self, sql: SqlExecutor) -> str | None:
-        """Returns the isolation level for an undo, which must see the latest rows and should not lock gaps."""
+        """Returns the isolation level for an undo transaction, which must see the latest rows and should not take gap locks."""
         return None
 
     # Values
@@ -99,10 +100,10 @@ class ImageDialect(SchemaReader):
 
     @abstractmethod
     def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
-        """Reads the database's counters of this connection's writes. Only the difference between two readings is meaningful."""
+        """Reads the database's write counters for this connection. Only the difference between two readings is meaningful."""
 
     def defer_constraints(self, sql: SqlExecutor, *, deferred: bool) -> None:
-        """Defers all deferrable constraints and triggers, or runs those that are pending."""
+        """Defers all deferrable constraints and triggers if `deferred` is true. Otherwise, runs the pending checks and triggers."""
 
     @abstractmethod
     def is_transient(self, error: Exception) -> bool:

@@ -33,14 +33,18 @@ from quorate.transactions.sql.mariadb import CLIENT_ERRORS
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 ZERO_TIMESTAMP = "0000-00-00 00:00:00"
 UNDO_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
-"""The SQL mode of an undo, which accepts every value that a table can hold. The undo verifies the values, so it does not need
-strict mode.
+"""The SQL mode that is used during an undo. It accepts every value that a table can hold.
+
+Strict mode is unnecessary, because the undo verifies the values that it writes.
 """
 TRANSIENT = {1021, 1030, 1037, 1038, 1041, 1047, 1053, 1114, 1180, 1197, 1205, 1206, 1213, 1290, 1317, 1412, 1792, 1836, 1927, 1969, 3024}
 """The error numbers for a full disk, lack of memory, a shutdown, lock waits, a read-only server, and interrupted statements."""
 WRITE_COUNTERS = "insert", "insert_select", "replace", "replace_select", "update", "update_multi", "delete", "delete_multi"
 COUNTS = f"SHOW SESSION STATUS WHERE variable_name IN ({', '.join(repr(f'Com_{name}') for name in WRITE_COUNTERS)})"
-"""The query for the write counters. They include statements inside triggers and stored functions, and reading them needs no privilege."""
+"""The query that reads the write counters.
+
+The counters include statements inside triggers and stored functions. Reading them requires no privilege.
+"""
 
 TABLE = """
 SELECT table_schema, table_name, DATABASE(), engine FROM information_schema.tables
@@ -102,7 +106,10 @@ class MariaDBImageDialect(ImageDialect):
     counts_statements = checks_each_row = True
 
     def undo_isolation(self, sql: SqlExecutor) -> str | None:
-        """Returns READ COMMITTED, except with a statement-based binary log, where InnoDB refuses writes at that level."""
+        """Returns READ COMMITTED, or REPEATABLE READ if the binary log is statement-based.
+
+        With a statement-based binary log, InnoDB refuses writes under READ COMMITTED.
+        """
         found = dict(sql.rows("SHOW VARIABLES WHERE variable_name IN ('log_bin', 'binlog_format')"))
         return "REPEATABLE READ" if found == {"log_bin": "ON", "binlog_format": "STATEMENT"} else "READ COMMITTED"
 
@@ -177,10 +184,10 @@ class MariaDBImageDialect(ImageDialect):
         return found
 
     def _check_foreign_keys_are_visible(self, sql: SqlExecutor, table: Table, visible: dict[QualifiedName, list[tuple[Any, ...]]]) -> None:
-        """Refuses the table if a foreign key that references it may be hidden from the user.
+        """Raises BadRequest if a foreign key that references the table might be invisible to the database user.
 
-        InnoDB does not count the rows that a foreign key changes, and the server shows a foreign key only to users who have a privilege
-        other than SELECT on the referencing table.
+        InnoDB does not count the rows that a foreign key action changes. In addition, the server shows a foreign key only to users who have
+        a privilege other than SELECT on the referencing table.
         """
         grants = [grant for (line,) in sql.rows("SHOW GRANTS") if (grant := _GRANT.match(line))]
         schemas = [grant["schema"] for grant in grants if _REVEALS_FOREIGN_KEYS & set(grant["privileges"].split(", "))]
@@ -206,7 +213,7 @@ class MariaDBImageDialect(ImageDialect):
                 expression = f"CAST({expression} AS DOUBLE)"  # The default text form of a FLOAT loses digits.
             case "json":
                 expression = (
-                    f"CAST(CAST({expression} AS CHAR) AS JSON)"  # MySQL keeps the scale of a DECIMAL only until it is parsed again.
+                    f"CAST(CAST({expression} AS CHAR) AS JSON)"  # MySQL loses the scale of a DECIMAL when the JSON text is parsed again.
                 )
             case "bit":
                 expression = f"{expression} + 0"
@@ -220,7 +227,7 @@ class MariaDBImageDialect(ImageDialect):
         if value is None or _BINARY.search(column.type):
             return value
         text = value.decode()
-        with suppress(ValueError):  # Zero dates remain text.
+        with suppress(ValueError):  # Zero dates such as 0000-00-00 cannot be parsed, so they are kept as text.
             return _PARSERS.get(column.type, str)(text)
         return text
 
@@ -251,7 +258,11 @@ class MariaDBImageDialect(ImageDialect):
 
     @contextmanager
     def using(self, sql: SqlExecutor, settings: Settings) -> Iterator[None]:
-        """Applies the settings and restores them even after an error, because they outlast the transaction and the connection is pooled."""
+        """Applies the settings for the duration of the block.
+
+        The previous settings are restored even after an error, because settings outlast the transaction and the connection returns to a
+        pool.
+        """
         timeout = "max_statement_time" if getattr(sql.connection.dialect, "is_mariadb", False) else "max_execution_time"
         zone = {"time_zone": settings["time_zone"]} if settings else {}
         wanted: dict[str, object] = {**zone, "sql_mode": UNDO_SQL_MODE, "sql_safe_updates": 0, timeout: 0}
@@ -288,7 +299,11 @@ class MariaDBImageDialect(ImageDialect):
 
 
 def _opens_unknown_tables(sql: SqlExecutor, table: Table, visible: dict[QualifiedName, list[tuple[Any, ...]]]) -> bool:
-    """Detects a cascade into another database. To prepare a DELETE, MariaDB opens all tables that foreign keys and triggers reach."""
+    """Returns True if a DELETE on the table would reach tables that the database user cannot see, such as those in another database.
+
+    When MariaDB prepares a DELETE, it opens every table that is reachable through foreign keys and triggers. This function counts those
+    tables.
+    """
     if not getattr(sql.connection.dialect, "is_mariadb", False):
         return False
     reachable: set[QualifiedName] = set()

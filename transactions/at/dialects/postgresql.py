@@ -1,4 +1,7 @@
-"""AT mode on PostgreSQL. Images are the text form of values, which the server can cast back for every type."""
+"""AT mode on PostgreSQL.
+
+An image is the text form of a value. The server can cast that text back to the original value for every data type.
+"""
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator
@@ -22,7 +25,7 @@ from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.syntax.statement import Kind
 
 SETTINGS = "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output", "lc_monetary", "search_path", "role"
-"""The settings that affect the text form of images, the resolution of table names in triggers, and privileges."""
+"""The session settings that affect privileges, the text form of images, or the resolution of table names in triggers."""
 TRIGGER_EVENTS = {Kind.INSERT: 4, Kind.DELETE: 8, Kind.UPDATE: 16}
 """The bit of pg_trigger.tgtype for each kind of statement."""
 ACTIONS = {"c": ReferentialAction.CASCADE, "n": ReferentialAction.SET, "d": ReferentialAction.SET}
@@ -79,7 +82,8 @@ SELECT {_names("indrelid", "(indkey::int2[])[0:indnkeyatts - 1]")} FROM pg_index
 WHERE indrelid = CAST({{0}} AS bigint) AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
 ORDER BY indisprimary DESC, indexrelid
 """
-# A foreign key of a partitioned table is repeated for each partition. Changes to rows that the user may not lock are caught by the audit.
+# A foreign key of a partitioned table is repeated for each partition. If the database user lacks the privileges to lock the referencing
+# rows, the write audit detects changes to them.
 REFERENCES = f"""
 SELECT n.nspname::text, c.relname::text, {_names("k.conrelid", "k.conkey")}, {_names("k.confrelid", "k.confkey")},
     k.confdeltype::text, k.confupdtype::text
@@ -168,7 +172,7 @@ class PostgreSQLImageDialect(ImageDialect):
             indexed=frozenset(column for column, *_, is_indexed, is_foreign, _ in rows if is_indexed or is_foreign),
             foreign=frozenset(column for column, *_, is_foreign, _ in rows if is_foreign),
             referenced=frozenset(column for column, *_, is_referenced in rows if is_referenced),
-            has_triggers=bool(trigger_bits or is_partitioned),  # The version does not cover the triggers of partitions.
+            has_triggers=bool(trigger_bits or is_partitioned),  # The schema version does not reflect triggers on individual partitions.
             is_partitioned=is_partitioned,
             triggered=frozenset(kind for kind, bit in TRIGGER_EVENTS.items() if trigger_bits & bit),
             has_row_security=has_row_security,
@@ -218,7 +222,8 @@ class PostgreSQLImageDialect(ImageDialect):
                 calls = (f"set_config({sql.bind(name)}, {sql.bind(value or '')}, true)" for name, value in values.items())
                 sql.execute(f"SELECT {', '.join(calls)}")
 
-        # An undo that timed out would time out again on every retry. JIT compilation of its long conditions takes longer than running them.
+        # The statement timeout is disabled, because an undo that timed out would time out again on every retry. JIT is disabled, because
+        # compiling the undo's long conditions takes longer than evaluating them.
         settings = {**settings, "statement_timeout": "0", "jit": "off"}
         different = {name: value for name, value in self._current(sql, tuple(settings)).items() if value != settings[name]}
         apply({name: settings[name] for name in different})
@@ -232,7 +237,10 @@ class PostgreSQLImageDialect(ImageDialect):
         counts: Counter[Hashable] = Counter()
         for oid, name, count, deleted_count in sql.rows(COUNTS):
             if oid is None:
-                raise BadRequest("AT mode needs the server's statistics to detect writes by triggers and functions: set track_counts = on")
+                raise BadRequest(
+                    "track_counts is off, but AT mode needs the server's statistics to detect writes by triggers and functions; "
+                    "set track_counts = on"
+                )
             table = TableId(oid)
             table.name = name
             counts.update({table: count, DeletionCounter(table): deleted_count})

@@ -49,7 +49,7 @@ _KEEPS_PARTIAL_WORK = re.compile(r"ON\s+CONFLICT\s+(REPLACE|FAIL)|RAISE\s*\(\s*F
 class SQLiteImageDialect(ImageDialect):
     language = "sqlite"
     locks = update_locks = ""
-    wait_s = 0.1  # No other connection can write to the database during the wait.
+    wait_s = 0.1  # The wait is short, because no other connection can write to the database in the meantime.
     has_hidden_writes = False
 
     def lock_table(self, sql: SqlExecutor, qualified_name: QualifiedName, *, is_written: bool) -> SchemaVersion:
@@ -66,7 +66,7 @@ class SQLiteImageDialect(ImageDialect):
         triggers = [text for (text,) in sql.rows(TRIGGERS, name)]
         if clause := _KEEPS_PARTIAL_WORK.search(" ".join([definition, *triggers])):
             raise cannot_undo(
-                name, f"the table or one of its triggers uses {clause[0].upper()}, with which SQLite changes rows without reporting them"
+                name, f"the table or one of its triggers uses {clause[0].upper()}, which makes SQLite change rows without reporting them"
             )
         rows = sql.rows(COLUMNS, name)
         columns = {column: Column(column, type, not (not_null or pk), hidden in GENERATED) for column, type, not_null, pk, hidden in rows}
@@ -99,13 +99,17 @@ class SQLiteImageDialect(ImageDialect):
         return found
 
     def read(self, column: Column, expression: str) -> str:
-        """Adds a unary plus. Without it, RETURNING in SQLite 3.40 converts all integers to floats if the table's first column is REAL."""
+        """Returns the expression with a unary plus in front of it.
+
+        Without the plus, RETURNING in SQLite 3.40 converts all integers to floats if the table's first column is REAL.
+        """
         return f"+{expression}"
 
     def decoded(self, column: Column, value: Any) -> Any:
         """Converts a value to an image.
 
-        A column without affinity distinguishes 1.0 from 1, which are equal in Python. In such a column, the image of a float is a tuple.
+        A column without type affinity distinguishes 1.0 from 1, but the two values are equal in Python. In such a column, a float is
+        therefore wrapped in a one-element tuple.
         """
         if isinstance(value, int) and _REAL_AFFINITY.match(column.type):
             return float(value)  # RETURNING shows a whole number in its storage form, which is an integer.

@@ -1,5 +1,6 @@
-"""Performs a dry run of a session's undo before it commits, so that a change that cannot be undone is refused rather than
-reported later.
+"""Performs a dry run of a session's undo before the session commits.
+
+A change that cannot be undone is therefore refused immediately, instead of being discovered during a rollback.
 """
 
 from collections.abc import Collection, Hashable, Sequence
@@ -13,7 +14,9 @@ from quorate.transactions.at.syntax.statement import Kind
 
 
 def forms_of(written: WrittenRows) -> set[Hashable]:
-    """Returns the kinds of statement that undo the changes. An UPDATE is represented by its columns."""
+    """Returns the kinds of statement that are needed to undo the changes. An UPDATE is represented by the set of columns that
+    it assigns.
+    """
     columns = frozenset(written.columns)
     return {
         Kind.DELETE if before is None else Kind.INSERT if after is None else columns for before, after in written.changes if before != after
@@ -23,8 +26,8 @@ def forms_of(written: WrittenRows) -> set[Hashable]:
 def needs_dry_run(written: WrittenRows) -> bool:
     """Returns True if the undo of these changes has to be tested with a dry run.
 
-    An undo can fail for lack of a privilege, or fire triggers that the statement did not fire. One successful dry run for each form of
-    change rules this out, unless the result depends on the rows.
+    An undo can fail for lack of a privilege, or can fire triggers that the original statement did not fire. One successful dry run for each
+    kind of change is enough to rule out both problems, unless triggers or row-level security make the result depend on the rows.
     """
     table, forms = written.table, forms_of(written)
     return bool(forms) and (table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.dry_run_forms)
@@ -39,7 +42,8 @@ def dry_run_undo(capture: CaptureContext, steps: Sequence[Step], written: Sequen
     """Performs a dry run of the undo. Raises BadRequest if the undo would currently fail."""
     inserted = {each.table for each in written if Kind.DELETE in forms_of(each)}
     logs = set(filter(_is_plain_log, inserted))
-    # The rows of a keyless log table are kept during the dry run, so the new rows that they may reference must be kept too.
+    # The dry run does not delete the new rows of a table without a key. If those rows can reference other new rows, the referenced rows
+    # must not be deleted either.
     if problem := _try_undo(capture, steps, inserted if any(table.foreign for table in logs) else logs):
         names = ", ".join(dict.fromkeys(each.table.name for each in written))
         raise cannot_undo(names, f"the session will not commit, because a dry run of its undo failed: {problem}")
@@ -48,7 +52,9 @@ def dry_run_undo(capture: CaptureContext, steps: Sequence[Step], written: Sequen
 
 
 def _try_undo(capture: CaptureContext, steps: Sequence[Step], keeping: Collection[Table]) -> str:
-    """Undoes the steps and then rolls the undo back. Returns a description of the first row that could not be restored, if any.
+    """Undoes the steps and then rolls the undo back.
+
+    Returns a description of the first row that could not be restored, or an empty string if all rows were restored.
 
     The new rows of the tables in `keeping` are not deleted, because finding them would scan and lock other rows. For these tables, the
     function only checks that a DELETE is allowed.

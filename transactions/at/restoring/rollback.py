@@ -1,7 +1,7 @@
 """Rolls back one branch in a single local transaction.
 
-The rollback finds the branch's record in `quorate_undo` and applies it. It then deletes the record, or keeps the changes that were not
-undone.
+The rollback finds the branch's record in `quorate_undo` and applies it. If every change was undone, the record is deleted. Otherwise, the
+record is rewritten to hold only the remaining changes.
 """
 
 from sqlalchemy.engine import Connection
@@ -26,7 +26,7 @@ class BranchRollback:
         self._branch = branch
 
     async def run(self, connection: AsyncConnection) -> str:
-        """Rolls the branch back. Returns a description of the rows that were not restored, or an empty string if all were."""
+        """Rolls the branch back. Returns a description of the rows that were not restored, or an empty string if all rows were restored."""
         table, branch = self._table, self._branch
         # The undo of a later branch may update this record. Check the order first, so that the record is not locked while waiting for that
         # branch's rows.
@@ -58,7 +58,7 @@ class BranchRollback:
         return done.description
 
     async def park(self, connection: AsyncConnection) -> None:
-        """Parks the whole undo record for an operator to resolve."""
+        """Marks the whole undo record as `PARKED`, which leaves it for an operator to resolve."""
         if (found := await self._table.find(connection, self._branch)) is not None:
             await self._check_still_latest(connection, found)
             await self._table.rewrite(connection, self._branch, PARKED, found.changes)
@@ -77,8 +77,9 @@ class BranchRollback:
                 await self._table.rewrite(connection, earlier, found.position, pack(adjusted))
 
     async def _check_still_latest(self, connection: AsyncConnection, found: UndoLogRow) -> None:
-        """Checks again that no later branch exists. Until the undo has locked the rows, another process can commit one that depends on
-        them.
+        """Checks again that the transaction has no later branch.
+
+        Until the undo has locked its rows, another process can commit a later branch that depends on those rows.
         """
         if found.position != PARKED:
             later = await self._table.branches(connection, self._branch.gid, after=found.position, locked=True)
@@ -87,8 +88,8 @@ class BranchRollback:
     def _check_latest(self, later: list[str]) -> None:
         if later:
             raise Unavailable(
-                f"{later[0]} must be undone first; if an operator has resolved it, delete its row in {self._table.name} "
-                f"(gid {self._branch.gid})"
+                f"branch {later[0]} must be undone first; if an operator has resolved that branch, delete its row from "
+                f"{self._table.name} (gid {self._branch.gid})"
             )
 
 

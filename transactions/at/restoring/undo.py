@@ -17,8 +17,9 @@ from quorate.transactions.at.restoring.writer import NotRestored, Restoration, T
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 
 FAILED_ATTEMPTS_MAX = 5_000
-"""The maximum number of failed attempts in the search for a row order that satisfies the constraints, and for the rows that are
-rejected.
+"""The maximum number of failed attempts to restore groups of rows in one pass.
+
+It bounds both the search for a row order that satisfies the constraints and the search for the rows that the database rejects.
 """
 
 Failure = tuple[Restoration, str]
@@ -38,7 +39,7 @@ def undo(capture: CaptureContext, steps: Sequence[Step], later: Sequence[Step] =
 
 
 def undo_locked(capture: CaptureContext, steps: Sequence[Step], later: Sequence[Step]) -> "UndoPass":
-    """Undoes the steps after setting the savepoint `quorate_undo`."""
+    """Sets the savepoint `quorate_undo` and undoes the steps. The caller has already locked the rows."""
     capture.sql.execute("SAVEPOINT quorate_undo")
     # The statements may have relied on deferred constraints. If a constraint fails at the end, only an immediate check identifies the row.
     capture.images.defer_constraints(capture.sql, deferred=True)
@@ -70,7 +71,7 @@ class UndoPass:
         self.has_fired_triggers = False
         self._capture = capture
         self._blocked_rows = {key for step in later for table in step.tables for key in _keys(table)}
-        """The rows that have a change that was not undone. Their earlier changes must not be undone either."""
+        """The rows for which some change could not be undone. Earlier changes to these rows must not be undone either."""
         self._overridden: dict[tuple[QualifiedName, Identity], dict[str, TriggerOverride]] = {}
         self._failed_count = 0
 
@@ -89,8 +90,9 @@ class UndoPass:
         return any(self._overridden.values())
 
     def adjusted(self, step: Step) -> Step:
-        """Returns an earlier step, updated with the values that triggers set during this undo so that they are not mistaken for dirty
-        writes.
+        """Returns an earlier step, with its after images updated to the values that triggers set during this undo.
+
+        Without this adjustment, those values would be mistaken for dirty writes.
         """
         if not self.has_overridden:
             return step
@@ -107,7 +109,7 @@ class UndoPass:
         try:
             with attempt(self._capture):
                 settings.enter_context(self._capture.images.using(self._capture.sql, step.settings))
-        except NotRestored as reason:  # The role may have been revoked.
+        except NotRestored as reason:  # For example, the database role that the session used has been revoked.
             self.remaining.insert(0, step)
             for recorded in step.tables:
                 self._keep_all(recorded, str(reason))
@@ -153,7 +155,11 @@ class UndoPass:
         self._blocked_rows.update((table.qualified_name, identity(table, row)) for row in change if row is not None)
 
     def _compare(self, table: Table, change: Change, current: list[Row], written: Sequence[str]) -> Restoration | Difference | None:
-        """Returns the values to restore, or the reason why the row must be left unchanged, or None if there is nothing to do."""
+        """Compares the current row with its after image, and decides how to undo the change.
+
+        Returns a `Restoration` if the row can be restored, a `Difference` if the row must be left unchanged, or None if there is nothing to
+        do.
+        """
         before, after = change
         row = after or before or {}
         anonymous = is_anonymous(table.key, row)
@@ -177,8 +183,9 @@ class UndoPass:
         return Restoration(table, change, now, values, frozenset(written)) if values else None
 
     def _restore_in_any_order(self, pending: list[Restoration]) -> list[Failure]:
-        """Restores the rows in an order that the constraints accept. Rows that fail are retried in reverse order while that
-        makes progress.
+        """Restores the rows in an order that the constraints accept, and returns the failures.
+
+        Rows that fail are retried in reverse order for as long as each pass restores at least one more row.
         """
         if not pending or not self._restore(pending):
             return []
@@ -191,7 +198,9 @@ class UndoPass:
             pending = [restoration for restoration, _ in failures]
 
     def _restore_parts(self, group: list[Restoration]) -> list[Failure]:
-        """Restores a group of rows. If that fails, it bisects the group down to single rows and returns those that fail."""
+        """Restores a group of rows. If that fails, bisects the group recursively and returns the individual rows that cannot be
+        restored.
+        """
         if not (why := self._restore(group)):
             return []
         if len(group) == 1 or self._failed_count > FAILED_ATTEMPTS_MAX:
@@ -215,8 +224,10 @@ class UndoPass:
 
 
 def _lock(capture: CaptureContext, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
-    """Reads and locks the current rows. If a row may be deleted or a referenced column restored, the stronger lock prevents new
-    references.
+    """Reads and locks the current rows.
+
+    If the undo might delete a row or restore a referenced column, a stronger lock is taken to prevent new foreign key references to the
+    row.
     """
     images = capture.images
     is_referenced = any(change.before is None for change in changes) or not table.referenced.isdisjoint(written)
@@ -238,9 +249,9 @@ def _changed_columns(written: Row, now: Row) -> list[str]:
 
 
 def _current_table(capture: CaptureContext, recorded: TableChanges) -> Table:
-    """Returns the table's current definition, which a migration may have changed, restricted to the columns in the undo record.
+    """Returns the table's current definition, restricted to the columns in the undo record.
 
-    Columns that were dropped after the record was written need no value.
+    A migration might have changed the table since the record was written. Columns that have been dropped are not restored.
     """
     table = capture.catalog.table(recorded.qualified_name)
     if table.stored == recorded.columns and table.key == recorded.key:

@@ -23,9 +23,15 @@ from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 from quorate.transactions.sql.dialect import first_line
 
 NOW_TOLERANCE_S = 24 * 3600
-"""The tolerance for recognizing the current time. A timestamp without a time zone may be the local time of any zone."""
+"""The maximum distance from the current time at which a timestamp still counts as "now".
+
+The tolerance is large, because a timestamp without a time zone can be the local time of any zone.
+"""
 INCREMENTS = 1, 2
-"""The amounts by which a trigger may increment a counter. The undo updates a row twice if a foreign key cascades to it."""
+"""The amounts by which a trigger is allowed to increment a counter column during an undo.
+
+An increment of 2 occurs when a foreign key cascades to the row, because the undo then updates the row twice.
+"""
 _AUTHOR = re.compile(r"(by|_id)$", re.IGNORECASE)
 
 
@@ -62,9 +68,9 @@ class Restoration(NamedTuple):
     values: Row | None
     """The values to write, or None if the row is to be deleted."""
     assigned: frozenset[str]
-    """The columns whose values the application's statement determined."""
+    """The columns that the application's statement set, as opposed to those that the database set."""
     copy_count: int = 1
-    """The number of identical rows in the table, which is above 1 only for anonymous rows."""
+    """The number of identical rows in the table. It can exceed 1 only for rows without a usable key."""
 
 
 class TriggerOverride(NamedTuple):
@@ -78,9 +84,11 @@ class TriggerOverride(NamedTuple):
 
 
 def restore(capture: CaptureContext, group: Sequence[Restoration], *, breaks_cycles: bool = False) -> list[TriggerOverride]:
-    """Restores the rows. On failure it raises NotRestored or a driver error, and the caller must then roll back to a savepoint.
+    """Restores the rows, and returns the columns that triggers overrode.
 
-    With `breaks_cycles`, rows are inserted without their nullable foreign keys, which are set afterwards.
+    On failure, raises NotRestored or a driver error. The caller must then roll back to a savepoint.
+
+    With `breaks_cycles`, rows are first inserted with NULL in their nullable foreign key columns, and those columns are set afterwards.
     """
     tables: dict[Table, list[Restoration]] = {}
     for each in group:
@@ -123,7 +131,7 @@ def _count(
 
 
 def _own_dependents(capture: CaptureContext, tables: dict[Table, list[Restoration]]) -> Counter[tuple[QualifiedName, Identity]]:
-    """Returns the rows that foreign key actions will change. Raises NotRestored unless all of them belong to the group."""
+    """Returns the rows that foreign key actions will change. Raises NotRestored if any of them is not among the rows being restored."""
     own = {(table.qualified_name, identity(table, each.now)) for table, group in tables.items() for each in group if each.now is not None}
     reached: Counter[tuple[QualifiedName, Identity]] = Counter()
     for table, group in tables.items():
@@ -152,7 +160,8 @@ def _verify(capture: CaptureContext, table: Table, group: Sequence[Restoration])
             raise NotRestored("the row is missing after the undo wrote it")
         assigned = each.assigned
         if each.now is None and (wrong := {name: image for name, image in row.items() if actual[name] != image}):
-            _count(capture, table, rows.update(table, key, wrong), 1)  # An INSERT trigger set these columns, or a cycle required NULL.
+            # An INSERT trigger changed these columns, or they were inserted as NULL to break a cycle.
+            _count(capture, table, rows.update(table, key, wrong), 1)
             [actual], assigned = rows.read(table, [key], locks), assigned.intersection(wrong)
         for name in table.stored:
             if name in row and actual[name] != row[name]:
@@ -164,9 +173,10 @@ def _verify(capture: CaptureContext, table: Table, group: Sequence[Restoration])
 
 
 def _trigger_may_set(table: Table, name: str, previous: object, actual: object, *, is_assigned: bool) -> bool:
-    """Returns True if a trigger may have stored `actual` instead of the restored value, in which case the undo still counts as complete.
+    """Returns True if it is acceptable that a trigger stored `actual` instead of the restored value.
 
-    `previous` is the value before the undo. docs/guides/transactions/at.md lists the same cases.
+    In that case, the undo still counts as complete. `previous` is the value before the undo. docs/guides/transactions/at.md lists the
+    accepted cases.
     """
     if not table.has_triggers:
         return False

@@ -48,7 +48,7 @@ _FOLDED = str.maketrans(ascii_uppercase, ascii_lowercase)
 class Analysis(NamedTuple):
     statement: Statement
     keys: tuple[ParameterKey, ...]
-    """The parameter that each marker stands for."""
+    """The index or name of the application's parameter that each parameter marker represents."""
 
 
 def analyze(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> Analysis:
@@ -66,7 +66,8 @@ def _analyze(text: str, dialect: str, style: str, backslash_escapes: bool) -> An
     except Unsupported as reason:
         shown = " ".join(text.split())
         raise BadRequest(
-            f"AT mode cannot undo this statement, so it was not run: {reason}. {shown[:SHOWN_MAX]}{'...' * (len(shown) > SHOWN_MAX)}"
+            f"AT mode cannot undo this statement, so it was not run: {reason}. The statement was: "
+            f"{shown[:SHOWN_MAX]}{'...' * (len(shown) > SHOWN_MAX)}"
         ) from None
 
 
@@ -98,7 +99,7 @@ class Analyzer:
         is_postgresql = self._dialect == "postgres"
         if verb in ("SET", "RESET"):
             if tokens.word(1) in ("STATEMENT", "PASSWORD", "DEFAULT") or any(token.name.lower() == "autocommit" for token in tokens):
-                raise Unsupported("this form of SET can commit or write")
+                raise Unsupported("this form of SET can commit the transaction or write data")
             setting = tokens.part(1 + (tokens.word(1) in ("LOCAL", "SESSION")), tokens.find("=", "TO"))
             return Statement(
                 kind=Kind.READ,
@@ -242,7 +243,7 @@ class Analyzer:
             raise Unsupported("it cannot be parsed, because it names no table or column to write")
         where = tokens.part(where_index + 1, tail_index)
         if any(level.has(":=") for each in (*tables, where) for level in (each, *each.groups())):
-            raise Unsupported("it assigns a variable while selecting its rows, and AT mode selects the rows twice")
+            raise Unsupported("it assigns to a variable while selecting rows, and AT mode would evaluate that assignment twice")
         is_joined = bool(others) or written.has(*_JOINS, "(")
         aliases = {each.alias for each in assignments} if is_update else {target.alias for target in targets}
         if self._dialect == "mysql" and is_joined and "" not in aliases:
@@ -268,7 +269,10 @@ class Analyzer:
         )
 
     def _with_shared_locks(self, tables: Tokens, written: set[str], with_clause: Tokens) -> Tokens:
-        """Turns the joined tables that are only read into derived tables, which take shared locks even within SELECT ... FOR UPDATE."""
+        """Rewrites each joined table that the statement only reads as a derived table.
+
+        A derived table takes shared locks even within SELECT ... FOR UPDATE.
+        """
         found, start = list(tables), len(tables) + 1
         for item in reversed(tables.split(*_JOINS)):
             start -= len(item) + 1
@@ -340,7 +344,9 @@ class Analyzer:
         return found
 
     def _source(self, tokens: Tokens, start: int, *, needs_as: bool) -> tuple[Source | None, int]:
-        """Parses a table name and its alias. Returns the table, if there is one, and the index of the next token."""
+        """Parses a table name and its alias. Returns a pair: the table (or None if there is no table name), and the index of the next
+        token.
+        """
         end = start + 1
         while tokens.word(end) == "." and end + 1 < len(tokens) and tokens[end + 1].name:
             end += 2

@@ -1,6 +1,6 @@
 """The forms of statement that AT mode accepts.
 
-Fields that hold SQL are fragments of the application's text, with markers for its parameters.
+Fields that hold SQL contain fragments of the application's original text, in which each parameter is replaced by a marker (see at/sql.py).
 """
 
 from dataclasses import dataclass
@@ -53,7 +53,11 @@ class Statement:
     may_change_settings: bool = False
     """True for SET, and for a query that calls a function."""
     is_query: bool = True
-    """False for SET, SHOW and LOCK on PostgreSQL, which cannot write and must not be preceded by a query that takes the snapshot."""
+    """False for SET, SHOW and LOCK on PostgreSQL.
+
+    These statements cannot write. AT mode must not run a query of its own before them, because that query would take the transaction's
+    snapshot.
+    """
     sets: tuple[str, ...] = ()
     """The names of the settings that the statement changes, or the markers of parameters that hold those names."""
 
@@ -76,8 +80,9 @@ class LockingRead(Statement):
     waits: bool
     skips_locked: bool
     probes: tuple["LockingRead", ...]
-    """Additional queries that lock the rows whose keys the statement itself cannot return, because they are read by subqueries or
-    aggregates.
+    """Additional queries that lock rows which the statement reads through subqueries or aggregates.
+
+    They are needed because the statement itself cannot return the keys of those rows.
     """
 
     def text(self, *, columns: str = "", condition: str = "") -> str:
@@ -96,7 +101,10 @@ class Write(Statement):
     """The expression list of the RETURNING clause."""
 
     def with_returning(self, columns: str, text: str = "") -> str:
-        """Appends result columns to the statement, or to `text`, which is a rewritten form with the same RETURNING clause."""
+        """Returns the statement with `columns` appended to its RETURNING clause.
+
+        If `text` is given, it is used instead of the original statement, and must have the same RETURNING clause.
+        """
         return f"{text or self.text}{',' if self.returning else ' RETURNING'} {columns}"
 
 
@@ -130,7 +138,10 @@ class Modification(Write):
     """The tables that the statement may write."""
     is_joined: bool
     is_repeatable: bool
-    """True if the condition has no function, subquery or clock, so that it selects the same rows when it is evaluated again."""
+    """True if the WHERE condition selects the same rows when it is evaluated again.
+
+    This requires that the condition has no function call or subquery and does not read the current time.
+    """
     search: str
     """The FROM and WHERE clauses of a SELECT that finds the same rows."""
     order: str

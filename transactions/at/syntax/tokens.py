@@ -23,7 +23,7 @@ ParameterKey = int | str
 
 
 class Unsupported(Exception):
-    """The statement has a form that AT mode cannot undo. The message is the reason."""
+    """Raised for a statement that AT mode cannot undo. The message gives the reason."""
 
 
 class Token(NamedTuple):
@@ -31,7 +31,7 @@ class Token(NamedTuple):
     """The whitespace and comments before the token."""
     text: str
     word: str
-    """The text in uppercase if the token can be a keyword or a symbol. For a group, it is the opening bracket."""
+    """The text in uppercase, if the token can be a keyword or a symbol. For a bracketed group of tokens, this is the opening bracket."""
     name: str = ""
     """The unquoted name if the token can be an identifier."""
     inner: "Tokens | None" = None
@@ -51,8 +51,9 @@ class Tokens(tuple[Token, ...]):
         return Tokens(self[start:end])
 
     def find(self, *phrases: str, start: int = 0) -> int:
-        """Returns the index of the first occurrence of any phrase, or the number of tokens if none occurs. A phrase joins its words with
-        `+`.
+        """Returns the index of the first occurrence of any of the phrases, or the number of tokens if there is no occurrence.
+
+        The words of a phrase are separated by `+`, for example "FOR+UPDATE".
         """
         wanted = [phrase.split("+") for phrase in phrases]
         for index in range(start, len(self)):
@@ -78,9 +79,11 @@ class Tokens(tuple[Token, ...]):
 
 
 def tokenize(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> tuple[Tokens, tuple[ParameterKey, ...]]:
-    """Returns the tokens, with a marker in place of each placeholder, and the parameter that each marker stands for.
+    """Tokenizes a statement, and replaces each placeholder with a parameter marker.
 
-    `dialect` is the name of the SQL dialect in sqlglot. `style` is the driver's parameter style, or empty if the statement has no
+    Returns a pair: the tokens, and the index or name of the parameter that each marker represents.
+
+    `dialect` is the name of the SQL dialect in sqlglot. `style` is the driver's parameter style, or an empty string if the statement has no
     parameters.
     """
     keys: dict[ParameterKey, int] = {}
@@ -141,7 +144,7 @@ def _checked(gap: str, dialect: str) -> str:
 
 
 def _nested(flat: Iterator[Token], closing: str) -> tuple[Tokens, str]:
-    """Consumes tokens up to the closing bracket. Returns the tokens, and their text including that bracket."""
+    """Consumes tokens up to the closing bracket. Returns a pair: the tokens, and their text including the closing bracket."""
     found: list[Token] = []
     for token in flat:
         if closing and token.word == closing:

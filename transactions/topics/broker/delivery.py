@@ -22,7 +22,7 @@ from quorate.transactions.topics.operations import Fail
 from quorate.transactions.topics.records import GONE, Failure, HeldMessages, Message
 
 AHEAD_MAX = 50_000
-"""The maximum number of messages by which delivery may run ahead of a group's oldest unacknowledged message."""
+"""The maximum number of messages that can be delivered beyond a group's oldest unacknowledged message."""
 FAILED_MAX = 10_000
 """The maximum number of messages that await redelivery in one group. At this limit, the group receives no new messages."""
 BATCH_BYTES = 262_144
@@ -33,9 +33,12 @@ STATUS_CHECK_BACKOFF_MS = Backoff(500, 30_000)
 QUERIES_MAX = 200
 """The maximum number of coordinator queries that one scan starts."""
 FIRST_CHECK_AFTER_MS = 500
-"""How long messages are held before the first status check. Their process usually reports the decision within milliseconds."""
+"""How long a transaction's messages are held before the first status check.
+
+The process that sent them usually reports the decision within milliseconds.
+"""
 SCAN_INTERVAL_MS = 200
-"""The interval between scans for timeouts and due retries, while any may be pending."""
+"""The interval between scans for timeouts and due retries. Scans run only while a timeout or retry might be pending."""
 
 
 @dataclass(slots=True, eq=False)
@@ -46,13 +49,17 @@ class Consumer:
     topic: str
     group: str
     number: int
-    """The number of the subscription within its process. It stays the same after a reconnect."""
+    """The id of the subscription within its process. It stays the same after a reconnect."""
     window: int
     """The maximum number of unacknowledged messages."""
     send: Callable[[int, list[tuple[Message, int]]], None]
-    """Sends a batch. It receives the group's generation, and each message with its failure count."""
+    """The function that sends a batch to the consumer. Its arguments are the group's generation and a list of (message, failure count)
+    pairs.
+    """
     takes_more: Callable[[], bool] = lambda: True
-    """Returns False while the consumer has not read what was already sent. Delivery is then retried at a later scan."""
+    """A function that returns False while the consumer has not read the data already sent to it. Delivery is then retried in a
+    later scan.
+    """
     has: dict[int, None] = field(default_factory=dict)
     """The sequence numbers of the unacknowledged messages, in delivery order."""
 
@@ -81,13 +88,13 @@ class DeliveryWork:
     """The work that the service must do after a scan."""
 
     charged: list[Fail] = field(default_factory=list)
-    """One Fail operation for each message that a process was handling when it died."""
+    """The `Fail` operations to propose, one for each message that a process was handling when it died."""
     undecided: list[HeldMessages] = field(default_factory=list)
     """The held messages whose outcome must be queried from the coordinator."""
 
 
 class Feed:
-    """The delivery state of a consumer group, which exists while the group has consumers."""
+    """The delivery state of a consumer group. It exists only while the group has consumers."""
 
     def __init__(self, topic: Topic, group: Group) -> None:
         self.topic = topic
@@ -99,11 +106,11 @@ class Feed:
         """The first sequence number that has not been examined yet."""
         self._ready: deque[int] = deque()
         self._keys: dict[str, deque[int]] = {}
-        """For each ordering key that is in use, the messages that are waiting for it."""
+        """For each ordering key that has a message in progress, the sequence numbers of the later messages that are waiting."""
         self._later: list[tuple[int, int]] = []
         """A heap of redeliveries, as pairs of due time and sequence number."""
         self._key_of: dict[int, str] = {}
-        """The ordering key of each message that currently holds one."""
+        """The ordering key of each keyed message that is in progress, by sequence number."""
         for sequence in sorted(group.failed):
             if self._take_key(sequence, group.failed[sequence].message.key):
                 heappush(self._later, (group.failed[sequence].due_ms, sequence))
@@ -118,7 +125,7 @@ class Feed:
         if (holder := self.holders.pop(sequence, None)) is not None:
             holder.has.pop(sequence, None)
         if (failed := self.group.failed.get(sequence)) is not None:
-            heappush(self._later, (failed.due_ms, sequence))  # The message keeps its ordering key.
+            heappush(self._later, (failed.due_ms, sequence))  # Later messages with the same key remain blocked.
         else:
             self._free_key(sequence)
 
@@ -133,7 +140,7 @@ class Feed:
         self._ready.appendleft(sequence)
 
     def adopt(self, consumer: Consumer, sequence: int) -> None:
-        """Assigns a consumer a message that it received from a previous leader or over an earlier connection."""
+        """Records that a consumer holds a message that it received from a previous leader or over an earlier connection."""
         message = self.message(sequence)
         if message is None or sequence in self.holders:
             return
@@ -158,7 +165,7 @@ class Feed:
             self.consumers.rotate(-1)
             while consumer.takes_more() and (batch := self._batch(consumer)):
                 consumer.send(self.generation, batch)
-        self.consumers.rotate(-1)  # The next round starts with a different consumer.
+        self.consumers.rotate(-1)  # The next call starts with a different consumer.
 
     def _batch(self, consumer: Consumer) -> list[tuple[Message, int]]:
         batch: list[tuple[Message, int]] = []
@@ -192,7 +199,7 @@ class Feed:
         return self._cursor - self.group.position < AHEAD_MAX and len(self.group.failed) < FAILED_MAX
 
     def _take_key(self, sequence: int, key: str) -> bool:
-        """Acquires the ordering key for a message. Returns False if the message must wait for another one with that key."""
+        """Reserves an ordering key for a message. Returns False if the message must wait for an earlier message with the same key."""
         if not key:
             return True
         if (waiting := self._keys.get(key)) is not None:
@@ -203,7 +210,7 @@ class Feed:
         return True
 
     def _free_key(self, sequence: int) -> None:
-        """Passes a message's ordering key to the next waiting message that the group still needs."""
+        """Releases a message's ordering key, and passes the key to the next waiting message that the group still needs."""
         key = self._key_of.pop(sequence, None)
         if key is None:
             return
@@ -227,18 +234,19 @@ class Delivery:
         self._on_work = on_work
         """The callback that signals that `scan` has work to do."""
         self._feeds: dict[str, dict[str, Feed]] = {}
-        """The feeds, by topic and group."""
+        """The delivery state of each consumer group, keyed by topic and then by group."""
         self._changed: dict[str, None] = {}
         """The topics that need to be scanned."""
         self._began_ms = now_ms
         self._scanned_ms = 0
         """The time of the last full scan."""
         self._charged: dict[tuple[Group, int], Fail] = {}
-        """The failures caused by dead processes that are not in the log yet, by group and sequence number. The group may have no consumers
-        left.
+        """The `Fail` operations for messages of dead processes that are not in the log yet, keyed by group and sequence number.
+
+        They are kept here instead of in the `Feed`, because the group might have no consumers left.
         """
         self._status_checks: dict[str, tuple[int, int]] = {}
-        """The number of status checks so far and the time of the next one, by the id of the held messages."""
+        """For each set of held messages, by id, the number of status checks so far and the time of the next check."""
 
     # Events from the state machine
 
@@ -263,14 +271,14 @@ class Delivery:
             if topic.groups.get(name) is group:
                 self._feeds[topic.name][name] = self._renewed(feed)
             else:
-                # All consumers are removed together, because the first one to return creates a new group with this name.
+                # All consumers are removed together, because the first consumer to resubscribe creates a new group with this name.
                 for consumer in list(feed.consumers):
                     self._remove(self.processes[consumer.worker], consumer)
                     consumer.send(GONE, [])
             self._wake(topic.name)
 
     def _renewed(self, old: Feed) -> Feed:
-        """Rebuilds a feed. Consumers keep their unacknowledged messages unless the group was replayed."""
+        """Rebuilds the delivery state of a group. Consumers keep their unacknowledged messages unless the group was replayed."""
         feed = Feed(old.topic, old.group)
         feed.consumers = old.consumers
         for consumer in feed.consumers:
@@ -374,8 +382,8 @@ class Delivery:
     def _remove_dead(self, process: Process) -> None:
         """Removes a dead process and redelivers its messages.
 
-        Each consumer was probably handling its oldest message, so that message is charged with a failure. A message that keeps crashing its
-        consumers therefore becomes a dead letter.
+        Each of the process's consumers was probably handling its oldest message, so a failure is recorded for that message. A message that
+        keeps crashing its consumers therefore becomes a dead letter.
         """
         del self.processes[process.id]
         for consumer in list(process.consumers):
@@ -391,9 +399,9 @@ class Delivery:
             consumer.send(GONE, [])  # A process that only missed its heartbeats will resubscribe.
 
     def _ask(self, now_ms: int, unix_ms: int) -> list[HeldMessages]:
-        """Sends the status checks that are due to processes that have the deciding database.
+        """Sends each status check that is due to a process that has declared the deciding database.
 
-        Returns the held messages that the coordinator decides, so that the caller can query it.
+        Returns the held messages whose transactions are decided by the coordinator instead. The caller queries the coordinator for those.
         """
         held_by_id = self.machine.held
         self._status_checks = {id: asked for id, asked in self._status_checks.items() if id in held_by_id}

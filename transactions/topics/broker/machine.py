@@ -59,19 +59,21 @@ HELD_MAX = 100_000
 HELD_ROWS_MAX = 1_000
 """The maximum number of messages in one transaction."""
 HOLD_MS_MAX = 40 * 24 * 3_600_000
-"""The maximum delay before the first status check, which is longer than any transaction can last."""
+"""The maximum delay before the first status check. It is longer than any transaction can last."""
 TOPICS_MAX, GROUPS_MAX = 1_000, 100
 """The maximum number of topics, and of consumer groups per topic."""
 NAME_LENGTH_MAX = 100
 ID_RETENTION_MS, IDS_MAX = 3_600_000, 200_000
-"""How long message ids are retained for deduplication, and their maximum number, at which they take about 40 MB."""
+"""How long message ids are retained for deduplication, and the maximum number of retained ids. That many ids take about 40 MB."""
 TRIMMED_MAX = 4
-"""The maximum number of old messages that one new message evicts. This shrinks a topic gradually, without any long step."""
+"""The maximum number of old messages that are evicted when one new message is published. This shrinks a topic gradually, without a long
+pause.
+"""
 TRIMMED_AT_ONCE_MAX = 20_000
 """The maximum number of messages per topic that one command drops to meet the storage quota."""
 LISTED_MAX = 1_000
 DEAD_LISTED_MAX = 500
-"""The maximum number of dead letters in one result, which includes their bodies."""
+"""The maximum number of dead letters in one result. The limit is low because the result includes the message bodies."""
 
 _OPERATIONS: Mapping[int, type[AnyOperation]] = by_tag(AnyOperation)
 _QUERIES: Mapping[int, type[AnyQuery]] = by_tag(AnyQuery)
@@ -94,7 +96,7 @@ class Listener(Protocol):
 
 
 class TopicsMachine(StateMachine):
-    """The topics, and the half messages that are waiting for their transactions."""
+    """The state machine that stores the topics, and the messages that are held back until their transactions are decided."""
 
     def __init__(self) -> None:
         self.topics: dict[str, Topic] = {}
@@ -127,15 +129,17 @@ class TopicsMachine(StateMachine):
             return True
 
     def memory_use(self) -> MemoryUse:
-        """Returns the memory in use. Outcomes and message ids are excluded, because they are bounded and users cannot delete them to free
-        space.
+        """Returns the memory in use.
+
+        Outcomes and message ids are excluded, because their number is bounded and users cannot delete them to free space.
         """
         consumed = sum(topic.consumed_bytes for topic in self.topics.values())
         return MemoryUse(self.bytes - consumed, consumed)
 
     def trimming(self, keep_bytes: int) -> list[Keep]:
-        """Returns operations that drop the same fraction of each topic's oldest consumed messages, without changing its
-        retention settings.
+        """Returns operations that reduce the consumed messages to about `keep_bytes` in total.
+
+        Every topic loses the same fraction of its consumed messages, oldest first. The topics' retention settings are left unchanged.
         """
         consumed = self.memory_use().history_bytes
         changes: list[Keep] = []
@@ -213,8 +217,9 @@ class TopicsMachine(StateMachine):
         self.bytes += sum(map(cost, held.messages))
 
     def _decide(self, now_ms: int, operation: operations.Decide) -> Decision | Unknown:
-        """Applies the first decision for a transaction. A rollback that precedes its messages is remembered, so that they are refused
-        later.
+        """Applies the first decision for a transaction.
+
+        If a rollback arrives before the transaction's messages, it is remembered so that the messages are refused when they arrive.
         """
         if (state := self._earlier_decision(operation.id)) is not None:
             return Decision(state)
@@ -263,7 +268,7 @@ class TopicsMachine(StateMachine):
         return (topic, id) in self.ids
 
     def _forget_ids(self, now_ms: int) -> None:
-        """Evicts up to two old ids for each publication, so that the table shrinks after a busy hour."""
+        """Evicts up to two old message ids. It runs on every publication, so the table gradually shrinks after a busy period."""
         expired: list[tuple[str, str]] = []
         for known, published_ms in self.ids.items():
             if len(expired) == 2 or (len(self.ids) - len(expired) <= IDS_MAX and published_ms > now_ms - ID_RETENTION_MS):
@@ -391,9 +396,10 @@ class TopicsMachine(StateMachine):
             raise Refusal(f"the limit of {TOPICS_MAX} topics has been reached")
 
     def _full(self, named: set[str]) -> str:
-        """Returns the error message for full topics.
+        """Returns the error message that is used when the topics are full.
 
-        It names the largest topic only if the request refers to that topic, because the sender may not be permitted to know about others.
+        The message names the largest topic only if the request refers to that topic, because the sender might not have permission to see
+        other topics.
         """
         topic = max(self.topics.values(), key=lambda topic: topic.bytes)
         if topic.name not in named:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 GROUP = TOPICS
 CALL_TIMEOUT_S = 5.0
 WINDOW_MAX = 10_000
-"""The upper limit for a consumer's window of unacknowledged messages."""
+"""The upper limit for the number of unacknowledged messages that one consumer can hold."""
 SHOWN_MAX = 200
 """The maximum number of topics for which metrics are reported."""
 GAUGES = {
@@ -93,7 +93,11 @@ class TopicsService(Service):
     # Client requests
 
     def _write(self, connection: ServerConnection, id: int, command: bytes) -> None:
-        """Replicates operations. The response is the status byte of a sessionless command, followed by their results."""
+        """Replicates a batch of operations.
+
+        The response consists of the status byte that precedes the result of any command sent without a client session, followed by the
+        operations' results.
+        """
         self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
 
     def _consume(
@@ -124,7 +128,7 @@ class TopicsService(Service):
         delivery.on_consumer(process, consumer, unpackb(had), generation)
 
     def _answer(self, connection: ServerConnection, id: int, number: int, worker: str, databases: list[str]) -> None:
-        """Subscribes a process to status checks for its databases, which it then receives as notifications."""
+        """Subscribes a process to status checks for its databases. The process then receives the checks as notifications."""
 
         def ask(held: HeldMessages) -> None:
             connection.notify("topics_answer", [number, held.id, held.decider])
@@ -206,15 +210,16 @@ class TopicsService(Service):
 
     async def _propose(self, replica: "Replica", operations: Sequence[AnyOperation]) -> None:
         if operations:
-            with suppress(QuorateError):  # They are due again at the next scan, on this leader or the next one.
+            with suppress(QuorateError):  # The next scan, on this leader or its successor, produces these operations again.
                 await replica.propose(stamped(self.node.unix_ms(), packb([each.row for each in operations])), timeout=CALL_TIMEOUT_S)
 
     async def _decide(self, replica: "Replica", undecided: list[HeldMessages]) -> None:
         await self._propose(replica, await self._decisions(undecided))
 
     async def _decisions(self, undecided: list[HeldMessages]) -> list[Decide]:
-        """Returns the coordinator's decisions for held messages. `groups.roll_back_unknown` rolls back the transactions that it does not
-        know.
+        """Returns the coordinator's decisions for held messages.
+
+        Transactions that the coordinator does not know are skipped here. `groups.roll_back_unknown` rolls them back.
         """
         found = []
         with suppress(QuorateError):  # The queries are retried later.

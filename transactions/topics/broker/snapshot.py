@@ -12,7 +12,7 @@ from quorate.transactions.topics.broker.topic import Group, Topic, cost
 from quorate.transactions.topics.records import FailedMessage, HeldMessages, Message, NewMessage
 
 SLICE_ITEMS, SLICE_BYTES = 500, 65_536
-"""The maximum number of rows that one step of a snapshot writes or reads, and the approximate number of bytes that it writes."""
+"""The maximum number of rows in one slice of a snapshot, and the approximate maximum size of a slice in bytes."""
 SNAPSHOT_VERSION = 1
 
 
@@ -75,7 +75,7 @@ class Snapshot(NamedTuple):
 
 
 def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int]]:
-    """Reads a snapshot in steps, and returns it together with the memory that its messages use."""
+    """Reads a snapshot incrementally. Returns a pair: the `Snapshot`, and the number of bytes of memory that its messages use."""
     stream = snapshot_values(chunks, "topics")
     header = Header(*next(stream))
     if header.version != SNAPSHOT_VERSION:

@@ -16,7 +16,10 @@ from quorate.transactions.topics.records import FAILURES_MAX, FailedMessage, Fai
 MESSAGE_BYTES = 500
 """The memory overhead of a message, excluding its id, key and body."""
 KEPT_MS, KEPT_COUNT, KEPT_BYTES = 24 * 3_600_000, 100_000, 32 << 20
-"""The default retention of consumed messages, for replays: one day, as long as the topic stays within this count and size."""
+"""The default limits on the age, number and total size of a topic's messages.
+
+Messages that have been consumed are retained for replays until the topic exceeds one of these limits.
+"""
 REDELIVERY_BACKOFF_MS = Backoff(500, 300_000)
 """The backoff between deliveries of a failing message. It affects the replicated state, so it must be the same on all nodes."""
 DEAD_MAX = 10_000
@@ -36,9 +39,11 @@ class Group:
 
     def __init__(self, position: int, generation: int = 0) -> None:
         self.position = position
-        """The sequence number before which every message is settled: acknowledged, or moved to `failed` or `dead`."""
+        """The sequence number of the first message that is not settled. A message is settled once it is acknowledged or moved to `failed`
+        or `dead`.
+        """
         self.settled: set[int] = set()
-        """The settled messages after `position`."""
+        """The sequence numbers after `position` whose messages have been acknowledged or moved to `failed` or `dead`."""
         self.failed: dict[int, FailedMessage] = {}
         self.dead: dict[int, FailedMessage] = {}
         self.generation = generation
@@ -72,7 +77,7 @@ class Group:
             self.position += 1
 
     def done(self, sequence: int) -> int:
-        """Acknowledges a message, even one that has failed in the meantime, and returns the memory that this frees."""
+        """Acknowledges a message, even if it has been marked as failed in the meantime. Returns the number of bytes freed."""
         left = self.failed.pop(sequence, None) or self.dead.pop(sequence, None)
         if left is not None:
             return cost(left.message)
@@ -110,7 +115,7 @@ class Topic:
         return other
 
     def publish(self, now_ms: int, id: str, key: str, body: bytes) -> int:
-        """Appends a message, and returns the memory that it uses."""
+        """Appends a message, and returns the number of bytes of memory that it uses."""
         message = self.messages[self.next] = Message(self.next, now_ms, id, key, body)
         self.next += 1
         size = cost(message)
@@ -118,7 +123,7 @@ class Topic:
         return size
 
     def trim(self, now_ms: int, count_max: int) -> int:
-        """Removes up to `count_max` old messages, and returns the memory that this frees.
+        """Removes up to `count_max` old messages, and returns the number of bytes freed.
 
         In a topic without groups, messages are removed only when their retention period has passed.
         """
@@ -142,7 +147,7 @@ class Topic:
         return any(group.position <= sequence for group in self.groups.values())
 
     def fail(self, now_ms: int, group: Group, failure: Failure) -> int:
-        """Records a failed delivery, and returns the additional memory that this uses."""
+        """Records a failed delivery, and returns the number of additional bytes of memory used."""
         sequence, before, delay_ms, error = failure
         known = group.failed.get(sequence)
         if known is None and group.has_settled(sequence):
@@ -163,20 +168,20 @@ class Topic:
         return cost(message)
 
     def replay(self, group: Group, sequence: int) -> int:
-        """Moves the group's position to `sequence`, and returns the memory that this frees."""
+        """Moves the group's position to `sequence`, and returns the number of bytes freed."""
         group.position = min(max(sequence, self.first), self.next)
         group.settled.clear()
         group.generation += 1
         return sum(_removed(letters, [each for each in letters if each >= group.position]) for letters in (group.failed, group.dead))
 
     def revive(self, now_ms: int, group: Group, sequences: Iterable[int]) -> int:
-        """Schedules dead letters for redelivery with a reset failure count, and returns their number."""
+        """Schedules dead letters for redelivery and resets their failure counts. Returns the number of dead letters that were scheduled."""
         found = [group.dead.pop(sequence) for sequence in list(sequences) or list(group.dead) if sequence in group.dead]
         group.failed.update((letter.message.sequence, letter._replace(failure_count=0, due_ms=now_ms)) for letter in found)
         return len(found)
 
     def drop(self, group: Group, sequences: Iterable[int]) -> int:
-        """Deletes dead letters, and returns the memory that this frees."""
+        """Deletes dead letters, and returns the number of bytes freed."""
         return _removed(group.dead, [sequence for sequence in list(sequences) or list(group.dead) if sequence in group.dead])
 
     def find(self, published_ms: int) -> int:

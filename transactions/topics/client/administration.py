@@ -11,7 +11,7 @@ from quorate.transactions.topics.records import FailedMessage, HeldSummary, Topi
 
 LISTED_MAX = 1_000
 DEAD_MAX = 100
-"""The maximum number of dead letters in one response, which includes their bodies."""
+"""The maximum number of dead letters in one response. The limit is low because the response includes the message bodies."""
 
 
 class TopicsStatus(NamedTuple):
@@ -57,17 +57,18 @@ class TopicsAdministration(Topics):
         return result.state == State.COMMITTED
 
     async def revive(self, topic: str, group: str, sequences: Sequence[int] = ()) -> int:
-        """Redelivers the given dead letters, or all of them if none is given, and returns their number."""
+        """Redelivers the given dead letters, or all dead letters if `sequences` is empty. Returns the number redelivered."""
         return (await self.write(operations.Revive(topic, group, list(sequences)))).letter_count
 
     async def drop(self, topic: str, group: str, sequences: Sequence[int] = ()) -> int:
-        """Deletes the given dead letters, or all of them if none is given, and returns their number."""
+        """Deletes the given dead letters, or all dead letters if `sequences` is empty. Returns the number deleted."""
         return (await self.write(operations.Drop(topic, group, list(sequences)))).letter_count
 
     async def replay(self, topic: str, group: str, *, sequence: int = 0, since_ms: int | None = None) -> int:
-        """Redelivers the retained messages from a sequence number or a time onwards, and returns the first sequence number.
+        """Redelivers the retained messages, starting at `sequence` or at the time `since_ms`. Returns the first sequence number to be
+        delivered.
 
-        A replay from a time never skips unconsumed messages, but a replay from a sequence number can.
+        Replaying from a time never skips unconsumed messages, but replaying from a sequence number can skip them.
         """
         if since_ms is not None:
             found = await self._ask(operations.Find(topic, since_ms))

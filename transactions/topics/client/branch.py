@@ -1,9 +1,12 @@
-"""Messages as a branch of a transaction. The process buffers them until the block ends, and the log then holds them until the decision.
+"""Messages as a branch of a transaction.
+
+The process buffers the messages until the transaction block ends. The topics' log then holds them back until the transaction is decided.
 
 The decision comes from one of three sources:
 
 - The coordinator decides, as it does for any other branch.
-- A database with `mode="local"` decides by its local commit, which a row proves. See LocalWork in sql/branch.py.
+- A database with `mode="local"` decides by committing locally, and a row in that database proves the commit. See `LocalWork` in
+  sql/branch.py.
 - If the transaction contains only messages, a single log entry publishes them.
 """
 
@@ -22,7 +25,7 @@ FINISHED = {COMMITTED: BranchResult.COMMITTED, ROLLED_BACK: BranchResult.ROLLED_
 
 
 class TopicsResource(ResourceManager):
-    """The resource manager for messages. Its coordinator sets `topics` when it is entered."""
+    """The resource manager for messages. The `Coordinator` sets the `topics` attribute on entering its `async with` block."""
 
     name = TOPICS
     asks_for_decisions = True  # See broker/service.py.
@@ -40,7 +43,7 @@ class TopicsResource(ResourceManager):
         return FINISHED[result.state] if isinstance(result, Decision) else BranchResult.HEURISTIC
 
     async def prepared(self) -> list[BranchId]:
-        """Returns no branches, because the leader of the topics recovers held messages itself."""
+        """Returns an empty list, because the leader of the topics recovers held messages itself."""
         return []
 
     async def close(self) -> None: ...
@@ -57,8 +60,9 @@ class MessagesWork(Work):
     def __init__(self, topics: Topics, branch: BranchId, timeout: float) -> None:
         self.rows: list[NewMessage] = []
         self.decider: str | None = ""
-        """The identity of the deciding database. It is empty if the coordinator decides, and None if the transaction contains only
-        messages.
+        """The identity of the database whose commit decides the transaction.
+
+        It is an empty string if the coordinator decides, and None if the transaction contains only messages.
         """
         self._topics = topics
         self._branch = branch
@@ -81,7 +85,7 @@ class MessagesWork(Work):
         except Unavailable as error:
             raise Uncertain(f"its messages may have been published: {error}") from None
         if decision.state != COMMITTED:
-            raise Refused("an outcome query rolled the transaction back before its messages were published")
+            raise Refused("the transaction was rolled back before its messages were published, because its outcome was queried first")
 
     async def abandon(self) -> None:
         """Does nothing, because the messages have not left this process."""

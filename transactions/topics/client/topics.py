@@ -30,7 +30,7 @@ CALL_TIMEOUT_S = 5.0
 RETRY_DELAY_S = 0.2
 """The delay before resubscribing."""
 HEARTBEAT_INTERVAL_S = 1.0
-"""The heartbeat interval. Several heartbeats fit into the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
+"""The interval between heartbeats. It is a small fraction of the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
 COMMAND_BYTES = 1 << 20
 """The maximum total size of the operations that share a log entry. A single operation may be larger."""
 COMMAND_OPERATIONS = 500
@@ -42,7 +42,10 @@ PENDING_ACKS_MAX = 10_000
 """The maximum number of acknowledgements and failures that are not in the log yet. At this limit, the consumer waits."""
 LEASE_S = 60.0
 LEAVE_TIMEOUT_S = 1.0
-"""How long a consumer that leaves its loop waits for its acknowledgements to be written, before its messages are redelivered."""
+"""How long a consumer that exits its loop waits for its acknowledgements to be written.
+
+After this time, the subscription ends and any unacknowledged messages are redelivered.
+"""
 DELAY_S_MAX = 365 * 24 * 3600.0
 _array_header = Packer().pack_array_header
 
@@ -117,7 +120,7 @@ class TopicMessage(RenamedMembers):
     async def _settle(self, what: int | Failure) -> None:
         if self._generation == self._consumer.generation:  # Otherwise the group was replayed, and the message will be redelivered.
             await self._consumer.topics.settle(self._consumer, what)
-        self._consumer.forget(self)  # This comes last, because a caller that is cancelled while waiting has not settled the message.
+        self._consumer.forget(self)  # This comes last, because the message must stay pending if the caller is cancelled while waiting.
 
 
 class ConsumerLoop:
@@ -131,7 +134,7 @@ class ConsumerLoop:
         self.generation = 0
         self._lease = lease
         self.unsettled: dict[int, tuple[TopicMessage, asyncio.TimerHandle]] = {}
-        """The messages that the application has not settled yet, each with the timer that expires its lease."""
+        """The messages that the application has not passed to `ack` or `nack` yet, each paired with the timer for its lease."""
 
     def start_lease(self, message: TopicMessage) -> TopicMessage:
         def expire() -> None:
@@ -149,7 +152,7 @@ class ConsumerLoop:
             del self.unsettled[message.sequence]
 
     async def dead_letter(self, sequence: int, failure_count: int, reason: str) -> None:
-        """Turns a message into a dead letter immediately, by reporting all of its remaining failures together."""
+        """Turns a message into a dead letter immediately, by reporting enough failures at once to reach `FAILURES_MAX`."""
         application_logger().warning(
             "moving a message to the dead letters", topic=self.topic, group=self.group, number=sequence, reason=reason
         )
@@ -157,14 +160,20 @@ class ConsumerLoop:
             await self.topics.settle(self, Failure(sequence, before, -1, reason))
 
     def switch_generation(self, generation: int) -> None:
-        """Switches to the group's current generation. Messages from an earlier generation can no longer be settled."""
+        """Switches to the group's current generation, which changes on every replay.
+
+        Messages from an earlier generation can no longer be acknowledged or reported as failed.
+        """
         if generation != self.generation:
             for message, _ in list(self.unsettled.values()):
                 self.forget(message)
             self.generation = generation
 
     async def leave(self) -> None:
-        """Reports all unsettled messages as failed. Otherwise a message that makes the loop body raise would be redelivered forever."""
+        """Reports all unacknowledged messages as failed.
+
+        Otherwise, a message that causes an exception in the loop body would be redelivered forever.
+        """
         for message, _ in list(self.unsettled.values()):
             await message.nack(reason="the consumer left the loop without acknowledging the message")
 
@@ -246,7 +255,10 @@ class Topics(TaskOwner):
                     done.set_result(answer)
 
     async def _send_allowed(self, operations: list[bytes]) -> list[Any]:
-        """Returns a result or an error for each operation. An operation that is forbidden or exceeds the quota does not fail the others."""
+        """Sends a batch of operations, and returns a result or an error for each operation.
+
+        An operation that is forbidden or exceeds the quota does not cause the other operations to fail.
+        """
         try:
             return await self._send(operations)
         except Overloaded as error:
@@ -288,8 +300,9 @@ class Topics(TaskOwner):
         return NewMessage(topic, id or self._make_id(12), key, packed)
 
     async def outcome(self, gid: str) -> State:
-        """Returns the outcome of a transaction that the coordinator does not know. If the broker has no record either, it records a
-        rollback.
+        """Returns the outcome of a transaction of which the coordinator has no record.
+
+        If the broker has no record of it either, this method records a rollback in the broker.
         """
         result = await self._ask(GetOutcome(gid))
         if isinstance(result, Forgotten):
@@ -301,7 +314,9 @@ class Topics(TaskOwner):
     # Acknowledgements
 
     async def settle(self, consumer: ConsumerLoop, what: int | Failure) -> None:
-        """Queues an acknowledgement or a failure for writing in the background. It waits only while the queue is full."""
+        """Queues an acknowledgement or a failure report to be written in the background. This method blocks only while the
+        queue is full.
+        """
         while self._pending_ack_count >= PENDING_ACKS_MAX and self._ack_writer is not None:
             await asyncio.wait([self._ack_writer])
         self._pending_acks.setdefault((consumer.topic, consumer.group, consumer.generation, type(what)), []).append(what)
@@ -310,8 +325,9 @@ class Topics(TaskOwner):
             self._ack_writer = asyncio.create_task(self._write_acks())
 
     async def _write_acks(self) -> None:
-        """Writes the queued acknowledgements, with retries. The leader would otherwise wait for them for as long as this
-        process is alive.
+        """Writes the queued acknowledgements, retrying after transient errors.
+
+        If an acknowledgement were lost, the leader would keep waiting for it for as long as this process is alive.
         """
         try:
             while self._pending_acks:
@@ -406,7 +422,7 @@ class Topics(TaskOwner):
     # Shutdown
 
     async def close(self) -> None:
-        """Closes the client after writing all pending operations, if the cluster is reachable."""
+        """Writes all pending operations if the cluster is reachable, and then closes the client."""
         self.is_closed = True
         if self._alive is not None:
             self._alive.cancel()
@@ -423,5 +439,5 @@ def _report(topic: str, group: str, generation: int, answers: list[int | Failure
 
 
 def _is_retryable(result: object) -> bool:
-    """Returns True for a transient error. A rejection because the group was removed or a permission was revoked is permanent."""
+    """Returns True if `result` is a transient error. Errors caused by a removed group or a revoked permission are permanent."""
     return isinstance(result, QuorateError) and not isinstance(result, BadRequest | Forbidden)

@@ -18,8 +18,8 @@ def test_is_distinct_from_is_no_clause() -> None:
     ("dialect", "text", "why"),
     [
         ("mysql", "UPDATE item SET n = 1 /*! , name = 'x' */", "executable comment"),
-        ("mysql", "SET autocommit = 1", "can commit or write"),
-        ("mysql", "SET STATEMENT max_statement_time = 1 FOR DELETE FROM item", "can commit or write"),
+        ("mysql", "SET autocommit = 1", "can commit the transaction or write data"),
+        ("mysql", "SET STATEMENT max_statement_time = 1 FOR DELETE FROM item", "can commit the transaction or write data"),
         ("mysql", "LOCK TABLES item WRITE", "LOCK TABLES is not supported"),
         ("mysql", "SELECT * FROM a UNION SELECT * FROM b FOR UPDATE", "single SELECT"),
         ("postgres", "SELECT * FROM a WHERE id IN (SELECT id FROM b FOR UPDATE)", "only in FROM and WITH"),

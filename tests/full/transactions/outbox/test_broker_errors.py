@@ -69,9 +69,9 @@ async def new_stream(server: Server, **limits: Any) -> str:
         ("", 1, {"count": 7}, "must be a string"),
         ("", 1, {"file": "\udc80"}, "cannot be encoded"),
         ("", 1, {"Nats-Expected-Stream": "other"}, "expected stream does not match"),
-        (".new order", 1, {}, "not a NATS subject"),
-        (".a\r\nb", 1, {}, "not a NATS subject"),
-        ("..new", 1, {}, "not a NATS subject"),
+        (".new order", 1, {}, "not a valid NATS subject"),
+        (".a\r\nb", 1, {}, "not a valid NATS subject"),
+        ("..new", 1, {}, "not a valid NATS subject"),
     ],
     ids=lambda value: f"{value!r:.20}",
 )

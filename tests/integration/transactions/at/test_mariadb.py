@@ -197,7 +197,7 @@ async def test_an_insert_is_not_confused_with_an_older_row(shop: Shop) -> None:
     async with shop.tx:
         await shop.assert_undone("hidden_key", "INSERT INTO hidden_key VALUES (1, 2)")
         if shop.kind == "mysql":
-            await shop.assert_refused("could not be identified", "INSERT INTO moved_key VALUES (1, 2)")
+            await shop.assert_refused("could not identify them", "INSERT INTO moved_key VALUES (1, 2)")
         else:
             await shop.assert_undone("moved_key", "INSERT INTO moved_key VALUES (1, 2)")
 

@@ -255,6 +255,7 @@ async def test_an_aiohttp_handler_may_stream_after_the_vote_but_not_before(world
             async with world.shop_tx.begin(), session.post(address) as answer:
                 assert "taken" == await answer.text()
         await until(lambda: not world.stock_server.locks, "the stock's branch is finished")
-        await until(lambda: prepares == ("sent its headers before the vote" in caplog.text), "the service explains its refusal")
+        explanation = "sent its response headers before the service could vote"
+        await until(lambda: prepares == (explanation in caplog.text), "the service explains its refusal")
 
     assert [10, 10 if prepares else 9] == world.values()
