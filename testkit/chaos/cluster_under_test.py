@@ -26,11 +26,12 @@ from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.proxy.tap import KEEP_MAX
 
 FAULTS_ON: Settings = {"faults": {"files": True, "admin": True}}
-"""The settings that make kill -9 lose unsynced data and that allow disk and clock faults."""
+"""The node settings that enable disk and clock faults and that make `kill -9` lose unsynced data."""
 SMALL_LOG: Settings = {"log": {"snapshot_mib": 1, "keep_mib": 1}}
-"""Log settings that cause several snapshots a minute under this load, instead of one every 15 minutes.
+"""Log settings that cause several snapshots a minute under the load of a chaos run, instead of one every 15 minutes.
 
-As a result, faults happen during snapshots, nodes that were down need snapshots, and the log does not grow throughout the run.
+As a result, faults happen during snapshots, nodes that were down must catch up from a snapshot, and the log does not grow throughout the
+run.
 """
 ELECTION_TIMEOUT_MS_DEFAULT = 1_000
 POLL_S = 0.1
@@ -41,12 +42,16 @@ FRAMES_PER_S = 800
 LOAD_S = 60.0
 """The time allowed for the load phases before and after the faults."""
 BEFORE_MS, AFTER_MS = 400.0, 200.0
-"""The window of frames around a violation. The cause is either a few heartbeats old at most or too old for a diagram."""
+"""How far the captured frames extend before and after a violation. The cause of a violation either lies within the last few heartbeats or
+is too far back to show in a diagram.
+"""
 FRAMES_MAX = 3_000
 FATES: tuple[Fate, ...] = get_args(Fate)
 DIGEST_MS_MAX = 10_000
 DIGEST_ATTEMPTS = 20
-"""Digests are retried because a session keepalive or a lease expiry may cause a write between two requests."""
+"""The maximum number of attempts to read all nodes' digests at the same index. A session keepalive or a lease expiry can cause a write
+between two requests.
+"""
 
 
 class UnsuitableCluster(QuorateError):
@@ -90,7 +95,9 @@ class ClusterUnderTest:
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The client address of each node. Clients use the proxy only if their links are to fail, because direct connections are faster."""
+        """The address at which clients reach each node. Clients go through the proxy only if the scenario injects faults into client links,
+        because direct connections are faster.
+        """
         proxy = self.cluster.record.proxy
         if proxy is not None and self._scenario.breaks_client_links:
             return {name: proxy.ports[f"{CLIENT}>{name}"] for name in self.names}
@@ -119,7 +126,7 @@ class ClusterUnderTest:
         await asyncio.to_thread(self.cluster.wait_leader)
 
     async def end(self) -> None:
-        """Stops the cluster if the run started it, and otherwise stops capturing frames."""
+        """Stops the cluster if this run started it. For a cluster that was already running, only stops the proxy's frame capture."""
         if self.is_ours:
             await asyncio.to_thread(self.cluster.kill)
             await asyncio.to_thread(self.cluster.proxy.stop)
@@ -134,10 +141,10 @@ class ClusterUnderTest:
             raise UnsuitableCluster(f"faults are already active: {', '.join(active)}; run `quorate chaos heal` to end them")
         healed = await self._control("POST", "/heal", {})
         if not isinstance(healed, dict) or not healed.get("healed"):
-            raise UnsuitableCluster(f"not every link of the proxy is open: {healed!r:.300}")
+            raise UnsuitableCluster(f"some links of the fault proxy are not open; the proxy responded with {healed!r:.300}")
 
     async def _faulty_links(self) -> list[str]:
-        """Returns the proxy's active fault transactions and the links that have toxics."""
+        """Returns descriptions of the proxy's active faults and of the links that have Toxiproxy-style toxics."""
         async with ProxyClient(self.control) as control:
             transactions, links = await control.faults(), await control.links()
         return [str(each["id"]) for each in transactions] + [f"toxics on {name}" for name, link in links.items() if link.counts["toxics"]]
@@ -158,13 +165,15 @@ class ClusterUnderTest:
         return {str(name): fact for name, fact in reply.items()} if isinstance(reply, dict) else {}
 
     async def keep_frames(self, duration_s: float) -> None:
-        """Makes the proxy capture every frame between nodes, for the whole run if possible, because a violation may occur early."""
+        """Makes the proxy capture every frame between nodes. The buffer covers the whole run if possible, because a violation can occur
+        early.
+        """
         self._keeps_frames = True
         wanted = round(FRAMES_PER_S * (len(self.names) - 1 or 1) * (duration_s + LOAD_S))
         await self._control("PUT", "/frames", {"keep": min(wanted, KEEP_MAX), "links": ["*"]})
 
     async def frames(self, around_ms: float, began_ns: int) -> tuple[tuple[FrameTrace, ...], str]:
-        """Returns the frames sent around the given time, and a note if some of them are missing."""
+        """Returns a pair: the frames sent around the given time, and a note about missing frames (empty if none are missing)."""
         low, high = (began_ns + round((around_ms + by) * NS_PER_MS) for by in (-BEFORE_MS, AFTER_MS))
         reply = await self._control("GET", f"/frames?from_ns={low}&until_ns={high}")
         rows = reply.get("frames") if isinstance(reply, dict) else None
@@ -189,7 +198,10 @@ class ClusterUnderTest:
         return answered
 
     async def converge(self, observer: ClusterMonitor, within_s: float) -> str:
-        """Waits until all nodes follow one leader and have applied all committed entries. Returns the reason on timeout, or else ""."""
+        """Waits until all nodes follow one leader and have applied all committed entries.
+
+        Returns an empty string on success. On timeout, returns the reason why the nodes have not converged.
+        """
         try:
             async with asyncio.timeout(within_s):
                 while True:

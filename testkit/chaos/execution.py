@@ -1,4 +1,4 @@
-"""Executes a chaos run and writes its files. It is used by the command line and by programs that execute many runs.
+"""Executes a chaos run and writes its files. The command line uses this module, as do programs that execute many runs.
 
 On Ctrl-C, SIGTERM or SIGHUP, the run first heals the cluster and then writes a record of what it has observed.
 """

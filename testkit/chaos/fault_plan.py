@@ -1,10 +1,11 @@
-"""Executes the fault schedule of a run. Each fault starts and ends at its planned time, and its effect is recorded as a band.
+"""Executes the fault schedule of a chaos run. Each fault starts and ends at its planned time and is recorded as an interval on the run's
+timeline (a `FaultBand`).
 
 - A node fault lasts until the node is ready again, because a node that is still starting is not healthy.
-- Faults that are consecutive in the plan never overlap. On a slow machine, the later one waits for the earlier one to end.
+- Faults that are consecutive in the plan never overlap. On a slow machine, the later fault waits for the earlier one to end.
 - A fault that lasts until the end of the plan is not ended here. The load stops first, and the final healing ends the fault.
-- Such a fault is never skipped, and neither is a step of the scenario. If they have to wait, the plan ends late. Random faults and
-  repetitions of steps are skipped and reported once the planned time is over.
+- These final faults and the first occurrence of each scenario step are never skipped. If they are delayed, the plan ends late. Random
+  faults and repetitions of steps are skipped and reported once the planned duration has elapsed.
 """
 
 import asyncio
@@ -18,12 +19,18 @@ from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.schedule import PlannedFault
 
 TTL_MARGIN_S = 60.0
-"""The time added to each fault's TTL. If the run dies, the proxy and the nodes end its faults after this extra time."""
+"""The margin added to each fault's TTL. If the run's process dies, the proxy and the nodes end the remaining faults after this
+extra time.
+"""
 END_TIMEOUT_S = 30.0
-"""How long to retry ending a fault. A lost disk is replaced only while the other nodes form a quorum, which another fault may prevent."""
+"""How long to retry ending a fault. A lost disk can be replaced only while the other nodes form a quorum, and another fault can temporarily
+break that quorum.
+"""
 RETRY_S = 0.5
 READY_TIMEOUT_S = 20.0
-"""How long to wait for a node to start on a busy machine and read its log. No node becomes ready while another fault leaves no majority."""
+"""How long to wait for a node to start on a busy machine and read its log. The wait is bounded because no node can become ready while
+another fault prevents a majority.
+"""
 
 
 TOLERANCE_S = 0.002
@@ -47,7 +54,7 @@ class PlanMonitor(Protocol):
 
 
 class FaultPlan:
-    """Executes a fault plan and records its bands."""
+    """Executes a fault plan and records the interval during which each fault was active."""
 
     def __init__(
         self,
@@ -67,15 +74,15 @@ class FaultPlan:
         self.troubles: list[str] = []
         """Sentences that describe the faults that could not be started or ended."""
         self.left_out: list[str] = []
-        """Sentences that describe the optional faults that were skipped, either for lack of time or because they were impossible at the
-        time.
+        """Sentences that describe the optional faults that were skipped because time ran out or because they could not be injected at that
+        moment.
         """
         self.drawn: set[str] = set()
         """The IDs of the randomly chosen faults."""
         self.severing: set[str] = set()
         """The IDs of the faults that blocked their links completely."""
         self.idle: set[str] = set()
-        """The IDs of the faults that had no effect, including mixes in which one part had no effect."""
+        """The IDs of the faults that had no effect, including combined faults (`Mix`) in which one part had no effect."""
 
     async def carry_out(self, plan: Sequence[PlannedFault], duration_s: float) -> None:
         """Executes the plan, starting now and lasting for `duration_s`."""
@@ -118,7 +125,9 @@ class FaultPlan:
         return True
 
     def _note_attempt(self, planned: PlannedFault, start_ms: float) -> None:
-        """Records a failed injection. It may have affected any node before it was undone, so no node counts as healthy in that period."""
+        """Records a failed injection. The fault might have affected any node before it was undone, so no node counts as healthy during the
+        attempt.
+        """
         if planned.drawn:
             self.drawn.add(str(planned.number))
         text = f"{planned.text} (failed partway)"
@@ -159,13 +168,13 @@ class FaultPlan:
         )
 
     def close(self) -> None:
-        """Closes the bands that are still open, once the cluster has been healed."""
+        """Records the end time of every fault that is still marked as active. It is called after the cluster has been healed."""
         for number in list(self._begun):
             self._close(number)
 
     @property
     def bands(self) -> tuple[FaultBand, ...]:
-        """The recorded bands, in plan order."""
+        """The recorded interval of each fault, in plan order."""
         return tuple(self._bands[number] for number in sorted(self._bands))
 
 

@@ -27,10 +27,10 @@ POLL_S = 0.1
 RESPONSE_TIMEOUT_MS = 300
 """The response timeout. A local node that takes longer counts as unreachable."""
 NO_DEADLINE_MS = 1 << 62
-"""The deadline passed to the connection. It never expires, because callers apply their own timeouts."""
+"""The deadline passed to the connection. It is so far away that it never expires, because callers apply their own timeouts."""
 READY_POLL_S = 0.02
 LINKS_POLL_S = 0.2
-"""The interval between polls of the links. The report states it next to the reachability matrix."""
+"""The interval between polls of the links' states. The HTML report mentions this interval next to the reachability matrix."""
 RESOURCE_POLL_S = 1.0
 PROXY_S = 2.0
 """The timeout for requests to the proxy. It is generous because the proxy is a busy process."""
@@ -42,9 +42,9 @@ NEUTRAL_FIELDS = {"mode", "only", "first"}
 
 
 class NodeConnection:
-    """A connection to one node that is opened on demand.
+    """A connection to one node. The connection is opened on first use.
 
-    Over TLS, it authenticates with the certificate in `credentials`, which default to the credentials in the environment.
+    Over TLS, it authenticates with the certificate in `credentials`. By default, the credentials are read from the environment.
     """
 
     def __init__(self, address: str, credentials: Credentials | None = None) -> None:
@@ -88,7 +88,9 @@ class NodeTimeline:
         return bool(self.spans) and self.spans[-1].state not in ("down", "unreachable")
 
     def see(self, at_ms: float, state: Role, term: int) -> None:
-        """Records an observation, extending the last span if nothing changed. An unreachable node keeps its last known term."""
+        """Records a node's observed role and term. If neither has changed, the last `RoleSpan` is extended. An unreachable node keeps its
+        last known term.
+        """
         last = self.spans[-1] if self.spans else None
         term = term or (last.term if last is not None else 0)
         if last is None:
@@ -153,10 +155,11 @@ class ClusterMonitor:
         return None if status is None else status.groups.get(DEFAULT_GROUP)
 
     async def wait_ready(self, name: str, within_s: float) -> None:
-        """Waits until a node is ready and has applied everything that the others had committed when it returned, or until the timeout.
+        """Waits until a restarted node is ready and has caught up with the other nodes, or until the timeout.
 
-        The node's own status is not enough, because it reports ready as soon as it has all the entries that it knows about. Nodes in older
-        terms are ignored, because a primary that was replaced manually may hold entries that no other node will ever have.
+        The node must apply every entry that the other nodes had committed when it first reported ready. Its own status is not enough,
+        because a node reports ready as soon as it has all the entries that it knows about. Nodes in older terms are ignored, because a
+        primary that was replaced manually can hold entries that no other node will ever have.
         """
         goal = 0
         with suppress(TimeoutError):
@@ -194,8 +197,9 @@ class ClusterMonitor:
             await asyncio.sleep(POLL_S)
 
     async def _check_stopped(self, name: str) -> None:
-        """Confirms that a replica has stopped. The identity is read first, because a new process may have replaced the one that reported
-        it.
+        """Confirms that a node's replica has stopped, and records the event.
+
+        The process identity is read before the status, because the node might have been restarted since it first reported the failure.
         """
         identity = self._cluster.record.nodes[name].identity
         status = await self.status(name)

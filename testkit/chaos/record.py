@@ -1,7 +1,7 @@
-"""Defines the record of a chaos run: one JSON file that holds everything the report shows and that can be read back.
+"""Defines the record of a chaos run. The record is one JSON file that holds everything the report shows, and it can be loaded again.
 
 All times are in ms since the start of the run, except that the operations in findings use ns. An invalid or inconsistent file is rejected
-with the name of the offending field. `truncations` describes anything that was omitted from a record.
+with the name of the offending field. `RunRecord.truncations` describes anything that was omitted from a record.
 """
 
 import json
@@ -27,7 +27,7 @@ BUCKET_MS = 100
 CLIENT = "client"
 """The name that the fault proxy uses for all clients in link names."""
 PROXY, CLIENTS = "proxy", "clients"
-"""The names of the processes other than nodes. The clients run in the process of the run itself."""
+"""The names of the processes other than nodes. All clients run inside the process that conducts the chaos run."""
 PROBLEMS_MAX = 5
 """The maximum number of problems listed in one error message."""
 
@@ -73,12 +73,12 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class FaultBand:
-    """One fault from its start to its end."""
+    """The interval on the run's timeline during which one fault was active."""
 
     id: str
     """An identifier that is unique within the run."""
     kind: str
-    """The verb of the fault, such as partition, kill, pause or jitter."""
+    """The name of the fault, such as `partition`, `kill`, `pause` or `jitter`."""
     text: str
     """The fault in command-line syntax with its nodes resolved, such as "isolate leader (n2)"."""
     nodes: tuple[str, ...]
@@ -92,7 +92,7 @@ class FaultBand:
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """The operations that returned within BUCKET_MS after `at_ms`. The latencies cover only acknowledged operations."""
+    """Statistics on the operations that returned within `BUCKET_MS` after `at_ms`. The latencies cover only acknowledged operations."""
 
     at_ms: Ms
     acknowledged: int
@@ -130,7 +130,9 @@ class ResourceSample:
     memory_mib: float
     files: int
     pid: int = 0
-    """The process ID, which changes when a node restarts. It is 0 in records that lack it, and then a node counts as one process."""
+    """The process ID, which changes when a node restarts. It is 0 in older records, in which case all samples of a node are treated as
+    coming from one process.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +148,7 @@ class FaultImpact:
     """The unavailability caused by one fault. A value is None if the event did not happen or could not be observed."""
 
     fault: str
-    """The ID of the fault's band."""
+    """The `id` of the `FaultBand` that describes the fault."""
     first_error_ms: Ms | None
     """The time from the start of the fault to the first operation that was not acknowledged."""
     heal_to_first_success_ms: Ms | None
@@ -181,21 +183,21 @@ class ReplicaDigest:
 
 @dataclass(frozen=True, slots=True)
 class NodeExit:
-    """A node that stopped although the run did not stop it."""
+    """The record of a node that stopped unexpectedly during a run."""
 
     node: str
     at_ms: Ms
     what: str
     """A description of the exit, which says whether the process exited or only its replica stopped."""
     explained_by: str
-    """The fault that caused the exit. It is empty if no fault of this run explains the exit, which is a violation."""
+    """The fault that caused the exit, or an empty string if no fault explains it. An unexplained exit is a violation."""
     log: tuple[str, ...]
     """The last lines of the node's log."""
 
 
 @dataclass(frozen=True, slots=True)
 class FrameTrace:
-    """One transmitted copy of a frame. Additional copies have the same number and the fate "duplicated"."""
+    """One transmission of a frame. A duplicate has the same `number` as the original, and its `fate` is "duplicated"."""
 
     link: str
     type: str
@@ -205,7 +207,9 @@ class FrameTrace:
     sent_ms: Ms
     arrived_ms: Ms | None
     fate: Fate
-    """What happened to the frame. "held" means that it waited on a cut link, whether or not it arrived later."""
+    """What happened to the frame. "held" means that the proxy buffered the frame while its link was cut, whether or not the frame arrived
+    later.
+    """
 
 
 CheckVerdict = Annotated[Verdict, PlainSerializer(verdict_to_json, return_type=dict[str, object]), PlainValidator(verdict_from_json)]
@@ -257,13 +261,15 @@ class RunRecord:
     checks: tuple[CheckVerdict, ...] = ()
     """The verdict of each checker. Operation times are in ns since the start of the run."""
     names: Mapping[int, str] = field(default_factory=dict)
-    """The names (T1, T2, ...) that findings use for transactions, keyed by invocation position. See `reports.formatting`."""
+    """The names (T1, T2, ...) that findings use for transactions, keyed by the position of the transaction's invocation in the history. See
+    `reports.formatting`.
+    """
     violation_ms: Ms | None = None
     """The time of the first violation, if there was one. The frame diagram is centred on it."""
     frames: tuple[FrameTrace, ...] = ()
     """The frames around the first violation."""
     facts: Mapping[str, Fact] = field(default_factory=dict)
-    """Other facts about the run, such as the parameters of the load."""
+    """Additional information about the run, such as the parameters of the load."""
     truncations: tuple[str, ...] = ()
     """Sentences that describe what was omitted from this record."""
 
@@ -272,7 +278,9 @@ class RunRecord:
 
     @classmethod
     def from_json(cls, text: str | bytes, source: str = "") -> "RunRecord":
-        """Parses a record. Raises BadRecord, naming `source` and the invalid fields."""
+        """Parses a record from JSON. If the record is invalid, raises BadRecord with a message that names `source` and the
+        invalid fields.
+        """
         _check_header(text, source)
         try:
             record = _adapter().validate_json(text)
@@ -307,7 +315,9 @@ def _adapter() -> TypeAdapter[RunRecord]:
 
 
 def _check_header(text: str | bytes, source: str) -> None:
-    """Rejects a file of a different kind with one short message, instead of a list of all the fields that it lacks."""
+    """Raises BadRecord if the text is not a run record of a supported version. This gives one short message instead of a list of all
+    missing fields.
+    """
     expected = f'expected the JSON record of a chaos run, {{"format": "{FORMAT}", "version": {VERSION}, ...}}'
     try:
         fields = json.loads(text)

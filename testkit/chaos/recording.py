@@ -17,7 +17,7 @@ from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.verdict import Verdict
 
 PROGRESS_MAX = 600
-"""The maximum number of points in a node's progress curve. This is more than a screen can show."""
+"""The maximum number of points in a node's progress curve. A report page cannot usefully show more."""
 RESOURCE_SAMPLES_MAX = 3_600
 """The maximum number of resource samples per process, which covers one hour."""
 
@@ -33,7 +33,7 @@ def impacts(meter: OperationMeter, bands: Sequence[FaultBand], observer: Cluster
 
 
 def node_exits(unexpected: Sequence[local.UnexpectedExit], tried: Sequence[Injection], began_ns: int) -> tuple[NodeExit, ...]:
-    """Returns the nodes that stopped unexpectedly, each with the fault that explains it, if any."""
+    """Returns a record of each unexpected node exit, including the fault that explains the exit, if any."""
     return tuple(
         NodeExit(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explain_exit(each, tried), each.log) for each in unexpected
     )
@@ -44,7 +44,7 @@ def roles(observer: ClusterMonitor) -> dict[str, tuple[RoleSpan, ...]]:
 
 
 def progress(observer: ClusterMonitor) -> tuple[dict[str, tuple[Progress, ...]], tuple[str, ...]]:
-    """Returns the progress curves, downsampled if they are long, and a note if points were dropped."""
+    """Returns a pair: each node's progress curve, downsampled if it is long, and notes about any downsampling."""
     found: dict[str, tuple[Progress, ...]] = {}
     longest = 1
     for name, timeline in observer.timelines.items():
@@ -55,14 +55,18 @@ def progress(observer: ClusterMonitor) -> tuple[dict[str, tuple[Progress, ...]],
 
 
 def resource_samples(observer: ClusterMonitor) -> tuple[dict[str, tuple[ResourceSample, ...]], tuple[str, ...]]:
-    """Returns the resource samples of each process, downsampled if there are many, and a note if samples were dropped."""
+    """Returns a pair: each process's resource samples, downsampled if there are many, and notes about any downsampling."""
     step = -(-max(map(len, observer.held.values()), default=0) // RESOURCE_SAMPLES_MAX) or 1
     found = {name: tuple(series[::step]) for name, series in observer.held.items()}
     return found, (f"Resource usage was downsampled to one sample in {step}.",) if step > 1 else ()
 
 
 def violation_ms(checks: Sequence[Verdict]) -> float | None:
-    """Returns the time of the first violation: the return of the first stuck operation, or else of the finding's last operation."""
+    """Returns the time of the first violation, or None if there was none.
+
+    This is the time at which the first operation that could not be linearized returned. If the finding has no such operation, the return
+    time of its last operation is used.
+    """
     for check in checks:
         for finding in check.findings:
             shown = [finding.operations[at] for at in finding.stuck] or list(finding.operations[-1:])
@@ -72,9 +76,9 @@ def violation_ms(checks: Sequence[Verdict]) -> float | None:
 
 
 def unavailability(costs: Sequence[FaultImpact], single: Collection[str], election_timeout_ms: float) -> list[float]:
-    """Returns the sorted unavailability, in election timeouts, of each isolated fault from which the service recovered under load.
+    """Returns the unavailability caused by each fault in `single`, measured in election timeouts and sorted in ascending order.
 
-    The last faults of a run are healed without load, so they do not count.
+    Only faults from which the service recovered under load count. The last faults of a run are healed without load, so they are excluded.
     """
     known = [gap for gap in costs if gap.fault in single and gap.heal_to_first_success_ms is not None]
     return sorted(gap.unavailable_ms / election_timeout_ms for gap in known if gap.unavailable_ms is not None)

@@ -1,8 +1,8 @@
 """Orchestrates a chaos run: cluster startup, load, faults, healing, convergence, final reads and the verdict.
 
 - No fault is injected until the cluster is healthy and has acknowledged as many operations as the workload requires.
-- The load stops while the last faults are still active. They are then healed, and only a healed cluster is required to converge.
-- A run heals the cluster before it ends, whatever the reason for ending.
+- The load stops while the last faults are still active. The cluster is then healed, and only a healed cluster is required to converge.
+- A run always heals the cluster before exiting, even after an error or an interruption.
 """
 
 import asyncio
@@ -35,7 +35,9 @@ from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 
 T = TypeVar("T")
 LOAD_S_MIN = 2.0
-"""The minimum duration of the load before and after the faults. It is extended, up to LOAD_S_MAX, until there are enough operations."""
+"""The minimum duration of the load phases before and after the faults. Each phase is extended, up to `LOAD_S_MAX`, until enough operations
+have been acknowledged.
+"""
 LOAD_S_MAX = 60.0
 POLL_S = 0.1
 READ_BACK_S = 5.0
@@ -43,7 +45,7 @@ HISTORY, RECORD, REPORT = "history.jsonl", "run.json", "report.html"
 INTERRUPTED = "The run was interrupted."
 """The reason that is recorded for an interrupted run."""
 STATES_MAX = 10_000_000
-"""The checker's state limit, which corresponds to about two gigabytes."""
+"""The maximum number of states that a checker explores. This many states take about 2 GB of memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +65,7 @@ class RunOptions:
 
 
 class Broken(QuorateError):
-    """The run cannot continue. Its observations so far are still evaluated."""
+    """The chaos run cannot continue. The observations made so far are still evaluated."""
 
 
 @dataclass(slots=True)
@@ -86,7 +88,9 @@ class _Observations:
 
 
 class ChaosRun:
-    """One chaos run. `run` returns its record. The constructor raises Unplannable if the duration is too short for the scenario."""
+    """A single chaos run. Call `run` to execute it and get its record. The constructor raises Unplannable if the duration is too short for
+    the scenario.
+    """
 
     def __init__(self, options: RunOptions, cluster: ClusterUnderTest, report_progress: Callable[[str], None]) -> None:
         self._options = options
@@ -100,7 +104,7 @@ class ChaosRun:
         self._is_healed = False
         self._task: asyncio.Task[object] | None = None
         self._is_ending = False
-        """True while the run is healing or writing its record after finishing or being interrupted. Further interruptions are ignored."""
+        """True while the run is healing the cluster or writing its record. Interruptions are ignored during that time."""
         self._end_ms = 0.0
         self._observer: ClusterMonitor
         self._kind = named(options.workload)
@@ -126,8 +130,8 @@ class ChaosRun:
     async def run(self) -> RunRecord:
         """Executes the run and returns its record.
 
-        Before any fault is injected, a failure or interruption raises QuorateError or CancelledError. After that, the run heals the cluster
-        and returns a record of what it observed.
+        A failure or interruption before the first fault is injected raises QuorateError or CancelledError. After a later failure or
+        interruption, the run heals the cluster and returns a record of what it observed.
         """
         options, cluster = self._options, self._cluster
         self._task = asyncio.current_task()
@@ -166,7 +170,9 @@ class ChaosRun:
         return await self._cluster.calibration()
 
     async def _run_workload(self) -> None:
-        """Runs the workload from the first operation to the last. Errors become evidence or reasons for an inconclusive verdict."""
+        """Runs the workload through all phases. Errors are recorded as evidence, or as reasons for an inconclusive verdict, instead of
+        being raised.
+        """
         async with self._workload:
             try:
                 await self._guarded(self._run_phases())
@@ -279,7 +285,7 @@ class ChaosRun:
             await asyncio.sleep(POLL_S)
 
     async def _judge(self) -> None:
-        """Runs the checkers while the proxy still has the frames around a violation."""
+        """Runs the checkers. This happens before the proxy stops, so that the frames around a violation can still be fetched."""
         found = self._observed
         self._is_ending = False  # The checkers may be interrupted.
         self._report_progress("checking")
@@ -296,7 +302,8 @@ class ChaosRun:
             self._is_ending = True
         for verdict in self._workload.verdicts():
             if found.checks or verdict.answer is Validity.INVALID:
-                found.checks += (verdict,)  # This verdict does not replace a history check, but its violations always count.
+                # A workload's own verdict cannot substitute for a history check, but a violation that it reports always counts.
+                found.checks += (verdict,)
 
     @property
     def _command(self) -> str:
@@ -308,7 +315,7 @@ class ChaosRun:
 
     @property
     def _bands(self) -> tuple[FaultBand, ...]:
-        """All fault bands. They are sorted by start time if the workload has faults of its own."""
+        """The intervals of all faults in the run. They are sorted by start time if the workload injected faults of its own."""
         others = self._workload.bands
         return tuple(sorted((*self._fault_plan.bands, *others), key=lambda band: band.start_ms)) if others else self._fault_plan.bands
 
@@ -346,7 +353,7 @@ class ChaosRun:
         )
 
     def _without_snapshot(self) -> Iterator[str]:
-        """Yields a message for each node that did not catch up from a snapshot as the scenario expects."""
+        """Yields a message for each node that did not catch up from a snapshot, if the scenario expects nodes to do so."""
         if self._options.scenario.expect.snapshots:
             logs = {name: self._cluster.cluster.log_path(name) for name in self._cluster.names}
             restored = {name: snapshot_checks.restored_ms(log, self._started) for name, log in logs.items()}

@@ -1,7 +1,7 @@
 """Defines a chaos scenario: the cluster, its load, the fault schedule, and the expected result.
 
-A scenario defines everything except the engine, the seed and the duration, which each run may choose. It is fully validated before anything
-starts.
+Each run can choose its own engine, seed and duration, and the scenario defines everything else. A scenario is fully validated before
+anything starts.
 """
 
 from dataclasses import dataclass, field
@@ -27,7 +27,9 @@ CONVERGE_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A closed-loop load. Each client sends a request only after the previous response, and no faster than its share of `rate`."""
+    """The parameters of a closed-loop load. Each client waits for a response before it sends the next request, and never exceeds its share
+    of `rate`.
+    """
 
     clients: int = 24
     rate: int = 900
@@ -35,15 +37,19 @@ class Load:
     keys: int = 8
     """The number of keys that all clients write. Each client also has a counter key that only it writes."""
     hot: float = 0.3
-    """The fraction of operations that go to the single hot key."""
+    """The fraction of operations that target the single hot key."""
     reads: float = 0.5
     swaps: float = 0.15
     lease_reads: float = 0.1
-    """The fraction of reads that are lease reads. The other reads are linearizable and go to the client's own node."""
+    """The fraction of reads that are served under the leader's lease. The remaining reads are linearizable reads sent to the node that the
+    client is assigned to.
+    """
     value_bytes: int = 16
     timeout_s: float = 2.0
     exactly_once: bool = True
-    """If False, clients use no sessions and retry an uncertain write as a new command. This is for control runs that must fail."""
+    """If False, clients use no sessions and retry a write with an unknown outcome as a new command. Use False only for control runs, which
+    are expected to fail.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,14 +69,16 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class RandomFaults:
-    """The faults from which the seed chooses, and their timing."""
+    """The faults from which a run chooses at random, and their timing."""
 
     faults: tuple[tuple[str, Fault], ...]
     every_s: tuple[float, float] = BETWEEN_S_DEFAULT
-    """The range of the interval between the starts of two faults."""
+    """The minimum and maximum time between the starts of two consecutive faults."""
     for_s: tuple[float, float] = BETWEEN_S_DEFAULT
     stable_s: float = STABLE_S_DEFAULT
-    """The fault-free period after overlapping faults have ended, in which the healed cluster can show that it works."""
+    """The length of the fault-free period that follows each group of overlapping faults. It gives the cluster time to show that it has
+    recovered.
+    """
     together: int = TOGETHER_DEFAULT
     """The maximum number of concurrent faults."""
 
@@ -81,9 +89,9 @@ class Expectations:
     """The number of election timeouts within which writes must be acknowledged again while a majority is healthy and connected."""
     converge_within_s: float = CONVERGE_S
     snapshots: bool = False
-    """If True, nodes that were down or partitioned must catch up from a snapshot. Otherwise the run is INCONCLUSIVE."""
+    """If True, nodes that were down or partitioned must catch up from a snapshot. If one does not, the run is INCONCLUSIVE."""
     control: bool = False
-    """If True, the run is a control that must end as VIOLATED, which shows that the checkers detect violations."""
+    """If True, the scenario is a negative control. Its run must end as VIOLATED, which shows that the checkers detect violations."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Loads scenarios from YAML files or by name.
+"""Loads scenarios from YAML files, and built-in scenarios by name.
 
 Every mistake in a file, such as an unknown field, node, fault or unit, is reported with its line number.
 """
@@ -162,7 +162,7 @@ def _load(node: YamlValue) -> Load:
         values["timeout_s"] = values.pop("timeout")
     made = Load(**values)  # type: ignore[arg-type]  # Each value was parsed by the reader for its field.
     if made.reads + made.swaps > 0.95:
-        raise node.error("reads and swaps must add up to at most 95%, to leave room for writes")
+        raise node.error(f"reads and swaps must add up to at most 95% to leave room for writes, got {made.reads + made.swaps:.1%}")
     return made
 
 
@@ -216,7 +216,7 @@ def _check_possible(fault: Fault, nodes: Sequence[str]) -> None:
     """
     check_nodes(fault, nodes)
     modes = default_modes(nodes)
-    # Any node can stand in for the leader, because a selector matches the same number of nodes whichever node leads.
+    # Any node can stand in for the leader, because the number of nodes that a selector matches does not depend on which node is the leader.
     selection = Selection(nodes, tuple(modes), 0, nodes[0])
     if isinstance(fault, LinkFault):
         try:

@@ -1,9 +1,9 @@
 """Computes when each fault of a run starts and ends, based only on the scenario, the seed and the duration.
 
 - The same inputs give the same schedule, so a run can be repeated. Selectors such as `leader` are resolved when the fault begins.
-- Every step runs for its full time at least once. A duration that is too short for that is rejected.
-- No fault is planned to end after the duration, and the last faults end exactly with it, so that the load stops while they are active.
-  Operations in flight at that time get no response, which produces the histories that are hardest to explain.
+- Every step of the scenario runs in full at least once. A run duration that is too short for that is rejected.
+- No fault is planned to outlast the fault phase, and the last faults end exactly when that phase ends, so that the load stops while they
+  are active. Operations in flight at that time get no response, which produces the histories that are hardest to check.
 """
 
 from collections.abc import Sequence
@@ -17,11 +17,11 @@ from quorate.testkit.chaos.scenario import RandomFaults, Scenario, Step
 from quorate.units import format_duration
 
 FAULTS_MAX = 5_000
-"""The maximum number of faults in one run, which is more than an hour at one fault per second."""
+"""The maximum number of faults in one run. At one fault per second, this allows a run of more than an hour."""
 ROUND_PAUSE_S = 2.0
-"""The pause between two rounds of a schedule."""
+"""The pause between two repetitions of a scenario's steps."""
 SEED_BITS = 32
-"""The size of each fault's own seed."""
+"""The number of bits in the seed that each fault receives."""
 
 
 class Unplannable(QuorateError):
@@ -38,7 +38,7 @@ class PlannedFault:
     for_s: float
     seed: int
     drawn: bool = False
-    """True if the fault was chosen at random. Such a fault may turn out to be impossible at its planned time."""
+    """True if the fault was chosen at random. Such a fault might be impossible to inject at its planned time."""
     repeats: bool = False
     """True if the fault is a repetition of a step."""
 
@@ -48,12 +48,14 @@ class PlannedFault:
 
     @property
     def is_needed(self) -> bool:
-        """True if the fault must be injected. Other faults may be skipped on a slow machine."""
+        """True if the fault must be injected. If False, the fault can be skipped on a slow machine."""
         return not (self.drawn or self.repeats)
 
 
 def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFault]:
-    """Returns the faults in order of start time. If the duration is too short, raises Unplannable with the minimum duration."""
+    """Returns the planned faults in order of start time. If the duration is too short, raises Unplannable with a message that states the
+    minimum duration.
+    """
     least_s = max([*ends_s(scenario.schedule), scenario.random.for_s[1] if scenario.random is not None else 0.0])
     if duration_s < least_s:
         least, given = format_duration(least_s * 1_000, "parseable"), format_duration(duration_s * 1_000, "parseable")
@@ -71,7 +73,9 @@ def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFa
 
 
 def ends_s(steps: Sequence[Step]) -> list[float]:
-    """Returns the time at which each step first ends, or infinity if it follows a step that repeats until the end."""
+    """Returns the end time of each step's first occurrence. The time is infinite for a step that must wait for an endlessly
+    repeating step.
+    """
     found: list[float] = []
     above_s = 0.0
     for step in steps:
@@ -85,7 +89,9 @@ def ends_s(steps: Sequence[Step]) -> list[float]:
 
 
 def _align_with_end(plan: list[PlannedFault], duration_s: float) -> list[PlannedFault]:
-    """Delays the last fault so that it ends with the plan. Faults that overlap or adjoin it move too, preserving their relative times."""
+    """Delays the last fault so that it ends exactly at `duration_s`. Faults that overlap or adjoin the last fault are delayed by the same
+    amount.
+    """
     first, until_s = 0, 0.0
     for at, planned in enumerate(plan):
         if planned.at_s > until_s:
@@ -96,13 +102,15 @@ def _align_with_end(plan: list[PlannedFault], duration_s: float) -> list[Planned
 
 
 def _plan_steps(steps: Sequence[Step], duration_s: float) -> list[PlannedFault]:
-    """Plans the scenario's steps. Steps with `every` repeat independently, and the others repeat in rounds while a whole round fits."""
+    """Plans the scenario's steps. A step with `every` repeats on its own interval. The remaining steps repeat as one sequence for as long
+    as the whole sequence fits.
+    """
     found: list[PlannedFault] = []
     ends = ends_s(steps)
     length_s = max((end_s for step, end_s in zip(steps, ends) if step.every_s is None), default=0.0)
     for step, end_s in zip(steps, ends):
         every_s, whole_s = (length_s + ROUND_PAUSE_S, length_s) if step.every_s is None else (step.every_s, step.for_s)
-        # The count is capped, but at a value that still fails the FAULTS_MAX check.
+        # The count is capped to bound memory, but the cap is high enough that the FAULTS_MAX check still fails.
         count = min(int((duration_s - whole_s) / every_s) + 1, FAULTS_MAX + 1)
         found += [
             _planned_fault(end_s - step.for_s + at * every_s, step.for_s, step.text, step.fault, repeats=at > 0) for at in range(count)
@@ -116,7 +124,7 @@ def _planned_fault(at_s: float, for_s: float, text: str, fault: Fault, *, drawn:
 
 
 def _plan_random(random: RandomFaults, rng: Dice, duration_s: float) -> list[PlannedFault]:
-    """Plans the random faults. Up to `together` of them overlap, followed by a fault-free period."""
+    """Plans the random faults in groups. Up to `random.together` faults overlap, and each group is followed by a fault-free period."""
     found: list[PlannedFault] = []
     now_s = 0.0
     running: list[float] = []

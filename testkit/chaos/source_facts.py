@@ -1,4 +1,4 @@
-"""Collects facts about a run: the source commit, the command that repeats the run, and the resource usage of its processes."""
+"""Collects information about a chaos run: the source commit, the command that repeats the run, and the resource usage of its processes."""
 
 import os
 import shlex
@@ -13,14 +13,17 @@ KIB_PER_MIB = 1024
 
 
 def source() -> str:
-    """Returns the commit of a source checkout, marked if there are local changes, or otherwise the package version."""
+    """Returns the Git commit of the source checkout, with "+changes" appended if it has local changes. Outside a checkout, returns the
+    package version.
+    """
     return commit("+changes") or f"version {version('quorate')}"
 
 
 def command(scenario: str, engine: str, seed: int, duration_s: float, data: Path | None = None, workload: str = "") -> str:
-    """Returns the command that repeats a run with the same plan, though not with the same interleaving of processes.
+    """Returns the command that repeats a run. The repeated run has the same fault plan, but its processes can interleave differently.
 
-    `scenario` is a name or file, or is empty for the workload's default. `data` is the directory of a running cluster to reuse.
+    `scenario` is a name or a file path, or is empty to select the workload's default scenario. `data` is the directory of a running cluster
+    to reuse.
     """
     arguments = ["quorate", "chaos", "run", *filter(None, [scenario]), "--engine", engine, "--seed", str(seed)]
     arguments += ["--duration", f"{duration_s:g}s"] + (["--workload", workload] if workload else [])

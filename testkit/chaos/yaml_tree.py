@@ -1,6 +1,7 @@
 """Parses YAML into values that remember their line numbers, for use in error messages.
 
-An error names FILE:LINE, the field, the problem and the accepted values. It is always raised before anything starts.
+An error message gives the location as FILE:LINE, followed by the field, the problem and the accepted values. All such errors are raised
+before a run starts.
 """
 
 import re
@@ -16,7 +17,7 @@ from quorate.units import AmbiguousValue, parse_number, parse_whole_number
 
 T = TypeVar("T")
 SIZE_MAX = 1 << 20
-"""The maximum length of a scenario's text. Anything longer cannot be a scenario."""
+"""The maximum length of a scenario file, in characters. A longer file is assumed not to be a scenario."""
 
 
 class BadScenario(QuorateError):
@@ -122,7 +123,7 @@ class YamlValue:
             value = yaml.SafeLoader("").construct_object(self._node, deep=True)
         except (ValueError, yaml.YAMLError):
             raise self.error(f"cannot parse {self._shown}; put it in quotes if it is a string") from None
-        # The number parsers need the original text, because `1.000` may have been meant as one thousand.
+        # The number parsers need the original text, because the author might have written `1.000` to mean one thousand.
         return WrittenFloat(self.text()) if isinstance(value, float) and re.fullmatch(r"[0-9]+\.[0-9]+", self.text()) else value
 
     @property
@@ -153,7 +154,10 @@ def parse_yaml(text: str, source: str) -> YamlValue:
 
 
 def _reject_aliases(text: str, source: str) -> None:
-    """Rejects aliases, because an aliased value has only one line number for several locations and can contain itself."""
+    """Raises BadScenario if the document uses YAML aliases.
+
+    An aliased value appears in several places but has only one line number, and it can contain itself.
+    """
     for token in yaml.scan(text, Loader=yaml.SafeLoader):
         if isinstance(token, yaml.AliasToken):
             raise BadScenario(

@@ -2,15 +2,17 @@
 
 | function | argument | result |
 |---|---|---|
-| transfer | (from, to, amount) | anything; a transfer rejected for insufficient funds counts as failed |
+| transfer | (from, to, amount) | ignored; a transfer rejected for insufficient funds counts as failed |
 | read | None | ((account, balance), ...) for all accounts |
 
-The fact `initial` is ((account, balance), ...) before the first transfer. Without it, the first read that returned defines the accounts and
-their total. The fact `negative_balances` is true if accounts may be overdrawn.
+The history's metadata (`History.facts`) can have two entries. `initial` holds the opening balances as ((account, balance), ...). If
+`initial` is absent, the first read that returned defines the accounts and their total. `negative_balances` is true if overdrafts are
+allowed.
 
-First, each read must show the same accounts, the same total and no negative balance. A wrong total is explained by the transfers that are
-only half visible in the read. If all reads pass, one order of transfers and reads, consistent with real time, must produce every balance
-that was read. `bank_order` searches for that order. If the opening balances are not given, the slower `linearizability` checker is used.
+First, each read must show the same accounts, the same total and no negative balance. For a wrong total, the checker looks for transfers of
+which the read saw only the debit or only the credit. If all reads pass, there must also be an order of transfers and reads that respects
+real time and produces every balance that was read. The `bank_order` module searches for that order. If the opening balances are not given,
+the slower `linearizability` checker is used.
 
 The workload is from Jepsen (Kingsbury 2013). The order is a linearization as defined by Herlihy and Wing.
 """
@@ -27,9 +29,11 @@ from quorate.testkit.checkers.verdict import FINDINGS_MAX, Budget, BudgetMeter, 
 
 MODEL = "bank"
 TRANSFERS_LISTED_MAX = 12
-"""The maximum number of transfers listed with a read that they cannot explain."""
+"""The maximum number of transfers that are listed in the finding for an unexplained read."""
 CANDIDATES_MAX = 24
-"""The number of transfers nearest to a bad read that are tried as half visible. This gives about 300 pairs and a few thousand sums."""
+"""The number of transfers near an incorrect read that are tested for having been only half visible to that read. This gives about 300 pairs
+and a few thousand sums.
+"""
 
 Account = Hashable
 Vector = tuple[int, ...]
@@ -57,7 +61,9 @@ def check_bank(history: History, budget: Budget) -> Verdict:
 
 
 def _search_order(history: History, bank: "BankModel", meter: BudgetMeter) -> tuple[Validity, str, tuple[Finding, ...]]:
-    """Searches for an order. Returns the result, a clause that completes the verdict's reason, and the findings."""
+    """Searches for a valid order of transfers and reads. Returns a triple: the validity, a clause that completes the verdict's reason, and
+    the findings.
+    """
     moving = [operation for operation in history.operations if operation.function == "transfer" and operation.outcome is not Outcome.FAILED]
     transfers = [Transfer(operation, bank.change(operation)) for operation in moving]
     reads = [Read(operation, bank.vector(balances(operation))) for operation in bank.reads]
@@ -71,7 +77,7 @@ def _search_order(history: History, bank: "BankModel", meter: BudgetMeter) -> tu
 
 
 def _no_order_finding(bank: "BankModel", search: OrderSearch) -> Finding:
-    """Returns a finding for the read that follows the longest partial order, which no set of transfers explains."""
+    """Returns a finding for the first read that no set of transfers can explain, which is the read that follows the longest valid order."""
     read = search.next_reads(search.stuck)[0]
     last = search.stuck.last
     differs = ", ".join(
@@ -95,8 +101,8 @@ def _no_order_finding(bank: "BankModel", search: OrderSearch) -> Finding:
 class BankModel(Model):
     """The sequential model of a bank.
 
-    A state is a pair. The first item is true if the balances are known. The second holds each balance or, while the balances are unknown,
-    the net change of each.
+    A state is a pair. The first item is True if the balances are known. The second item holds the balance of each account or, while the
+    balances are unknown, the net change of each account.
     """
 
     name = MODEL
@@ -262,7 +268,11 @@ class _ReadChecker:
     def _halves(
         self, read: Operation, base: Operation | None, certain: list[Operation], optional: list[Operation]
     ) -> list[tuple[Operation, str]]:
-        """Returns the fewest half-visible transfers (at most two) that explain a read, together with at most two fully visible ones."""
+        """Finds the transfers of which a read saw only the debit or only the credit.
+
+        Returns the smallest such set (at most two transfers) that explains the read, each paired with the side that was seen. The
+        explanation can also assume that up to two concurrent transfers were fully visible.
+        """
         bank = self._bank
         left = _minus(bank.vector(balances(read)), bank.vector(bank.initial_balances if base is None else balances(base)))
         for transfer in certain:
@@ -325,7 +335,7 @@ class _ReadChecker:
         ]
 
     def _optional(self, read: Operation, base: Operation | None) -> list[Operation]:
-        """Returns the transfers that may be visible in `read` and may be missing from `base`."""
+        """Returns the transfers that could be visible in `read` without being visible in `base`, excluding those that certainly are."""
         begin = -1 if base is None else base.called
         certain = set(map(id, self._certain(read, base)))
         return [

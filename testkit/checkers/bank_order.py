@@ -1,10 +1,10 @@
 """Searches for an order of transfers and reads that respects real time and in which every read reflects the transfers before it.
 
-Transfers commute, so only the set of transfers between two reads matters, and a set whose sum is zero can be postponed. The search
-therefore advances from read to read. Some transfers must precede the next read: those that returned before the read was invoked, and those
-that returned before another transfer of the set was invoked. To these the search adds the smallest sets of concurrent or indeterminate
-transfers that account for the remaining difference. The search is iterative and never visits a state twice. A state is the set of reads and
-transfers ordered so far.
+Transfers commute, so only the set of transfers between two reads matters, and a set of transfers whose net effect is zero can be postponed.
+The search therefore advances from read to read. A transfer must precede the next read if it returned before that read was invoked, or
+before another transfer that precedes the read was invoked. To these required transfers, the search adds the smallest sets of concurrent or
+indeterminate transfers that account for the remaining difference in balances. The search is iterative and never visits a state twice. A
+state is the set of reads and transfers ordered so far.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,8 +14,8 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.verdict import BudgetMeter, OutOfBudget
 
 SETS_MAX = 4_000
-"""The maximum number of transfer sets tried between two reads, which takes tens of milliseconds. Beyond this limit the search continues
-elsewhere and can no longer prove that no order exists.
+"""The maximum number of transfer sets tried between two reads. Trying this many takes tens of milliseconds. If the limit is reached, the
+search continues with other orders but can no longer prove that no valid order exists.
 """
 
 Vector = tuple[int, ...]
@@ -29,7 +29,7 @@ class Transfer:
 
     @property
     def returned(self) -> int:
-        """The position of the return, or NEVER for an indeterminate transfer, which need not take effect."""
+        """The position of the transfer's return in the history, or `NEVER` if its outcome is unknown and it need not take effect."""
         operation = self.operation
         return operation.returned if operation.outcome is Outcome.OK and operation.returned is not None else NEVER
 
@@ -55,7 +55,9 @@ class SearchState:
 
 
 class OrderSearch:
-    """A search for a valid order. If `run` finds none, `stuck` is the state after the longest partial order."""
+    """A search for a valid order of transfers and reads. If `run` finds no such order, `stuck` is the state after the longest
+    valid prefix.
+    """
 
     def __init__(self, initial_balances: Vector, transfers: Sequence[Transfer], reads: Sequence[Read], meter: BudgetMeter) -> None:
         self._reads = sorted(reads, key=lambda read: read.operation.called)
@@ -65,7 +67,7 @@ class OrderSearch:
         self._meter = meter
         self._seen: set[tuple[int, int]] = set()
         self._incomplete_reason = ""
-        """The reason why some sets between two reads were not tried, or an empty string."""
+        """The reason why some sets of transfers were not tried, or an empty string if the search has been exhaustive."""
         self.stuck = SearchState(0, 0, initial_balances, None)
 
     @property
@@ -98,7 +100,9 @@ class OrderSearch:
         return True
 
     def next_reads(self, state: SearchState) -> list[Read]:
-        """Returns the reads that can come next, sorted by return. Each was invoked before any remaining read returned."""
+        """Returns the reads that can come next in the order, sorted by return position. A read can come next if it was invoked before every
+        other remaining read returned.
+        """
         reads, end = [], NEVER
         for index in range(_first_clear(state.reads), len(self._reads)):
             read = self._reads[index]
@@ -132,7 +136,7 @@ class OrderSearch:
             wanted = tuple(after - before for after, before in zip(read.balances, state.balances))
             gaps.append((read, needed, wanted))
             if not needed and not any(wanted):
-                gaps = gaps[-1:]  # The read matches the state, so if any valid order exists, one has the read here.
+                gaps = gaps[-1:]  # The read matches the current balances, so placing it next cannot rule out a valid order.
                 break
         for read, needed, wanted in gaps:
             place = self._place(read, state)
@@ -149,7 +153,7 @@ class OrderSearch:
         return index
 
     def _sets(self, wanted: Vector, candidates: list[int], needed: frozenset[int]) -> Iterator[frozenset[int]]:
-        """Yields the sets of candidates that contain `needed` and change the balances by `wanted`, smallest first."""
+        """Yields the sets of candidate transfers that contain `needed` and change the balances by `wanted`, smallest set first."""
         sets = [self._closed(needed, candidates)]
         seen = set(sets)
         for chosen in sets:  # The list grows during iteration.
@@ -171,9 +175,10 @@ class OrderSearch:
                 return
 
     def _branch_candidates(self, rest: list[int], left: list[int]) -> list[int]:
-        """Returns the candidates for the unbalanced account that has the fewest, or an empty list if there is no solution.
+        """Returns the transfers to try next, or an empty list if the transfers in `left` cannot produce the balance changes in `rest`.
 
-        Every set that accounts for `rest` contains one of these candidates.
+        Among the accounts that still need to change, the one that is affected by the fewest transfers is chosen, and those transfers are
+        returned. Every set of transfers that produces `rest` must contain one of them.
         """
         choices: list[list[int]] = [[] for _ in rest]
         gains, losses = [0] * len(rest), [0] * len(rest)
@@ -190,7 +195,7 @@ class OrderSearch:
         return min((choices[account] for account, wanted in enumerate(rest) if wanted), key=len)
 
     def _closed(self, chosen: frozenset[int], candidates: list[int]) -> frozenset[int]:
-        """Extends `chosen` with all candidates that returned before one of its members was invoked."""
+        """Returns `chosen` plus every candidate transfer that returned before a transfer in `chosen` was invoked."""
         latest = max((self._transfers[index].operation.called for index in chosen), default=-1)
         return chosen.union(index for index in candidates if self._transfers[index].returned < latest)
 

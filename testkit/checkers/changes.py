@@ -1,10 +1,10 @@
-"""Extracts the changes and observations of each key-value operation in a history, with their revisions.
+"""Extracts what each key-value operation in a history wrote and read, and at which revisions.
 
-The operations are those of the `kv` model (see `models.keyvalue`) plus `write`. A `write` has the argument (session, sequence, value) and
-is a put that a client may retry with the same session and sequence. Results without revisions are ignored.
+The supported operations are those of the `kv` model (see `models.keyvalue`) plus `write`. A `write` is a put with the argument (session,
+sequence, value), and a client can retry it with the same session and sequence. Results without revisions are ignored.
 
-A write without a response may have made any of the changes that it requested, in either branch. A range deletion may have deleted any key
-in its range.
+An operation without a response might have made any of the changes that it requested, including those in either branch of a transaction. A
+range deletion might have deleted any key in its range.
 """
 
 from collections.abc import Iterator
@@ -60,9 +60,11 @@ class Access:
     """The ranges in which the operation deleted, or may have deleted, some keys."""
     observations: list[Observation] = field(default_factory=list)
     read_ranges: list[Bounds] = field(default_factory=list)
-    """The ranges that the operation read completely. A key in these ranges that has no observation was absent."""
+    """The ranges that the operation read completely. If a key in these ranges is not in `observations`, the key did not exist."""
     revision: int = 0
-    """The revision that the operation created, the store's revision if it changed nothing, or 0 if the revision is unknown."""
+    """The revision that the operation created. If the operation changed nothing, this is the store's revision at the time. It is 0 if the
+    revision is unknown.
+    """
 
     @property
     def wrote(self) -> bool:
@@ -70,7 +72,9 @@ class Access:
 
     @property
     def command(self) -> object:
-        """The identity of the command. Retries with the same (session, sequence) share it, and any other operation has its own."""
+        """A value that identifies the command. Retries with the same (session, sequence) have the same value, and every other operation has
+        a unique one.
+        """
         operation = self.operation
         return as_tuple(operation.argument)[:2] if operation.function == "write" else operation.called
 
@@ -168,7 +172,9 @@ def _fill(access: Access) -> None:
 
 
 def _modification(result: object) -> tuple[bool, int]:
-    """Parses the response to a deletion or swap. Returns whether it changed, or may have changed, anything, and its revision."""
+    """Parses the response to a deletion or compare-and-swap. Returns a pair: whether the operation might have changed anything, and its
+    revision.
+    """
     if result is None or isinstance(result, bool):
         return result is not False, 0
     did, revision = as_tuple(result, 2)

@@ -17,10 +17,10 @@ from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.checkers.watches import check_watches
 
 COMPARES_VALUES = frozenset(("register", "cas", "lock", "semaphore", "queue", "bank", "list-append"))
-"""The models whose keys and values may be of any type. The other models validate each type."""
+"""The models that accept keys and values of any type. The remaining models validate the types themselves."""
 
 _RETURNS_VALUES = frozenset(("read", "dequeue", "txn"))
-"""The functions that return values. The results of other functions are flags."""
+"""The history functions whose results are data values. The results of all other functions are success flags."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,9 @@ def _run_checker(model: str, run: Callable[[History, Budget], Verdict], history:
 
 
 def _reject_mixed_booleans(history: History) -> None:
-    """Raises BadHistory if both true and 1, or both false and 0, occur as values or as keys, because Python treats them as equal."""
+    """Raises BadHistory if a history mixes true with 1, or false with 0, among its values or among its keys. Python would treat the two as
+    equal.
+    """
     seen: dict[tuple[str, object], tuple[type, int]] = {}
     facts = (("value", 1, history.facts.get(name)) for name in ("initial", "initial_by_key"))
     for what, line, value in (*facts, *(each for operation in history.operations for each in _values(operation))):

@@ -1,12 +1,13 @@
-"""Explains why a partition is not linearizable, using as few operations as possible.
+"""Explains why a partition of a history, such as the operations on one key, is not linearizable. The explanation uses as few operations as
+possible.
 
 An explanation must hold for the whole history. Removing a write can make a correct read look wrong, so operations are *relaxed* instead of
-removed. A relaxed read is dropped. Any other relaxed operation loses its result and its return, so it may take effect at any time or never.
+removed. A relaxed read is dropped. Any other relaxed operation loses its result and its return, so it can take effect at any time or never.
 Every linearization of the whole history is also a linearization of the relaxed history, so a violation in the relaxed history is also a
 violation in the original.
 
-If the search fails with the relaxed operations, it also fails without them. Relaxed operations that the best order does not use therefore
-need not be shown.
+If the search fails with the relaxed operations, it also fails without them. A relaxed operation therefore needs to be shown only if it is
+part of the longest valid order.
 """
 
 from collections.abc import Hashable, Sequence
@@ -18,22 +19,28 @@ from quorate.testkit.checkers.search import Search
 from quorate.testkit.checkers.verdict import Finding
 
 STEPS_MAX = 200_000
-"""The step limit for all attempts combined, which is a few tenths of a second. Stopping early gives a longer but still valid
-explanation.
+"""The maximum total number of search steps spent on shrinking a counterexample, which amounts to a few tenths of a second. If the limit is
+reached, the explanation is longer but still valid.
 """
 TURNS_PER_ATTEMPT_MAX = 1
-"""An attempt that needs more turns is treated as not having failed, because many quick attempts find more than a few long ones."""
+"""The maximum number of time slices that one shrinking attempt gets from `Search.run`. An attempt that needs more is abandoned, because
+many quick attempts shrink a counterexample better than a few long ones.
+"""
 SENTENCE_OPERATIONS_MAX = 4
 """The maximum number of operations described in a sentence. Further operations are only counted."""
 CONTEXT_OPERATIONS = 4
-"""The number of operations shown from the end of the order when a hint explains the failure, or when no small counterexample is found."""
+"""The number of operations from the end of the longest valid order that are shown as context. They are shown if `Model.hint` explains the
+failure or if no small counterexample is found.
+"""
 COUNTEREXAMPLE_OPERATIONS_MAX = 12
-"""The size of the largest counterexample that is useful to a reader. Beyond it, the end of the longest order is shown instead."""
+"""The number of operations in the largest counterexample that is useful to a reader. For a larger counterexample, the end of the longest
+valid order is shown instead.
+"""
 NAME = "not linearizable"
 
 
 def explain(model: Model, key: Key, operations: Sequence[Operation], search: Search, initial: Hashable) -> Finding:
-    """Returns the finding for a partition whose search has failed."""
+    """Returns a finding that explains why the search found no linearization of a partition."""
     order = search.best()
     stuck = _stuck_operations(model, search.known, order, initial)
     context = [*order[-CONTEXT_OPERATIONS:], *stuck]
@@ -101,14 +108,14 @@ class _Shrinker:
         self._model = model
         self._initial = initial
         self._steps_left = STEPS_MAX
-        # The search never used operations invoked after the last return that it could not get past, so no attempt uses them either. An
-        # attempt proves that no order exists only if it fails without getting past that return.
+        # The failed search got stuck at the return at `stuck_at` and never used operations that were invoked later, so the attempts omit
+        # them too. An attempt therefore proves that no order exists only if it gets stuck at or before that return.
         self._kept = [operation for operation in search.known if operation.called < search.stuck_at]
         self._relaxed = [operation for operation in search.unknown if operation.called < search.stuck_at]
         self._whole = self._failed = search
 
     def result(self) -> tuple[list[Operation], Search]:
-        """Returns the remaining operations and the search that failed to linearize them."""
+        """Returns a pair: the operations that were not relaxed, and the search that failed to linearize them."""
         # Reads are relaxed first, because without them the remaining operations have fewer ways to fail late.
         self._relax_many([operation for operation in self._kept if self._model.is_read(operation)])
         self._relax_many(self._kept)
@@ -116,7 +123,7 @@ class _Shrinker:
         return self._kept, self._failed
 
     def _relax_many(self, candidates: Sequence[Operation]) -> None:
-        """Relaxes as many candidates as possible, first in halves, then in quarters, and finally one at a time."""
+        """Relaxes as many candidates as possible. It tries half of them at a time, then a quarter, and so on down to single operations."""
         size = max(1, len(candidates) // 2)
         while size:
             position = 0
@@ -128,7 +135,7 @@ class _Shrinker:
             size //= 2
 
     def _relax(self, chosen: Sequence[Operation]) -> bool:
-        """Relaxes the chosen operations if the rest is still not linearizable. Returns True if they were relaxed."""
+        """Relaxes the chosen operations if the history remains non-linearizable afterwards. Returns True if they were relaxed."""
         gone = {operation.called for operation in chosen}
         rest = [operation for operation in self._kept if operation.called not in gone]
         more = [relaxed(operation) for operation in chosen if not self._model.is_read(operation)]
@@ -138,7 +145,9 @@ class _Shrinker:
         return True
 
     def _keep_what_is_used(self) -> None:
-        """Restores the relaxed operations that the best order uses, because that order is shown with the original operations."""
+        """Restores the relaxed operations that appear in the longest valid order, because the explanation shows that order with the
+        original operations.
+        """
         originals = {operation.called: operation for operation in self._whole.known}
         while True:
             used = {operation.called for operation in self._failed.best()} - {operation.called for operation in self._kept}
@@ -150,7 +159,7 @@ class _Shrinker:
             if self._steps_left <= 0 or not self._fails(kept, others):
                 break
             self._kept, self._relaxed = kept, others
-        # If that takes too long, the whole partition serves as the explanation.
+        # If the operations cannot be restored within the step limit, the whole partition serves as the explanation.
         self._kept, self._failed = self._whole.known, self._whole
 
     def _fails(self, kept: Sequence[Operation], relaxed: Sequence[Operation]) -> bool:
@@ -173,7 +182,7 @@ def relaxed(operation: Operation) -> Operation:
 
 
 def _stuck_operations(model: Model, operations: Sequence[Operation], order: Sequence[Operation], initial: Hashable) -> list[Operation]:
-    """Returns the operations outside the order that real time allows to come next but that are illegal in the current state."""
+    """Returns the operations that could follow `order` according to real time, but that the model rejects in the state after `order`."""
     in_order = {operation.called for operation in order}
     rest = [operation for operation in operations if operation.called not in in_order]
     first = min((operation.returned for operation in rest if operation.returned is not None), default=None)
@@ -189,7 +198,7 @@ def _explain_hint(model: Model, key: Key, operation: Operation, hint: Hint) -> s
 
 
 def _explain_conflict(model: Model, key: Key, shown: Sequence[Operation], stuck: Sequence[Operation], state: Hashable) -> str:
-    """Returns two lines that describe the conflicting operations and the point where the best order fails."""
+    """Returns two lines of text that describe the conflicting operations and the point at which the longest valid order ends."""
     first = "; ".join(_describe(model, operation, shown[:position]) for position, operation in enumerate(shown[:SENTENCE_OPERATIONS_MAX]))
     if len(shown) > SENTENCE_OPERATIONS_MAX:
         first = f"{len(shown)} operations contradict each other: {first}; ..."
@@ -197,7 +206,7 @@ def _explain_conflict(model: Model, key: Key, shown: Sequence[Operation], stuck:
 
 
 def _first_failure(model: Model, key: Key, stuck: Sequence[Operation], state: Hashable) -> str:
-    """Describes the point where the best order fails."""
+    """Describes why the longest valid order cannot be extended."""
     next_ones = "; ".join(_describe(model, operation) for operation in stuck[:2])
     noun = "operations" if len(stuck) > 1 else "operation"
     return f"after the longest valid order, {_subject(key)} {model.describe_state(state)}, which rules out the next {noun}: {next_ones}."
@@ -208,7 +217,9 @@ def _subject(key: Key) -> str:
 
 
 def _describe(model: Model, operation: Operation, before: Sequence[Operation] = ()) -> str:
-    """Describes one operation. It is introduced with "then" if all operations in `before` returned before it was invoked."""
+    """Describes one operation. The description starts with "then" if the operation was invoked after all operations in `before` had
+    returned.
+    """
     words = f"process {operation.process} {model.describe_operation(operation)}{_line_suffix(operation.line)}"
     if not before:
         return words

@@ -1,8 +1,8 @@
 """Checks linearizability (Herlihy and Wing, 1990): one order of all operations must explain every result and respect real time.
 
-A history is split into independent partitions. Their searches take turns, so that an expensive partition does not hide a violation in a
-cheap one. A violation in any partition makes the history INVALID. Otherwise, an unfinished partition makes it UNKNOWN, and the verdict
-names the key and the exhausted budget. The history is VALID only if all searches finished.
+A history is split into independent partitions, typically one per key. The searches of the partitions are interleaved, so that an expensive
+partition does not hide a violation in a cheap one. A violation in any partition makes the history INVALID. Otherwise, an unfinished search
+makes the history UNKNOWN, and the verdict names the key and the exhausted budget. The history is VALID only if all searches finished.
 """
 
 from collections import deque
@@ -17,7 +17,7 @@ from quorate.testkit.checkers.search import Search
 from quorate.testkit.checkers.verdict import Budget, Finding, Validity, Verdict
 
 KEYS_NAMED_MAX = 5
-"""The maximum number of undecided keys named in the verdict's reason. The others are only counted."""
+"""The maximum number of undecided keys that a verdict's reason lists by name. Any further keys are only counted."""
 
 
 def check_linearizable(history: History, model: Model, budget: Budget | None = None, *, now_ms: Callable[[], int] | None = None) -> Verdict:
@@ -47,7 +47,7 @@ class _LinearizabilityCheck:
         self._steps = 0
         self._states_max = 0
         self._open: list[tuple[Key, str]] = []
-        """The undecided partitions, each with the reason."""
+        """The key of each undecided partition, paired with the reason why it is undecided."""
 
     def verdict(self) -> Verdict:
         for operation in self._history.operations:
@@ -81,7 +81,7 @@ class _LinearizabilityCheck:
                 continue
             waiting.append(partition)
             if kept > self._budget.states_max:
-                # Abandon the largest search to free memory for the others.
+                # Abandon the largest search to free memory for the remaining searches.
                 largest = max(waiting, key=lambda partition: partition.search.seen_count)
                 waiting.remove(largest)
                 kept -= largest.search.seen_count
@@ -112,7 +112,9 @@ class _LinearizabilityCheck:
             yield _Partition(key, list(operations), search, search.run())
 
     def _turn(self, partition: _Partition) -> str:
-        """Advances one search by one turn. Returns the reason if the search ended undecided, and otherwise an empty string."""
+        """Runs one partition's search for one time slice. Returns an empty string, unless the search ended undecided, in which case it
+        returns the reason.
+        """
         next(partition.turns, None)
         return partition.search.undecided if partition.search.is_over else ""
 

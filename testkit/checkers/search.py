@@ -1,18 +1,20 @@
-"""Searches for a linearization of one partition, using Wing and Gong (1993) with Lowe's linked list, cache and partitioning (2017).
+"""Searches for a linearization of one partition, using the algorithm of Wing and Gong (1993) with Lowe's linked list, cache and
+partitioning (2017).
 
 Invocations and returns form one doubly linked list in chronological order. The operations that can come next are those between the head and
-the first return. An operation that is legal in the current state is lifted out of the list together with its return, and the search
-restarts at the head. Reaching a return means that no operation was legal, so the search backtracks: it restores the last lifted operation
-and continues after it. When all operations are lifted, a linearization exists. A configuration (a set of lifted operations and a state) is
-never explored twice.
+the first return. An operation that is legal in the current state is *lifted*: it is appended to the order and removed from the list
+together with its return. The search then restarts at the head. Reaching a return means that no operation was legal, so the search
+backtracks by restoring the last lifted operation and continuing after it. When all operations are lifted, a linearization exists. A
+configuration (a set of lifted operations and a state) is never explored twice.
 
 This implementation adds the following:
 
-- Indeterminate operations are not in the list, because none of them has to be lifted. They are tried only when all else fails, and only if
-  they change the state. Of two identical ones, the earlier is tried first.
-- If two paths reach the same configuration, the one that used a subset of the other's indeterminate operations subsumes the other.
-- A legal read that does not change the state is not a backtracking point. If any linearization exists, one has the read here.
-- A model may report that an operation can never become legal, for example because revisions and tokens only increase.
+- Indeterminate operations are not in the list, because none of them has to be lifted. They are tried only when no other operation is legal,
+  and only if they change the state. Of two identical indeterminate operations, the earlier one is tried first.
+- If two paths reach the same configuration, and the first path used a subset of the indeterminate operations that the second used, the
+  second path is not explored.
+- A legal read that does not change the state is not a backtracking point, because placing it immediately cannot rule out a linearization.
+- A model can report that an operation will never become legal, for example because revisions and tokens only increase.
 - The set of lifted operations is stored as the length of the fully lifted prefix plus a bit set for the rest, so the size of a
   configuration does not depend on the length of the history.
 """
@@ -24,7 +26,9 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.model import NEVER, Model, Undecided
 
 STEPS_PER_TURN = 4096
-"""The number of steps in one turn. A turn takes a few milliseconds, so that all partitions make progress."""
+"""The number of model steps after which a search yields control. This many steps take a few milliseconds, so the searches of all partitions
+make progress.
+"""
 
 
 class Frame:
@@ -43,21 +47,25 @@ class Frame:
 
 
 class Search:
-    """A linearizability search over operations in invocation order, none of which has failed.
+    """A search for a linearization. The operations must be in invocation order and must not include failed operations.
 
-    Iterate over `run` to the end, or abandon it, and then read `linearizable`.
+    Iterate over `run()` until it ends or the budget runs out, and then read `linearizable`.
     """
 
     def __init__(self, model: Model, operations: Sequence[Operation], initial: Hashable) -> None:
         self.linearizable: bool | None = None
-        """The result, or None while it is unknown. It stays None if the search ends with a reason in `undecided`."""
+        """Whether the operations are linearizable, or None while that is unknown. It stays None if the search ends inconclusively, in which
+        case `undecided` holds the reason.
+        """
         self.undecided = ""
         self.is_over = False
         self.steps = 0
         self.seen_count = 0
-        """The number of cached configurations, which account for most of the memory."""
+        """The number of search states in the cache. The cache accounts for most of the memory use."""
         self.stuck_at = -1
-        """The position of the last return that the search could not get past. Later invocations play no part in a failure."""
+        """The position in the history of the latest return event at which the search got stuck. Operations invoked after that position play
+        no part in a failure.
+        """
         self.known = [operation for operation in operations if operation.outcome is Outcome.OK]
         self.unknown = [operation for operation in operations if operation.outcome is Outcome.UNKNOWN]
         self._step = model.step
@@ -66,7 +74,7 @@ class Search:
         self._head = 2 * len(self.known)
         self._following, self._preceding = _linked(self.known)
         self._seen: dict[tuple[int, int, Hashable], int | tuple[int, ...]] = {}
-        # The current position of the search: the state, the lifted operations, and the next candidate.
+        # The current position of the search consists of the model's state, the operations ordered so far, and the next candidate.
         self.top: Frame | None = None
         self.state = initial
         self.low, self.bits, self.used = 0, 0, 0
@@ -90,7 +98,8 @@ class Search:
                 fits, reached = step(state, operations[entry >> 1])
                 if fits:
                     moved = self._lift(entry, reached)
-                    # Lifting this read would be final, and the resulting configuration is already known to fail.
+                    # A legal read needs no alternatives to be tried, and placing this one leads to a configuration that is already known to
+                    # fail.
                     hopeless = not moved and reached is state and self._is_read[entry >> 1]
                     if moved or hopeless:
                         break
@@ -109,7 +118,7 @@ class Search:
         self.linearizable = self.is_over = True
 
     def best(self) -> list[Operation]:
-        """Returns the order found so far that includes the most completed operations."""
+        """Returns the longest valid order found so far, measured by the number of successful operations in it."""
         order: list[Operation] = []
         frame = self._best[1]
         while frame is not None:
@@ -137,7 +146,11 @@ class Search:
         return True
 
     def _lift_unknown(self, entry: int) -> bool:
-        """Applies an indeterminate operation that changes the state. This is tried when nothing before the return `entry` is legal."""
+        """Tries to append an operation with an unknown outcome to the order, and returns True on success.
+
+        This is the fallback when no successful operation before the return event `entry` is legal. Only operations that change the state
+        are tried.
+        """
         limit = self.known[entry >> 1].returned
         assert limit is not None, self.known[entry >> 1]
         self.stuck_at = max(self.stuck_at, limit)
@@ -186,7 +199,9 @@ class Search:
         return False
 
     def _is_new(self, key: tuple[int, int, Hashable], used: int) -> bool:
-        """Caches the configuration `key`. Returns False if it was already reached with a subset of the indeterminate operations `used`."""
+        """Adds the search state `key` to the cache. Returns False if that state was already reached using only a subset of the
+        indeterminate operations in the bit set `used`.
+        """
         before = self._seen.get(key)
         if before is None:
             self._seen[key] = used

@@ -1,17 +1,20 @@
-"""Checks session guarantees: a write takes effect once however often it is sent, and a session never goes back to an older state.
+"""Checks session guarantees: a write takes effect once no matter how often it is sent, and a session never goes back to an older state.
 
-The operations are those of `changes`, plus the subscriptions of watchers (see `watches`). By default, each process is a session. The fact
-`sessions`, ((process, session), ...), groups the processes that belong to one client. A `write` also names the session of its process.
+The supported operations are the key-value operations of the `changes` module and the watch subscriptions of the `watches` module. By
+default, each process is a separate session. A `write` operation assigns its process to the session named in its argument.
 
-The fact `initial` holds the pre-existing pairs ((key, value), ...). The number of writes of these values is not checked. The fact
-`other_writers` is true if an unrecorded client wrote keys before or during the run. In that case, neither duplicate effects nor missing
-keys are checked.
+The history's metadata (`History.facts`) can have these entries:
+
+- `sessions` groups the processes that belong to one client, as ((process, session), ...).
+- `initial` holds the pre-existing entries, as ((key, value), ...). These values are exempt from the check for duplicate writes.
+- `other_writers` is true if an unrecorded client wrote keys before or during the run. In that case, neither duplicate writes nor missing
+  keys are checked.
 
 The following properties are checked:
 
-- Exactly-once semantics. Each revision at which a key was set to a value is one effect. Responses, reads and watches together never show
-  more effects than there are commands that may have set that value. An acknowledged command has the revision in its response, every retry
-  has the same revision, and no state from that revision onward lacks the write.
+- Exactly-once semantics. Each revision at which a key was set to a value counts as one effect. Responses, reads and watches together never
+  show more effects than there are commands that could have set that value. An acknowledged command takes effect at the revision in its
+  response, every retry returns that same revision, and every state from that revision onward reflects the write.
 - Read your writes, monotonic reads, monotonic writes, and writes follow reads (Terry et al., 1994). The revision of each operation is
   compared with all responses that its session had received when the operation was invoked.
 """
@@ -34,9 +37,15 @@ def check_sessions(history: History, budget: Budget) -> Verdict:
     found = list(accesses(history, others=("watch",)))
     try:
         sessions = _sessions(history, found)
+    except (TypeError, ValueError, IndexError):
+        given = history.facts.get("sessions")
+        problem = f"facts.sessions in the header of a session history must be ((process, session), ...), got {given!r:.100}"
+        raise BadHistory(history.source, 1, problem) from None
+    try:
         before = {Change("put", as_key(key), value) for key, value in map(as_tuple, as_tuple(history.facts.get("initial") or ()))}
     except (TypeError, ValueError, IndexError):
-        problem = "in a session history, the fact `sessions` must be ((process, session), ...) and `initial` must be ((key, value), ...)"
+        given = history.facts.get("initial")
+        problem = f"facts.initial in the header of a session history must be ((key, value), ...), got {given!r:.100}"
         raise BadHistory(history.source, 1, problem) from None
     has_others = history.flag("other_writers")
     findings: list[Finding] = []
@@ -116,7 +125,9 @@ def _check_responses(history: History, found: list[Access]) -> Iterator[Finding]
 
 
 def _check_effects(history: History, found: list[Access], before: set[Change]) -> Iterator[Finding]:
-    """Checks that no value was set at more revisions than there are commands that may have set it. The values in `before` are exempt."""
+    """Checks that no value was written more often than the recorded commands can account for. The pre-existing values in `before` are
+    exempt.
+    """
     seen: dict[Change, dict[int, Operation]] = {}
     commands: dict[Change, dict[object, Operation]] = {}
     failed: dict[Change, Operation] = {}
@@ -146,7 +157,7 @@ def _check_effects(history: History, found: list[Access], before: set[Change]) -
             f"{change.key!r} was set to {change.value!r} at revision{'s' * (len(revisions) > 1)} {', '.join(map(str, sorted(revisions)))}"
         )
         if authors and len(revisions) > len(authors):
-            message = f"{what}, but only {len(authors)} command{'s' * (len(authors) > 1)} may have done so."
+            message = f"{what}, but only {len(authors)} command{'s' * (len(authors) > 1)} could have done so."
             yield Finding("applied twice", message, change.key, tuple({operation.called: operation for operation in operations}.values()))
         elif not authors and change in failed:
             yield Finding("failed write applied", f"{what}, but the write had failed.", change.key, (failed[change], *operations))
@@ -155,7 +166,7 @@ def _check_effects(history: History, found: list[Access], before: set[Change]) -
 
 
 class _LostWrites:
-    """Finds acknowledged writes that are missing from a state at or after their revision."""
+    """Finds acknowledged writes that are missing from a read at or after the revision of the write."""
 
     def __init__(self, found: list[Access], deleters: "_Deleters") -> None:
         self._found = found
@@ -195,7 +206,7 @@ class _LostWrites:
 
 
 class _Deleters:
-    """The operations that may have deleted keys."""
+    """An index of the operations that might have deleted keys."""
 
     def __init__(self, found: list[Access], others: bool) -> None:
         self._others = others
@@ -203,7 +214,7 @@ class _Deleters:
         self._deleting = [access for access in self._deleting if access.deleted_ranges or any(c.kind == "delete" for c in access.changes)]
 
     def may_have_deleted(self, key: Key, since: int, seen: Access) -> bool:
-        """Returns True if the key may have been deleted after revision `since` and before the read `seen`.
+        """Returns True if the key might have been deleted after revision `since` and before the read `seen`.
 
         The deletion must have been invoked before `seen` returned, and must not have a later revision than `seen`.
         """
@@ -231,9 +242,9 @@ class _Session:
     first_calls: dict[object, int]
     """The position of each command's first invocation. A retry returns the revision of the first attempt."""
     store: _Progress = _Progress()
-    """The session's progress on the store as a whole."""
+    """The highest revision of the whole store that the session has seen."""
     keys: dict[Key, _Progress] = field(default_factory=dict)
-    """The session's progress on each key."""
+    """The highest revision of each key that the session has seen."""
 
     def findings(self, members: list[Access]) -> Iterator[Finding]:
         waiting = sorted(members, key=lambda access: access.operation.returned or 0)

@@ -11,7 +11,7 @@ from quorate.clock import BootClock
 from quorate.testkit.checkers.histories.history import Operation
 
 FINDINGS_MAX = 10
-"""The maximum number of findings of each anomaly. Ten are enough to show whether an anomaly is rare or common."""
+"""The maximum number of findings reported for each kind of anomaly. Ten are enough to show whether an anomaly is rare or common."""
 
 
 class Validity(Enum):
@@ -28,11 +28,13 @@ class Validity(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """The time and memory that a check may use before it gives up and reports UNKNOWN."""
+    """The time and memory limits of a check. A check that exceeds them stops and reports UNKNOWN."""
 
     seconds: float = 60.0
     states_max: int = 3_000_000
-    """The maximum number of states held at once across all partitions, which bounds memory. A small state takes about 170 bytes."""
+    """The maximum number of search states held in memory at once, across all partitions of the history. A small state takes about 170
+    bytes.
+    """
 
 
 class OutOfBudget(Exception):
@@ -83,14 +85,14 @@ class Finding:
     operations: tuple[Operation, ...] = ()
     """The operations to draw on a timeline: either all operations on the key or those near the failure."""
     order: tuple[int, ...] = ()
-    """The longest partial linearization found, as indices into `operations`. It covers only the operations that are listed there."""
+    """The longest valid order that was found, as indices into `operations`. Steps whose operations are not in `operations` are left out."""
     states: tuple[str, ...] = ()
     """A description of the model's state after each operation of `order`."""
     stuck: tuple[int, ...] = ()
-    """The indices in `operations` of the operations that could come next but are illegal in the final state."""
+    """The indices in `operations` of the operations that could follow `order` in real time but that the model rejects at that point."""
     cycle: tuple[Edge, ...] = ()
     omitted: int = 0
-    """The number of operations or findings of this kind that are not listed. Reports display this number."""
+    """The number of related operations, or of further findings of this kind, that were left out. Reports display this number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +109,9 @@ class Verdict:
 
 
 def limit_findings(findings: Iterable[Finding]) -> tuple[Finding, ...]:
-    """Returns the first FINDINGS_MAX findings of each anomaly. The last one records how many were omitted."""
+    """Returns the first `FINDINGS_MAX` findings for each kind of anomaly. The last finding of each kind records how many more
+    were omitted.
+    """
     by_name: dict[str, list[Finding]] = {}
     for finding in findings:
         by_name.setdefault(finding.name, []).append(finding)

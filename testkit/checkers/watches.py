@@ -2,17 +2,18 @@
 
 Each subscription of a watcher is one `watch` operation:
 
-- The argument is (watcher, selector, from_revision). Subscriptions with the same `watcher` continue one another. The selector is ("key",
-  key), ("prefix", prefix) or ("range", start, end), where an empty end means unbounded.
+- The argument is (watcher, selector, from_revision). A subscription resumes the previous subscription with the same `watcher`. The selector
+  is ("key", key), ("prefix", prefix) or ("range", start, end), where an empty end means unbounded.
 - The result is (first, upto, events, compacted). `first` is the first revision that the subscription covers. `upto` is the revision up to
-  which everything was delivered, and an interrupted subscription guarantees nothing beyond it. Each event is (revision, "put" or "delete",
-  key, value or None). `compacted` is the compaction revision if compaction ended the subscription, and otherwise None.
+  which everything was delivered, and an interrupted subscription guarantees nothing beyond that revision. Each event is (revision, "put" or
+  "delete", key, value or None). `compacted` is the compaction revision if compaction ended the subscription, and otherwise None.
 
-The history also contains the operations of `changes`. The fact `other_writers` is true if keys were also changed by an unrecorded client or
-by lease expiry. In that case, an event need not match a recorded write.
+The history also contains the key-value operations of the `changes` module. In the history's metadata (`History.facts`), `other_writers` is
+true if keys were also changed by an unrecorded client or by lease expiry. In that case, an event need not match a recorded write.
 
-Within its range and the revisions that its subscriptions cover, a watcher must receive every acknowledged change and every change that
-another watcher received. A gap is allowed if the watcher is notified of it. A silent gap is an error.
+A watcher must receive every acknowledged change and every change that another watcher received, provided that the change is within the
+watcher's key range and the revisions that its subscriptions cover. A gap is allowed if the watcher is notified of it. A silent gap is an
+error.
 """
 
 from bisect import bisect_left, bisect_right
@@ -64,7 +65,7 @@ class Watcher:
     ranges: list[Bounds]
     subscriptions: list[Subscription] = field(default_factory=list)
     received: dict[tuple[int, Key], WatchEvent] = field(default_factory=dict)
-    """The received events by (revision, key). The order check fills this in."""
+    """The received events, keyed by (revision, key). `_WatchCheck.order` populates this dictionary."""
 
 
 def check_watches(history: History, budget: Budget) -> Verdict:
@@ -118,7 +119,9 @@ class _WatchCheck:
         self._deleting: list[Access] = []
         self._unexplained: set[tuple[int, Key]] = set()
         self._first: dict[object, Operation] = {}
-        """The first attempt of each command. The write that a retry acknowledges may have happened before the retry was invoked."""
+        """The first attempt of each command. It is needed because a retry can acknowledge a write that happened before the retry was
+        invoked.
+        """
         for access in accesses(history, others=("watch",)):
             self._first.setdefault(access.command, access.operation)
             if access.operation.outcome is Outcome.OK and access.wrote and access.revision:
@@ -130,7 +133,7 @@ class _WatchCheck:
         self.known: list[tuple[int, Change, Operation]] = []
         """The changes that definitely happened because they were acknowledged or delivered to a watcher, sorted by revision."""
         self._sequence: dict[int, tuple[list[Key], Operation]] = {}
-        """The keys of each revision, in the order in which the first watcher received them."""
+        """The keys that changed in each revision, in the order in which the first watcher received their events."""
 
     # Checks of a single watcher
 
@@ -164,7 +167,9 @@ class _WatchCheck:
     # Checks against the writes
 
     def sources(self, watcher: Watcher) -> Iterator[Finding]:
-        """Checks that every event comes from a write. Other watchers are not expected to receive an event that fails this check."""
+        """Checks that every event that a watcher received comes from a write. If an event fails this check, other watchers are not required
+        to receive it.
+        """
         for received in watcher.received.values():
             for finding in self._source(received, f"watcher {watcher.name!r} received {_describe(received)}"):
                 self._unexplained.add((received.revision, received.change.key))

@@ -1,6 +1,7 @@
 """Draws a dependency cycle, with a box for each transaction and a labelled arrow for each dependency.
 
-The boxes are arranged in two columns, running down the right column and up the left one, so that a cycle of any length fits the page width.
+The boxes are arranged in two columns, so that a cycle of any length fits the page width. The cycle runs down the right column and up the
+left column.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,14 +18,14 @@ from quorate.text import counted
 DRAWN_MAX = 24
 """The length of the longest cycle that is drawn. Longer cycles are only described in text, with a note on the page."""
 STEPS_MAX = 9
-"""The maximum number of lines in a box. The table below the drawing lists all steps."""
+"""The maximum number of lines in a transaction's box. The table below the drawing lists all steps of each transaction."""
 STEP_COLUMNS = 46
 BETWEEN_COLUMNS = 190.0
 BETWEEN_ROWS = 58.0
 LINE = 18.0
 PADDING = 12.0
 PAIR_OFFSET = 17.0
-"""The offset of each arrow in a two-transaction cycle from the line between the box centres."""
+"""The vertical distance between each arrow of a two-transaction cycle and the line that joins the centres of the two boxes."""
 
 
 @dataclass(slots=True)
@@ -58,9 +59,10 @@ def members(cycle: Sequence[Edge]) -> list[Operation]:
 
 
 def draw(cycle: Sequence[Edge], names: Mapping[int, str], anchor: str) -> Markup:
-    """Draws a cycle, or returns empty markup if there is none or it is too long.
+    """Draws a dependency cycle. Returns empty markup if the cycle is empty or too long to draw.
 
-    `names` maps invocation positions to transaction names. `anchor` must be unique within the page.
+    `names` maps each transaction's invocation position to its name. `anchor` is a prefix for element IDs and must be unique within the
+    page.
     """
     if not 2 <= len(cycle) <= DRAWN_MAX:
         return Markup("")

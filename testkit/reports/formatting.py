@@ -13,14 +13,14 @@ from quorate.testkit.checkers.verdict import Finding
 from quorate.text import counted, visible
 
 UNQUOTED = re.compile(r"[^\W\d][\w./:@+-]*")
-"""Strings that cannot be mistaken for another type are shown without quotes."""
+"""Matches the strings that are shown without quotes, because they cannot be mistaken for another type."""
 LITERALS = frozenset({"nil", "true", "false"})
 READS = frozenset({"read", "get", "r", "dequeue"})
 """The functions whose result is shown even when it is nil."""
 RELATIONS = frozenset({"=", "!=", "<", ">"})
 
 CELL_COLUMNS = 1000
-"""The maximum width of one operation or transaction step in a table."""
+"""The maximum width, in characters, of one operation or transaction step in a table."""
 OUTCOMES = {Outcome.OK: "ok", Outcome.FAILED: "failed", Outcome.UNKNOWN: "unknown"}
 OUTCOME_MARKS = {Outcome.OK: "", Outcome.FAILED: " ✗", Outcome.UNKNOWN: " ?"}
 
@@ -54,7 +54,7 @@ def key(thing: str | bytes | int | None) -> str:
 
 
 def fact(thing: object) -> str:
-    """Formats a value from the facts of a verdict or history."""
+    """Formats a statistic of a verdict or a metadata value of a history."""
     match thing:
         case bool():
             return value(thing)
@@ -99,7 +99,9 @@ def transaction_names(history: History) -> dict[int, str]:
 
 
 def _is_list_append(op: Operation) -> bool:
-    """Returns True for a transaction with steps such as ("append", key, value). Key-value transactions have a different form."""
+    """Returns True if the operation is a list-append transaction, with steps such as ("append", key, value). Key-value transactions have a
+    different form.
+    """
     return op.function == "txn" and _are_steps(op.argument)
 
 
@@ -222,7 +224,9 @@ def display_width(text: str) -> int:
 
 
 def shorten(text: str, columns_max: int) -> str:
-    """Shortens text by cutting out its middle, because the end of a long list matters as much as its beginning."""
+    """Shortens text by replacing its middle with an ellipsis. The end is kept because the last elements of a long list matter as much as
+    the first.
+    """
     if display_width(text) <= columns_max:
         return text
     tail = columns_max // 3

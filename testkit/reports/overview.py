@@ -1,4 +1,4 @@
-"""Draws an overview of a whole history: the number of invocations per time bucket, by outcome, with the violations marked.
+"""Draws an overview of a whole history as a histogram of invocations over time, split by outcome, with markers at the violations.
 
 The overview includes every operation, so that a reader can see how much of the history the other drawings cover.
 """
@@ -41,9 +41,9 @@ class Scale:
 
 
 def overview(history: History, failures: Sequence[tuple[str, Operation]]) -> Markup:
-    """Draws the overview, or returns empty markup if the history has no duration.
+    """Draws the overview, or returns empty markup if the history spans no time.
 
-    `failures` holds the anchor of each displayed finding and an operation at which the violation occurs.
+    `failures` holds a pair for each displayed finding: the finding's HTML anchor, and an operation at which the violation occurs.
     """
     operations = history.operations
     if not operations or (scale := Scale(operations)).low == scale.high:

@@ -1,7 +1,7 @@
 """Renders checked histories as one HTML file that needs no network access and no other files.
 
-Wherever the page omits items, it shows their count. All content from a history is rendered as text: values are escaped, and the content
-security policy allows only the page's own script.
+Wherever the page omits items, it says how many were left out. Content from a history cannot run as code, because values are escaped and the
+content security policy allows only the page's own script.
 """
 
 from collections import Counter
@@ -19,14 +19,14 @@ from quorate.units import format_duration
 
 PACKAGE = "quorate.testkit.reports"
 DRAWN_MAX = 12
-"""The maximum number of findings that are drawn. The others are listed in a table."""
+"""The maximum number of findings that are drawn. The remaining findings are listed in a table."""
 ROWS_MAX = 500
 """The maximum number of rows in a table. Larger tables slow browsers down."""
 STEPS_MAX = 24
-"""The number of steps shown from the end of the longest partial order, which is where the search got stuck."""
+"""The number of steps that are shown from the end of the longest valid order. The end is where the search got stuck."""
 
 OVERVIEW_MIN = 30
-"""The minimum number of operations for an overview. A shorter history is easy to read without one."""
+"""The minimum number of operations for which an overview is drawn. A shorter history is easy to read without an overview."""
 SYMBOLS = {Validity.VALID: "✓", Validity.INVALID: "✗", Validity.UNKNOWN: "?"}
 KINDS = {
     "ww": "write-write dependency: the target overwrote the source",
@@ -115,7 +115,7 @@ class FindingView:
 
     @property
     def has_others(self) -> bool:
-        """True if some operations are neither in the order nor stuck."""
+        """True if the finding lists operations that are in neither `Finding.order` nor `Finding.stuck`."""
         return len(self.finding.order) + len(self.finding.stuck) < len(self.finding.operations)
 
     @property
@@ -206,7 +206,9 @@ def _failure_location(finding: Finding) -> Operation | None:
 
 
 def finding_view(finding: Finding, names: Mapping[int, str], anchor: str) -> FindingView:
-    """Builds the view of a finding. `names` and `anchor` have the same meaning as in `cycle.draw`."""
+    """Builds the view of a finding. `names` maps invocation positions to transaction names, and `anchor` is an HTML ID that must be unique
+    within the page.
+    """
     steps = {index: number for number, index in enumerate(finding.order, 1)}
     stuck = set(finding.stuck)
 
@@ -235,7 +237,10 @@ def finding_view(finding: Finding, names: Mapping[int, str], anchor: str) -> Fin
 
 
 def _listed(finding: Finding, drawn: frozenset[int]) -> list[int]:
-    """Returns the indices of the table's operations in invocation order. Drawn operations take priority, because their bars link to it."""
+    """Returns the indices of the operations to list in the table, in invocation order.
+
+    If not all operations fit, those drawn on the timeline take priority, because their bars link to the table rows.
+    """
 
     def called(index: int) -> int:
         return finding.operations[index].called
@@ -253,7 +258,7 @@ def _counts(history: History) -> list[tuple[str, str]]:
         (len(operations), "operation"),
         *((outcomes[outcome], f"with outcome {word}") for outcome, word in formatting.OUTCOMES.items()),
         (len({each.process for each in operations}), "process"),
-        # Operations without a key (transactions and ranges) may access other keys, so the count would be wrong.
+        # Operations without a key (transactions and ranges) can access additional keys, so the key count is omitted if there are any.
         *([(len(keys), "key")] if None not in keys and keys else []),
     ]
     times = [ns for each in operations for ns in (each.called_ns, each.returned_ns) if ns]
@@ -263,7 +268,7 @@ def _counts(history: History) -> list[tuple[str, str]]:
 
 
 def _functions(history: History) -> list[tuple[str, list[str]]]:
-    """Returns each function with its number of operations per outcome, most frequent function first."""
+    """Returns a (function name, operation count per outcome) pair for each function in the history, most frequent function first."""
     counts = Counter((each.function, each.outcome) for each in history.operations)
     functions = Counter(each.function for each in history.operations)
     return [(name, [f"{counts[name, outcome]:,}" for outcome in Outcome]) for name, _ in functions.most_common()]

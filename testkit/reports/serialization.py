@@ -22,7 +22,7 @@ _VERDICT, _FINDING, _OPERATION, _EDGE = TypeAdapter(Verdict), TypeAdapter(Findin
 
 
 def report_to_json(history: History, verdict: Verdict) -> dict[str, Json]:
-    """Returns the output of `quorate verify --json`: the verdict, the file name, and the recorded facts of the run."""
+    """Returns the output of `quorate verify --json`, which holds the verdict, the file name, and the metadata of the history."""
     return {"file": history.source, **verdict_to_json(verdict), "run": {name: value_to_json(fact) for name, fact in history.facts.items()}}
 
 
@@ -45,7 +45,7 @@ def _finding_to_json(finding: Finding) -> dict[str, Json]:
         "order": finding.order,
         "states": finding.states,
         "stuck": finding.stuck,
-        # An edge refers to its operations by `called`.
+        # An edge identifies each of its operations by the operation's `called` position.
         "cycle": [
             {"source": edge.source.called, "kind": edge.kind, "target": edge.target.called, "reason": edge.reason} for edge in finding.cycle
         ],
@@ -111,7 +111,9 @@ def _edge_from_json(document: object, by_call: Mapping[int, Operation]) -> Edge:
     for end in ("source", "target"):
         called = fields.get(end)
         if not isinstance(called, int) or called not in by_call:
-            raise ValueError(f"{end} of a cycle edge must be the `called` position of an operation in its finding, got {called!r:.40}")
+            raise ValueError(
+                f"the {end} of a cycle edge must be the `called` position of an operation in the same finding, got {called!r:.40}"
+            )
         fields[end] = by_call[called]
     return _parsed(Edge, _EDGE, fields)
 

@@ -13,15 +13,17 @@ from markupsafe import Markup, escape
 from quorate.testkit.reports.formatting import display_width
 
 CHARACTER_WIDTH = 7.25
-"""The width of a character at 12 px. It is slightly more than common monospaced fonts need."""
+"""The width in pixels of one character in a 12 px font. It is slightly more than common monospaced fonts need."""
 SMALL_CHARACTER_WIDTH = 6.65
-"""The width of a character at 11 px."""
+"""The width in pixels of one character in an 11 px font."""
 
 Attribute = str | int | float | None
 
 
 def element(name: str, *children: str, **attributes: Attribute) -> Markup:
-    """Builds an element. `class_` becomes `class`, `data_x` becomes `data-x`, and attributes that are None are omitted."""
+    """Builds an SVG element. The keyword `class_` becomes the attribute `class`, and `data_x` becomes `data-x`. Attributes that are None
+    are omitted.
+    """
     written = Markup("").join(
         Markup(' {}="{}"').format(attribute.rstrip("_").replace("_", "-"), _number(value))
         for attribute, value in attributes.items()
@@ -91,7 +93,7 @@ def ticks(low: float, high: float, count_max: int) -> Iterator[float]:
 
 @dataclass(frozen=True, slots=True)
 class Lane:
-    """A named horizontal band of `row_count` rows that starts at `top`."""
+    """A named horizontal strip of a drawing. It is `row_count` rows high and starts at the y coordinate `top`."""
 
     name: str
     top: float
@@ -103,13 +105,15 @@ class Lane:
         return self.top + self.row_count * self.row_height
 
     def draw(self, left: float, right: float) -> Markup:
-        """Draws the lane's top border, and its name in the margin before `left`."""
+        """Draws the lane's top border, and writes the lane's name in the margin that ends at the x coordinate `left`."""
         name = text(left - 10, (self.top + self.bottom) / 2 + 4, self.name, "lane-name", "end")
         return line(0, self.top, right, self.top, "lane") + name
 
 
 def axis(y: float, labels: list[tuple[float, str]], left: float, right: float, top: float) -> Markup:
-    """Draws a horizontal axis with grid lines up to `top`. A label that would touch the previous one is omitted with its grid line."""
+    """Draws a horizontal axis with grid lines that extend up to `top`. If a label would touch the previous label, both it and its grid line
+    are omitted.
+    """
     drawn = [line(left, y, right, y, "axis")]
     free_from = left - 2 * CHARACTER_WIDTH
     for x, label in labels:

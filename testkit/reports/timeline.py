@@ -1,7 +1,7 @@
 """Draws the timeline of a finding, with a lane for each process, a bar for each operation, and numbered linearization points.
 
-The axis preserves the order of all invocations, returns and points, but not the distances between them. It is stretched so that every label
-has room. If not all operations fit, those nearest to the violation are drawn and the others are counted.
+The axis preserves the order of all invocations, returns and linearization points, but it is not to scale. It is stretched so that every
+label has room. If not all operations fit, those nearest to the violation are drawn, and the page states how many were omitted.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,16 +18,16 @@ from quorate.text import counted, visible
 from quorate.units import format_duration
 
 WIDTH = 1150
-"""The width available on a page that is 1280 px wide."""
+"""The width of a timeline in pixels. It fits in a browser window that is 1280 px wide."""
 DRAWN_MAX = 60
-"""The maximum number of bars. More would be unreadable."""
+"""The maximum number of operations drawn on a timeline. More would be unreadable."""
 LABEL_COLUMNS = 34
 LABEL_COLUMNS_WIDE = 76
-"""The label width that is used if the drawing has room for it."""
+"""The maximum label width, in characters, when the drawing has room for wide labels."""
 GAP = 12.0
 STRETCH_MAX = 4.0
 STEP_GAP = 17.0
-"""The minimum gap between two numbered points, so that the line joining them is easy to follow."""
+"""The minimum gap between two linearization points, so that the line joining them is easy to follow."""
 HEAD = 34.0
 """The space above the lanes that is reserved for the label of the violation, if there is one."""
 HEAD_PLAIN = 4.0
@@ -67,7 +67,7 @@ class Bar:
     label: str
     state: str = ""
     step: int = 0
-    """The one-based position of the operation in the longest partial order, or 0 if it is not in that order."""
+    """The one-based position of the operation in the longest valid order, or 0 if the operation is not in that order."""
     left: float = 0.0
     right: float = 0.0
     point: float = 0.0
@@ -139,9 +139,9 @@ def timeline(finding: Finding, names: Mapping[int, str], anchor: str) -> Timelin
 
 
 def _by_relevance(finding: Finding) -> list[int]:
-    """Returns the indices of the operations, most relevant first.
+    """Returns the indices of a finding's operations, most relevant first.
 
-    The list starts by alternating between the stuck operations (earliest return first) and the operations of the order (last step first).
+    The list starts by alternating between `finding.stuck` (earliest return first) and `finding.order` (last step first).
     """
 
     def return_of(index: int) -> tuple[bool, int]:
@@ -174,14 +174,17 @@ def _bars(finding: Finding, shown: Sequence[int], names: Mapping[int, str], colu
 
 
 def _layout(finding: Finding, shown: Sequence[int], names: Mapping[int, str], columns: int = LABEL_COLUMNS) -> Layout:
-    """Lays out invocations, points and returns in one ordered pass. Each is placed as far left as its neighbours and labels allow."""
+    """Lays out invocations, linearization points and returns in one chronological pass. Each event is placed as far left as its neighbours
+    and labels allow.
+    """
     bars = _bars(finding, shown, names, columns)
     margin = max(text_width(_lane_name(bar.operation)) for bar in bars) + 24
     layout = Layout(bars, left=margin)
     events: list[tuple[int, int, int, Bar | None]] = []
     latest, points = 0, {}
     for number, index in enumerate(finding.order, 1):
-        # The point is placed as early as possible: right after the latest invocation among the operations up to this one.
+        # Each linearization point is placed as early as possible, right after this operation and all earlier ones in the order have been
+        # invoked.
         latest = max(latest, finding.operations[index].called)
         points[number] = latest
     for bar in bars:
@@ -271,7 +274,7 @@ def _times(layout: Layout) -> list[tuple[float, str]]:
 
 
 def _frontier(finding: Finding, layout: Layout, bottom: float) -> Markup:
-    """Draws the line at the time by which one of the stuck operations must have taken effect."""
+    """Draws a vertical line at the time by which one of the operations in `finding.stuck` must have taken effect."""
     if layout.frontier is None:
         return Markup("")
     state = finding.states[len(finding.order) - 1] if finding.order and len(finding.states) >= len(finding.order) else ""

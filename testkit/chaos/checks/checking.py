@@ -19,7 +19,9 @@ GRACE_S = 20.0
 
 
 async def run_checkers(history: Path, models: Iterable[str], budget: Budget) -> tuple[Verdict, ...]:
-    """Returns the verdict of each checker. They run sequentially, because in parallel they would slow down each other and the cluster."""
+    """Returns the verdict of each checker. The checkers run one at a time, so that they do not compete for the CPU with each other or with
+    the cluster.
+    """
     return tuple([await _check(history, model, budget) for model in models])
 
 

@@ -1,10 +1,11 @@
-"""Compacts the store's history during a run, as an operator would, and checks the guarantees of compaction.
+"""Compacts the key-value store's history during a chaos run, as an operator would, and checks the guarantees of compaction.
 
-- Each round compacts up to the revision of the previous round. Later revisions remain for resuming watches and historical reads.
-- A compaction changes no key, so it is not part of the recorded history. Its guarantees are checked here with individual reads: a readable
-  revision always gives the same result, and nothing below an acknowledged compaction can be read.
-- A compaction without a response has an unknown outcome. Nothing is concluded from it, and the next compaction reveals where the history
-  begins.
+- Each compaction goes up to the revision that was current just after the previous compaction. Later revisions remain available for resuming
+  watches and for historical reads.
+- A compaction changes no key, so it is not part of the recorded history. Its guarantees are checked here with individual reads. A readable
+  revision must always give the same result, and no revision below an acknowledged compaction may be readable.
+- A compaction request that gets no response has an unknown outcome. Nothing is concluded from it, and the next compaction reveals where the
+  store's history begins.
 """
 
 import asyncio
@@ -20,7 +21,9 @@ from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 
 MODEL = "compaction"
 PERIOD_S = 5.0
-"""The interval between compactions. A short run has several, and at the default rate the history stays below 5,000 changes."""
+"""The interval between compactions. Even a short run has several compactions, and at the default load the store retains fewer than 5,000
+changes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +36,9 @@ class Checkpoint:
 
 
 class Compactor:
-    """Compacts the store periodically and checks the results. `key` returns the name of a key that is written constantly."""
+    """Compacts the store periodically and checks the results. The `key` argument is a function that returns the name of a frequently
+    written key.
+    """
 
     def __init__(self, client: Client, key: Callable[[], str]) -> None:
         self._client = client
@@ -112,7 +117,7 @@ class Compactor:
 
     @property
     def verdict(self) -> Verdict | None:
-        """The verdict on the compactions, or None if none was acknowledged and nothing was found."""
+        """The verdict on the compactions, or None if no compaction was acknowledged and no violation was found."""
         facts: dict[str, int | float | str] = dict(self._counts)
         if self._findings:
             names = ", ".join(dict.fromkeys(finding.name for finding in self._findings))

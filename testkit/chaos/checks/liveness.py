@@ -1,8 +1,8 @@
 """Checks liveness: measures the unavailability caused by each fault, and finds periods in which the service stalled without cause.
 
-Liveness is required only while a majority of healthy nodes can reach each other and clients can reach them. The deadline counts from the
-start of that state. A fault that leaves such a majority does not reset the deadline, so frequent faults do not excuse a service that never
-responds.
+Liveness is required only while a majority of the nodes are healthy, can reach each other, and can be reached by clients. The recovery
+deadline is measured from the moment this condition becomes true. A fault that leaves such a majority intact does not reset the deadline, so
+a service that never responds fails the check even if faults are frequent.
 """
 
 from bisect import bisect_left, bisect_right
@@ -19,7 +19,7 @@ Interval = tuple[float, float]
 
 
 def has_healthy_majority(nodes: Sequence[str], faulty: Iterable[str], impaired: Iterable[str]) -> bool:
-    """Returns True if some majority of the nodes is not faulty and has no impaired link between its members."""
+    """Returns True if there is a majority of healthy nodes with no impaired link between any two of them."""
     healthy = [name for name in nodes if name not in set(faulty)]
     cut = {frozenset(link.split(">")) for link in impaired}
     return any(not any(frozenset(pair) in cut for pair in combinations(chosen, 2)) for chosen in combinations(healthy, len(nodes) // 2 + 1))
@@ -28,7 +28,7 @@ def has_healthy_majority(nodes: Sequence[str], faulty: Iterable[str], impaired: 
 def split_at_faults(nodes: Sequence[str], bands: Sequence[FaultBand], within: Interval) -> Iterator[tuple[Interval, bool, bool]]:
     """Splits the period `within` at the start and end of every fault.
 
-    Yields each interval, whether a fault is active in it, and whether a majority is healthy and reachable in it.
+    Yields a triple for each resulting interval: the interval, whether a fault is active, and whether a majority is healthy and reachable.
     """
     start, end = within
     ends = {band.id: end if band.end_ms is None else band.end_ms for band in bands}
@@ -53,10 +53,10 @@ def healthy_intervals(nodes: Sequence[str], bands: Sequence[FaultBand], within: 
 
 
 def required_intervals(nodes: Sequence[str], bands: Sequence[FaultBand], phases: Mapping[str, Interval]) -> list[Interval]:
-    """Returns the periods in which writes had to be acknowledged.
+    """Returns the periods in which the cluster was required to acknowledge writes.
 
-    These are the periods with a healthy majority from the start of the load to the end of the faults, and the whole load phase after
-    healing.
+    Between the start of the load and the end of the fault phase, these are the periods with a healthy majority. The load phase that follows
+    healing is included in full.
     """
     nothing = (0.0, 0.0)
     before, faults, after = (phases.get(name, nothing) for name in ("before", "faults", "after"))
@@ -68,15 +68,18 @@ def responsive_fault_intervals(
 ) -> list[Interval]:
     """Returns the periods in which a fault was active and a majority could respond, however slowly.
 
-    Only the link faults in `severing` count as blocking. Otherwise nothing would be required while frames are delayed, lost or corrupted on
-    all links.
+    Only the link faults whose IDs are in `severing` count as blocking a link. If every link fault counted, no operations would be required
+    while frames are merely delayed, lost or corrupted on all links.
     """
     passing = [band if band.id in severing else replace(band, links=()) for band in bands]
     return [stretch for stretch, is_faulty, is_healthy in split_at_faults(nodes, passing, within) if is_faulty and is_healthy]
 
 
 def isolated_faults(nodes: Sequence[str], bands: Sequence[FaultBand], costs: Sequence[FaultImpact], within: Interval) -> set[str]:
-    """Returns the IDs of the faults that left a healthy majority and that no other fault overlapped before the service recovered."""
+    """Returns the IDs of the faults whose impact can be measured in isolation.
+
+    Such a fault left a healthy majority, and no other fault was active between its start and the recovery of the service.
+    """
     until = {gap.fault: gap.heal_to_first_success_ms or 0.0 for gap in costs}
     spans = {band.id: (band.start_ms, (within[1] if band.end_ms is None else band.end_ms) + until.get(band.id, 0.0)) for band in bands}
     unhealthy = [stretch for stretch, _, is_healthy in split_at_faults(nodes, bands, within) if not is_healthy]
@@ -89,8 +92,8 @@ def stalls(
 ) -> list[Interval]:
     """Returns the intervals within `expecting` in which no write was acknowledged for longer than the deadline.
 
-    An interval starts with the first write request, so the time in which clients were idle does not count. Both series of times must be
-    sorted.
+    An interval starts with the first write request, so time during which the clients were idle does not count. `requested_ms` and
+    `acknowledged_ms` must be sorted.
     """
     found: list[Interval] = []
     for low, high in expecting:
@@ -107,8 +110,8 @@ def fault_impacts(
 ) -> tuple[FaultImpact, ...]:
     """Returns the unavailability caused by each fault.
 
-    `seen` must be sorted by return time. `end_ms` is the time at which the load stopped in the fault phase. For a fault that lasted longer,
-    the unavailability is measured up to that time and the recovery time is unknown.
+    The operations in `seen` must be sorted by return time. `end_ms` is the time at which the load stopped in the fault phase. If a fault
+    was still active at `end_ms`, its unavailability is measured up to `end_ms` and its recovery time is unknown.
     """
     answered = [each for each in seen if each.outcome is Outcome.OK]
     answers = [each.returned_ms for each in answered]
@@ -139,6 +142,6 @@ def _since(start: float, time: float | None) -> float | None:
 
 
 def _elected(leading: Sequence[tuple[float, int]], start: float, end: float) -> float | None:
-    """Returns the time at which a leader was first seen in a higher term than any leader before the fault."""
+    """Returns the time at which a new leader was first seen, meaning one with a higher term than every leader before the fault."""
     before = max((term for at, term in leading if at <= start), default=0)
     return next((at for at, term in leading if start < at <= end and term > before), None)

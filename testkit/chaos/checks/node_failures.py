@@ -1,4 +1,4 @@
-"""Finds the fault that explains why a node stopped unexpectedly. If there is none, the run has found a bug.
+"""Finds the fault that explains why a node stopped unexpectedly. If no fault explains it, the chaos run has found a bug.
 
 Only a disk fault is a valid explanation. A node must tolerate dead peers, lossy links, clock jumps, an empty disk, and a power failure that
 preserves synced data. Nodes that the run itself killed or stopped are not considered. If a restarted node finds its address in use, the
@@ -14,15 +14,20 @@ from quorate.testkit.chaos.faults.kinds import FailDisk, FlipBit, FullDisk, Lyin
 STOPPING_FAULTS = (FullDisk, FailDisk)
 """The faults that stop a replica while they are active."""
 CORRUPTING_FAULTS = (FlipBit, LyingDisk)
-"""The faults whose damage stays in the log and may be detected by a much later restart."""
+"""The faults that permanently damage the log. A node might not detect the damage until it restarts much later."""
 DETECTION_NS = 1_000_000_000
-"""The maximum delay until a stopped replica is noticed. Nodes are polled ten times a second, and a stopped one responds immediately."""
+"""The longest time it takes to notice that a replica has stopped. Nodes are polled ten times a second, and a node whose replica has stopped
+responds immediately.
+"""
 ADDRESS_TAKEN = "address already in use"
-"""The last error of a node whose address was taken by another program while the node was down."""
+"""The text in a node's last log line if another program took the node's address while the node was down."""
 
 
 def explain_exit(ending: UnexpectedExit, tried: Iterable[Injection]) -> str:
-    """Describes the cause of an exit, or returns an empty string. `tried` holds all faults that were started, even if only partly."""
+    """Returns a description of what caused a node to exit, or an empty string if the cause is unknown.
+
+    `tried` holds all faults that were started, including those that were only partly injected.
+    """
     if ending.log and ADDRESS_TAKEN in ending.log[-1]:
         return "another program that now listens on its address"
     return next((injection.text for injection in tried if _explains(injection, ending)), "")

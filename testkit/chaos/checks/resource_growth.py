@@ -1,13 +1,13 @@
-"""Checks that the memory and open files of a run's processes do not grow.
+"""Checks that the processes of a chaos run do not leak memory or file descriptors.
 
-Only comparable samples are compared. A restarted node is a new process. It starts small and grows while its caches, pools and ring buffers
-fill, which is not a leak. There are therefore two comparisons, and the one that shows more growth counts:
+A restarted node is a new process. It starts small and grows while its caches, pools and ring buffers fill, and that growth is not a leak.
+The check therefore makes two comparisons and uses the one that shows more growth:
 
-- Within each process lifetime, excluding the first WARM_UP_MS, the last third is compared with the first. This reveals resources that a
-  process never releases.
+- Within the lifetime of each process, excluding the first `WARM_UP_MS`, the last third is compared with the first third. This reveals
+  resources that a process never releases.
 - Across restarts, processes in the last third of the run are compared with processes of the same age in the first third. This reveals
-  growth that outlives a process, such as a log that is never truncated. If no process lives long, this comparison decides the result. It
-  cannot reveal a leak in a process that exits after a minute, and the summary says so.
+  growth that outlives a process, such as a log that is never truncated. If all processes are short-lived, this comparison alone decides the
+  result. It cannot reveal a leak in a process that exits after a minute, and the summary states this limitation.
 
 Usage is measured as the 90th percentile, so that a brief spike does not count as growth. The client process is reported but not checked,
 because it accumulates the data for the run record.
@@ -21,11 +21,15 @@ from quorate.testkit.chaos.record import CLIENTS, Ms, ResourceSample
 
 WARM_UP_MS = 60_000.0
 CHECKED_MS_MIN = 120_000.0
-"""The shortest period that is checked. A third of a shorter period has only one or two snapshots and says nothing about growth."""
+"""The shortest period that is checked for growth. In a shorter period, each third would include only one or two snapshots, which is too few
+to show a trend.
+"""
 AGES_MS: tuple[tuple[Ms, Ms], ...] = ((10_000.0, 20_000.0), (20_000.0, 40_000.0), (40_000.0, 80_000.0))
-"""The process ages that are compared. A node has caught up by then, and many reach these ages even if one is killed every few seconds."""
+"""The ranges of process age at which resource usage is compared. A restarted node has caught up by these ages, and many processes reach
+them even if a node is killed every few seconds.
+"""
 SAMPLES_MIN = 5
-"""The minimum number of samples on each side of a comparison, because one or two may be outliers."""
+"""The minimum number of samples on each side of a comparison, because one or two samples could be outliers."""
 GROWTH_MAX = 0.1
 MEMORY_MIB = 8.0
 """The normal variation of a node's memory, caused by role changes, snapshots, and an allocator that releases memory late."""
@@ -42,12 +46,14 @@ RULE = (
 )
 
 Pair = tuple[Sequence[ResourceSample], Sequence[ResourceSample]]
-"""The earlier and later samples of one comparison."""
+"""The earlier and the later resource samples of one comparison."""
 
 
 @dataclass(frozen=True, slots=True)
 class UsageChange:
-    """The earlier and later usage in the comparison that shows the most growth, and the peak usage."""
+    """The usage of one resource by a process. `first` and `last` come from the comparison that shows the most growth, and `highest` is the
+    peak.
+    """
 
     first: float
     last: float
@@ -65,7 +71,9 @@ class Growth:
     memory_mib: UsageChange
     files: UsageChange
     is_long_lived: bool
-    """True if one process ran long enough to be checked. Otherwise only successive processes were compared with each other."""
+    """True if at least one process ran long enough to be checked over its own lifetime. If False, only successive processes were compared
+    with each other.
+    """
 
     @property
     def is_judged(self) -> bool:
@@ -118,7 +126,9 @@ def _same_age_pairs(lives: Sequence[Sequence[ResourceSample]]) -> list[Pair]:
 
 
 def _pair_if_sampled(first: Sequence[ResourceSample], last: Sequence[ResourceSample]) -> list[Pair]:
-    """Returns the pair, or an empty list if one side has no samples, for example because the node was not responding."""
+    """Returns a list that contains the pair (`first`, `last`), or an empty list if either has no samples, for example because the node was
+    not responding.
+    """
     return [(first, last)] if first and last else []
 
 
@@ -138,7 +148,8 @@ def growth_summary(held: Mapping[str, Sequence[ResourceSample]]) -> str:
     sentences = [growth_warning(held) or f"Memory and open files were stable on {', '.join(known)}."]
     if short := [process for process, each in known.items() if not each.is_long_lived and not each.grown]:
         sentences.append(
-            f"No process of {', '.join(short)} ran for {MINUTES_MIN}, but late processes used as much as early ones of the same age."
+            f"No process of {', '.join(short)} ran for {MINUTES_MIN}, but processes late in the run used no more resources than "
+            "earlier ones of the same age."
         )
     if unknown := [process for process in held if process != CLIENTS and process not in known]:
         sentences.append(f"There is not enough data for {', '.join(unknown)}.")

@@ -1,7 +1,9 @@
-"""Checks that nodes that were down or partitioned caught up from a snapshot, if the scenario has `expect: {snapshots: true}`.
+"""Checks that every node that was down or partitioned caught up from a snapshot. The check runs if the scenario has `expect: {snapshots:
+true}`.
 
-The evidence is the node's own log. It contains RESTORED when the node restores a snapshot that it received, but not when it takes a
-snapshot itself or loads one at startup. Each outage of a node is checked separately, because an earlier snapshot proves nothing.
+The evidence is the node's own log. A node logs the `RESTORED` event when it restores a snapshot that it received, but not when it takes a
+snapshot itself or loads one at startup. Each outage of a node is checked separately, because a snapshot from an earlier outage proves
+nothing about a later one.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Derives the verdict of a run and its reasons from the evidence, as a pure function.
+"""Derives the verdict of a chaos run, and the reasons for that verdict, from the collected evidence. The derivation is a pure function.
 
 A violation always counts, regardless of what else happened. UNKNOWN is not a pass. A run is inconclusive if it did not test what it was
 meant to test: a fault had no effect, a phase had too few operations, the proxy died, or the run was interrupted.
@@ -11,7 +11,9 @@ from quorate.testkit.chaos.record import FaultBand, NodeExit, ReplicaDigest, Run
 from quorate.testkit.checkers.verdict import Validity, Verdict
 
 ACKNOWLEDGED_MIN = 1_000
-"""The default minimum number of operations before, during and after the faults. With fewer, a faulty service might pass by chance."""
+"""The default minimum number of acknowledged operations in each phase (before, during and after the faults). With fewer operations, a
+faulty service might pass by chance.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,15 +23,19 @@ class Evidence:
     checks: tuple[Verdict, ...] = ()
     bands: tuple[FaultBand, ...] = ()
     drawn: frozenset[str] = frozenset()
-    """The IDs of the randomly chosen faults. Some may have no effect, such as a torn frame on an idle link, but not all of them."""
+    """The IDs of the randomly chosen faults. Such a fault is allowed to have no effect, for example when it tears frames on an idle link,
+    as long as at least one fault in the run has an effect.
+    """
     idle: frozenset[str] = frozenset()
-    """The IDs of the faults of which some part had no effect."""
+    """The IDs of the faults that had no effect, including combined faults in which one part had no effect."""
     acknowledged_min: int = ACKNOWLEDGED_MIN
     acknowledged_before: int = 0
     acknowledged_during: int = 0
     """The number of operations acknowledged while a fault was active and a majority could respond, however slowly."""
     majority_ms: float = 0.0
-    """The total length of those periods. If it is 0, the faults never left a majority, and no operations are required during them."""
+    """The total time during which a fault was active and a majority could respond. If it is 0, no operations are required during the
+    faults.
+    """
     acknowledged_after: int = 0
     hot_key: bool = True
     endings: tuple[NodeExit, ...] = ()
@@ -43,7 +49,9 @@ class Evidence:
     unhealed: str = ""
     """A description of the faults that could not be healed."""
     troubles: tuple[str, ...] = ()
-    """Sentences that describe problems with the run itself, such as a dead proxy, an interruption, or a fault that could not start."""
+    """Sentences that describe problems with the run itself, such as a dead proxy, an interruption, or a fault that could not be
+    injected.
+    """
     left_out: int = 0
     """The number of optional faults that were planned but skipped."""
     planned: int = 0

@@ -1,4 +1,6 @@
-"""Parses the arguments after a fault's verb: positional values in order, and --options anywhere. Unused arguments are an error."""
+"""Parses the arguments that follow a fault's name. Positional values are read in order, options can appear anywhere, and unused arguments
+are an error.
+"""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -37,15 +39,17 @@ class Arguments:
         return NotAFault(f"{self._verb}: {problem}; {self._usage}")
 
     def value(self, field: str, parse: Parser[T], default: T | None = None) -> T:
-        """Consumes the next value. If a default is given, the value may be omitted, even before a link."""
+        """Consumes and parses the next positional value. Returns `default`, if one is given, when no value is left or the next value is a
+        link.
+        """
         if default is not None and (not self._values or _is_link(self._values[0])):
             return default
         if not self._values:
-            raise self._error(f"{field} is missing")
+            raise self._error(f"the {field} argument is missing")
         return parse(f"{self._verb}: {field}", self._values.pop(0))
 
     def keyword(self, word: str) -> bool:
-        """Consumes the next value and returns True if it equals `word`. Otherwise returns False."""
+        """Consumes the next positional value only if it equals `word`. Returns True if the value was consumed."""
         found = self._values[:1] == [word]
         del self._values[: int(found)]
         return found
@@ -62,7 +66,9 @@ class Arguments:
         return parse(f"{self._verb}: --{name}", values[0]) if values else default
 
     def options(self, name: str) -> Names:
-        """Consumes an option that may be repeated or may hold several comma-separated values."""
+        """Consumes an option and returns all of its values. The option can be repeated, and each occurrence can hold several
+        comma-separated values.
+        """
         return tuple(each.strip() for value in self._options.pop(name, []) for each in value.split(",") if each.strip())
 
     def flag(self, name: str) -> bool:

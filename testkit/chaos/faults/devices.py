@@ -1,8 +1,8 @@
 """Injects disk and clock faults into live nodes through their fault API, and corrupts logs on disk.
 
-A node that runs with `faults.files` and `faults.admin` applies device faults itself and ends them when they expire. On each node, only the
-newest disk fault and the newest clock fault are in effect, regardless of who set them. The node knows their IDs, so ending an older fault
-changes nothing. A node that reports that it stopped because of a disk failure is restarted when the fault ends.
+A node that runs with `faults.files` and `faults.admin` applies these faults itself and ends them when they expire. On each node, only the
+newest disk fault and the newest clock fault are in effect, regardless of who set them. The node tracks the IDs of those two faults, so
+ending an older fault changes nothing. If a disk fault stops a node's replica, the node is restarted when the fault ends.
 """
 
 from collections.abc import Mapping
@@ -75,7 +75,7 @@ class NodeFaults:
         await self._call(name, "fault_clock", offset_ms, drift_ppm, round(ttl_s * 1000), by)
 
     async def heal(self, name: str, *, disk: bool = True, clock: bool = True, by: str = "") -> None:
-        """Ends a node's device faults. If `by` is given, ends only that fault, and only if no newer fault has replaced it."""
+        """Ends a node's disk and clock faults. If `by` is a fault ID, ends only that fault, and only if no newer fault has replaced it."""
         await self._call(name, "fault_heal", disk, clock, by)
 
     async def crash(self, name: str, *, torn: bool, seed: int, stall_ms: int) -> int:
@@ -107,7 +107,7 @@ class DeviceInjector(Injector):
     async def begin(self, injection: Injection) -> None:
         fault = injection.fault
         for name in injection.nodes:
-            # This comes first, because `end` restores only the nodes that are recorded here.
+            # The state is recorded before the fault is set, because `end` restores only the nodes that are recorded here.
             await self._note_state(injection, name)
             if isinstance(fault, Clock):
                 offset_ms, drift_ppm = fault.offset_ms, fault.drift_ppm
@@ -116,7 +116,7 @@ class DeviceInjector(Injector):
                 await self._node_faults.set_disk(name, _disk_settings(fault), ttl_s=injection.ttl_s, by=injection.id)
 
     async def take_over(self, injection: Injection) -> None:
-        """Prepares to end a fault that another process started. Its effects until now are not counted."""
+        """Prepares to end a fault that another process started. Effects that the fault had before this call are not counted."""
         for name in injection.nodes:
             with suppress(Unavailable):
                 await self._note_state(injection, name)
@@ -186,8 +186,8 @@ async def restart_if_stopped(cluster: LocalCluster, name: str) -> bool:
 def flip_bit(data: Path, rng: Random) -> str:
     """Flips one bit in the log of a stopped node, and returns the location as "FILE at byte N".
 
-    The last batch is never chosen, because recovery cannot distinguish a flipped bit there from a torn write and truncates it. Recovery
-    must detect corruption anywhere else, because a valid batch follows it.
+    The bit is never in the last batch, because recovery would mistake the damage for a torn write and truncate that batch. Recovery must
+    detect corruption in any other batch, because a valid batch follows the damaged one.
     """
     bodies = [(path, start, length) for path in sorted((data / "wal").glob(f"{PREFIX}*{SUFFIX}")) for start, length in _batch_bodies(path)]
     if len(bodies) < 2:

@@ -1,7 +1,7 @@
-"""A child process that ends a fault if the process that injected it is killed.
+"""A child process that ends a fault if the process that injected the fault is killed.
 
-It guards the faults that need an action to end them, such as a restart or a membership change. It detects the death of its parent when its
-standard input is closed.
+The watchdog covers faults that do not expire and must be ended by an action, such as a restart or a membership change. It detects the death
+of its parent process by reading end-of-file on standard input.
 """
 
 import asyncio
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 RELEASED = b"over"
 """The message that tells a FaultWatchdog that there is nothing left to do."""
 SETTLE_S = 1.0
-"""The time allowed for the killed command's last requests, such as a membership change, to complete."""
+"""How long to wait for the last requests of the killed parent process, such as a membership change, to complete."""
 END_TIMEOUT_S, RETRY_S = 600.0, 1.0
-"""Ending the fault is retried, because other faults may prevent it for a while."""
+"""How long and how often to retry ending the fault. Other active faults can temporarily prevent it from ending."""
 
 
 class FaultWatchdog:
-    """Guards one fault that needs an action to end it."""
+    """Starts a child process that ends one fault if the current process is killed before it can do so."""
 
     def __init__(self, cluster: "LocalCluster") -> None:
         self._cluster = cluster
@@ -60,14 +60,14 @@ def _watch(directory: str, id: str, text: str, seed: str, joined_nodes: str) -> 
 
 
 async def _end_fault(directory: Path, injection: Injection) -> None:
-    # These slow imports are deferred, because most watchdogs are released without acting and the command waits for them.
+    # These slow imports are deferred, because most watchdogs exit without acting, and the parent command waits for them to exit.
     from quorate.cluster.local import LocalCluster
     from quorate.testkit.chaos.faults.injector import FaultInjector
 
     await asyncio.sleep(SETTLE_S)
     cluster = LocalCluster.open(directory, attached=False)
     if isinstance(injection.fault, Kill | Stop | FlipBit | WipeDisk):
-        # A process that was signalled just before the command died may still be running, in which case it would not be restarted.
+        # A node that was signalled just before the parent command died might still be running. Stop it, or it would not be restarted.
         await finish_in_thread(cluster.stop, *injection.nodes)
     deadline = monotonic() + END_TIMEOUT_S
     async with FaultInjector(cluster) as injector:

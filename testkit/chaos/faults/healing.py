@@ -1,8 +1,8 @@
 """Repairs a live cluster, regardless of what is broken and who broke it.
 
-Healing examines the current state instead of a list of injected faults. It is therefore safe to repeat, and it also repairs what a killed
-run left behind. It finishes when every link passes a probe and every node is running, is ready, and votes in every group with its current
-disk. Anything that it cannot repair is listed in `problems`.
+Healing examines the cluster's current state instead of a list of injected faults. It is therefore safe to repeat, and it also repairs what
+a killed run left behind. Healing finishes when every link passes a probe and every node is running, is ready, and votes in every group with
+its current disk. Anything that cannot be repaired is listed in `HealResult.problems`.
 """
 
 import asyncio
@@ -25,16 +25,18 @@ HEAL_S = 60.0
 """The time allowed for nodes to start and elect a leader, and for a replaced node to catch up, on a busy two-core machine."""
 POLL_S = 0.1
 IN_GROUP = " in group "
-"""The text that precedes the name of a non-default group in a problem. Membership is repaired in all groups at once."""
+"""The text that precedes the name of a non-default group in a problem description. A repair ignores the group name, because membership is
+repaired in all groups at once.
+"""
 
 
 @dataclass(slots=True)
 class HealResult:
-    """The outcome of healing: what was repaired, mostly as node names, and whether the cluster is now healthy."""
+    """The outcome of healing a cluster. It lists what was repaired, mostly by node name, and says whether the cluster is now healthy."""
 
     healed: bool = False
     links: list[str] = field(default_factory=list)
-    """The IDs of the proxy's fault transactions that were ended."""
+    """The IDs of the link faults that were ended in the proxy."""
     probed: int = 0
     """The number of links that passed a probe."""
     resumed: list[str] = field(default_factory=list)
@@ -52,7 +54,7 @@ class HealResult:
 
 
 class Healer:
-    """Heals a cluster once."""
+    """Performs one healing pass over a cluster."""
 
     def __init__(
         self,
@@ -119,7 +121,7 @@ class Healer:
         )
 
     async def _heal_devices(self, name: str) -> None:
-        # Errors are ignored, because a node has healthy devices if it is still starting or has faults disabled.
+        # Errors are ignored, because a node that is still starting or has fault injection disabled cannot have disk or clock faults.
         with suppress(QuorateError, FaultsDisabled):
             state = await self._node_faults.state(name)
             if state.disk:
@@ -130,7 +132,7 @@ class Healer:
                 await self._node_faults.heal(name)
 
     async def _problems(self) -> dict[str, str]:
-        """Returns the problem of each unhealthy node."""
+        """Returns a description of what is wrong with each unhealthy node, keyed by node name."""
         statuses = await finish_in_thread(self._cluster.statuses)
         return {name: problem for name in self._cluster.names if (problem := self._problem(name, statuses))}
 

@@ -38,13 +38,15 @@ class Injection:
     fault: Fault
     """The fault that was injected."""
     seed: int
-    """The seed that resolved the node selectors and drives the fault's random choices."""
+    """The seed that is used to resolve node selectors and to make the fault's random choices."""
     ttl_s: float
     """The time in seconds after which the fault expires, if `ends_itself` is true."""
     nodes: tuple[str, ...]
-    """The affected nodes. For a link fault, these are the nodes common to all of its links, or all endpoints if there are none."""
+    """The affected nodes. For a link fault, these are the nodes that all affected links have in common. If the links have no node in
+    common, these are all of their endpoints.
+    """
     began_ns: int
-    """The time at which the fault was in effect on all of its nodes and links."""
+    """The time by which the fault had taken effect on all of its nodes and links."""
     links: tuple[str, ...] = ()
     """The affected links, such as `n1>n2`. It is empty for a node fault."""
     took_over: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
@@ -76,13 +78,15 @@ class Injection:
 
     @property
     def had_no_effect(self) -> bool:
-        """True if the fault, or one part of a mix, had no effect. The value is meaningful only after the fault has ended."""
+        """True if the fault had no effect, or if it combines several faults with `+` and one of them had no effect. The value is meaningful
+        only after the fault has ended.
+        """
         if isinstance(self.fault, Mix):
             return any(not any(self.touched.get(PROXY_COUNTERS[name], 0) for name in part.counters) for part in self.fault.parts)
         return not any(self.touched.values())
 
     def add(self, what: str, count: int) -> None:
-        """Adds `count` to the entry `what` of `touched`.
+        """Adds `count` to the counter `touched[what]`.
 
         :meta private:
         """
@@ -108,7 +112,7 @@ class Injector:
 
 
 async def finish(work: Coroutine[object, object, T]) -> T:
-    """Awaits `work` to completion even if this task is cancelled, because only then is it known what must be undone."""
+    """Awaits `work` to completion even if the calling task is cancelled. The caller cannot know what to undo until `work` has finished."""
     task = asyncio.ensure_future(work)
     try:
         return await asyncio.shield(task)

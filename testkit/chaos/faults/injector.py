@@ -34,7 +34,7 @@ from quorate.testkit.proxy.selectors import Selection
 
 TTL_S = 30.0
 LEADER_S = 10.0
-"""How long to wait for a leader. If none is elected in this time, the cluster is assumed to be unable to elect one."""
+"""How long to wait for a leader. After this time, the cluster is assumed to be unable to elect one."""
 LEADER_SELECTORS = ("leader", "follower", "one-follower")
 """The selectors that can be resolved only while there is a leader."""
 
@@ -48,7 +48,7 @@ class NodeView:
     status: NodeStatus | None
     """The node's status, or None if it is not responding."""
     devices: DeviceState | None
-    """The state of the disk and clock, or None if the node is not responding or has faults disabled."""
+    """The state of the disk and clock, or None if the node is not responding or has fault injection disabled."""
 
 
 @dataclass(slots=True)
@@ -107,7 +107,7 @@ class FaultInjector:
         self.attempted: list[Injection] = []
         """All faults that this injector has started, including those that reached only some of their nodes."""
         self.unended: list[Injection] = []
-        """The faults that could not be ended. They may have left something broken."""
+        """The faults that could not be ended. Their effects might still be present in the cluster."""
 
     async def __aenter__(self) -> "FaultInjector":
         return self
@@ -188,7 +188,7 @@ class FaultInjector:
             injection.notes.append(f"could not be undone: {error.message}")
 
     async def take_over(self, injection: Injection) -> None:
-        """Adopts a fault that another injector started and will not end, so that `end` can end it.
+        """Adopts a fault that another injector started and abandoned, so that it can be passed to this injector's `end` method.
 
         Args:
             injection: The fault to adopt.
@@ -243,7 +243,7 @@ class FaultInjector:
     async def status(self) -> ClusterView:
         """Returns the current state of the processes, disks, clocks and links.
 
-        A node or proxy that does not respond is not an error. Its state is missing from the result.
+        If a node or the proxy does not respond, no error is raised, and its state is omitted from the result.
         """
         statuses = await finish_in_thread(self._cluster.statuses)
         nodes: dict[str, NodeView] = {}

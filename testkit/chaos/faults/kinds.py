@@ -31,7 +31,7 @@ def format_share(value: float) -> str:
 
 
 def format_nodes(nodes: Names) -> str:
-    """Formats nodes for a command line. It writes * as "all" because a shell would expand it."""
+    """Formats a list of nodes for a command line. The selector `*` is written as `all`, because a shell would expand `*`."""
     return ",".join("all" if node == "*" else node for node in nodes)
 
 
@@ -46,7 +46,7 @@ class Fault:
     verb: ClassVar[str]
 
     def arguments(self) -> str:
-        """Returns the text that follows the verb."""
+        """Returns the fault's arguments in command-line syntax, without the fault's name."""
         return ""
 
     def __str__(self) -> str:
@@ -64,15 +64,17 @@ class LinkFault(Fault):
 
     @property
     def counters(self) -> Names:
-        """The proxy counters of which at least one increases if the fault has an effect."""
+        """The names of the proxy counters that show this fault's effect. At least one of them increases if the fault has an effect."""
         return self._counters
 
     def settings(self) -> Settings:
-        """Returns the fault's own fields in the payload."""
+        """Returns the payload fields that are specific to this kind of fault."""
         return {}
 
     def payload(self) -> Settings:
-        """Returns the request payload. By default it describes a shape, from which the proxy computes the links to cut."""
+        """Returns the fault's entry in a request to the proxy. By default the entry names a partition shape, from which the proxy computes
+        the links to cut.
+        """
         return {"shape": {"kind": self.verb, **self.settings()}}
 
 
@@ -89,7 +91,7 @@ class Partition(LinkFault):
     def payload(self) -> Settings:
         if len(self.groups) == 2:
             left, right = self.groups
-            # Proxies from earlier releases know this shape only by its alias.
+            # Proxies from earlier releases know a two-way partition only by the name "halves".
             return {"shape": {"kind": "halves", "left": [*left], "right": [*right]}}
         pairs = [(one, other) for one in self.groups for other in self.groups if one is not other]
         return {"links": [f"{','.join(one)}>{','.join(other)}" for one, other in pairs], "cut": True}
@@ -111,7 +113,9 @@ class Isolate(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Minority(LinkFault):
-    """Partition a minority of the nodes from the rest. The minority includes the given node, if any, and the seed chooses the others."""
+    """Partition a minority of the nodes from the rest. The minority includes the given node, if any. Its other members are chosen at random
+    from the seed.
+    """
 
     node: str = ""
     verb: ClassVar[str] = "minority"
@@ -154,7 +158,9 @@ class Bridge(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Ring(LinkFault):
-    """Let every node reach a majority, but no two nodes the same majority. Requires at least four nodes."""
+    """Connect the nodes in a ring, so that every node reaches a majority but no two nodes reach the same majority. Requires at least four
+    nodes.
+    """
 
     nodes: Names = ()
     verb: ClassVar[str] = "ring"
@@ -168,7 +174,7 @@ class Ring(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Flapping(LinkFault):
-    """Repeatedly take links down and bring them back up, each for the given duration."""
+    """Repeatedly take links down and bring them back up. The links stay in each state for the given duration."""
 
     period_ms: float
     links: Names = field(default=ALL_LINKS, kw_only=True)
@@ -236,8 +242,8 @@ class Delay(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Jitter(PerLinkFault):
-    """Delay each frame by a random time. With uniform, the time is between delay - jitter and delay + jitter. With normal, the jitter is
-    the standard deviation. With exponential and pareto, the delay is the minimum and the jitter is the mean of the additional time.
+    """Delay each frame by a random time. With `--dist uniform`, the time is between DELAY - JITTER and DELAY + JITTER. With `normal`,
+    JITTER is the standard deviation. With `exponential` and `pareto`, DELAY is the minimum and JITTER is the mean of the additional time.
     """
 
     delay_ms: float
@@ -309,9 +315,9 @@ class Reorder(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Corrupt(PerLinkFault):
-    """Change one byte in the given fraction of frames. With payload, the checksum detects the change. With header, the reader loses the
-    frame boundary. With forged, one payload bit is flipped and the checksum is recomputed, as only a malicious node would do. Use forged
-    for runs that are expected to fail.
+    """Change one byte in the given fraction of frames. With `--part payload`, the checksum detects the change. With `header`, the receiver
+    loses track of the frame boundaries. With `forged`, one payload bit is flipped and the checksum is recomputed, as only a malicious node
+    would do. Use `forged` for runs that are expected to fail.
     """
 
     share: float
@@ -364,7 +370,9 @@ class BlackHole(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Reset(PerLinkFault):
-    """Reset connections at both ends. `--after` sets the delay, measured from the start of the fault or of the connection."""
+    """Reset connections at both ends. `--after` delays each reset. The delay is measured from the start of the fault or, for a newer
+    connection, from when it was opened.
+    """
 
     after_ms: float = 0
     verb: ClassVar[str] = "reset"
@@ -451,7 +459,9 @@ class LimitData(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Mix(LinkFault):
-    """Several faults of different kinds on the same links. If they were injected separately, only the newest would act on a link."""
+    """A combination of faults of different kinds on the same links. If the faults were injected separately, only the newest would act on
+    each link.
+    """
 
     parts: tuple[PerLinkFault, ...]
     verb: ClassVar[str] = "mix"
@@ -483,15 +493,15 @@ class Mix(LinkFault):
             per_link.append(part)
         named = list(dict.fromkeys(part.links for part in per_link if part.links != ALL_LINKS))
         if len(named) > 1:
-            raise NotAFault("all parts of a mix must act on the same links; give --link once, or inject the faults separately")
+            raise NotAFault("faults joined by + must act on the same links; give --link once, or inject the faults separately")
         per_link = [replace(part, links=named[0] if named else ALL_LINKS) for part in per_link]
         names = [name for part in per_link for name, value in part.settings().items() if value]
         if repeated := next((name for name in names if names.count(name) > 1), ""):
-            raise NotAFault(f"two parts of this mix set {repeated}; each part must be of a different kind")
+            raise NotAFault(f"two of the faults joined by + set {repeated}; combine only faults of different kinds")
         if any(isinstance(part, Drop) and (part.only or part.first) for part in per_link):
             raise NotAFault(
-                "--only and --first of a drop would also apply to the other parts of the mix; inject the faults separately on "
-                "different links"
+                "drop with --only or --first cannot be combined with +, because these options would also apply to the other faults; "
+                "inject the faults separately on different links"
             )
         return cls(tuple(per_link))
 
@@ -505,11 +515,11 @@ def blocks_links(fault: Fault) -> bool:
             return True
         case PerLinkFault():
             return False
-    return isinstance(fault, LinkFault)  # Every shape cuts links.
+    return isinstance(fault, LinkFault)  # Every remaining link fault is a kind of partition, which cuts links.
 
 
 def forges_frames(fault: Fault) -> bool:
-    """Returns True if the fault forges frames as a malicious node would. No engine tolerates that."""
+    """Returns True if the fault forges frames as a malicious node would. No replication engine tolerates forged frames."""
     return any(map(forges_frames, fault.parts)) if isinstance(fault, Mix) else isinstance(fault, Corrupt) and fault.part == FORGED
 
 
@@ -522,7 +532,7 @@ class NodeFault(Fault):
 
     nodes: Names
     ends_itself: ClassVar[bool] = False
-    """True if the fault needs no action to end. Otherwise the injector must end it with a restart, a signal or a membership change."""
+    """True if the fault ends automatically. If False, the injector must end it with a restart, a signal or a membership change."""
 
     def arguments(self) -> str:
         return format_nodes(self.nodes)
@@ -535,9 +545,9 @@ class ProcessFault(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class Kill(ProcessFault):
-    """Kill the process (kill -9), and restart it when the fault ends. With `--faults`, this simulates a power failure that loses unsynced
-    data. `--lose-unsynced` stalls the disk first, so that there is data to lose. `--torn-tail` also stalls the disk, but then everything
-    except the end of the last write reaches the disk.
+    """Kill the process (kill -9), and restart it when the fault ends. On a cluster started with `--faults`, this simulates a power failure
+    that loses unsynced data. `--lose-unsynced` stalls the disk first, so that there is data to lose. `--torn-tail` also stalls the disk,
+    but loses only the end of the last write.
     """
 
     lose_unsynced: bool = False
@@ -577,7 +587,7 @@ class DeviceFault(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class Clock(DeviceFault):
-    """Make the node's clock jump, drift, or both. When the fault ends, the clock is corrected, which is another jump."""
+    """Make the node's clock jump, drift, or both. When the fault ends, the clock jumps back to the correct time."""
 
     offset_ms: int = 0
     drift_ppm: int = 0
@@ -635,13 +645,15 @@ class LyingDisk(DeviceFault):
 
 @dataclass(frozen=True, slots=True)
 class MemberFault(NodeFault):
-    """The base class of the faults that change the set of voters: membership changes, and disk losses that require replacing a member."""
+    """The base class of the faults that change the set of voters. These are membership changes and disk losses that require replacing a
+    member.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class FlipBit(MemberFault):
-    """Kill the node, flip a bit in the middle of its log, and restart it. The node refuses to run until the fault ends and its disk is
-    replaced.
+    """Kill the node, flip a bit in the middle of its log, and restart it. The node refuses to start with the corrupt log. Its disk is
+    replaced when the fault ends.
     """
 
     verb: ClassVar[str] = "flip-bit"
@@ -649,7 +661,9 @@ class FlipBit(MemberFault):
 
 @dataclass(frozen=True, slots=True)
 class WipeDisk(MemberFault):
-    """Restart the node under the same name with an empty disk, with which it must not vote. The member is replaced when the fault ends."""
+    """Restart the node under the same name with an empty disk. The node must not vote in that state. The member is replaced when the fault
+    ends.
+    """
 
     verb: ClassVar[str] = "wipe-disk"
 
@@ -679,8 +693,8 @@ class Transfer(MemberFault):
 
 @dataclass(frozen=True, slots=True)
 class ForcePromotion(MemberFault):
-    """Force a node of a log-shipping cluster to become the primary, regardless of the old primary. Writes that were not yet shipped are
-    lost.
+    """Force a node of a log-shipping cluster to become the primary, even if the old primary is still running. Writes that were not yet
+    shipped are lost.
     """
 
     verb: ClassVar[str] = "promote-by-hand"

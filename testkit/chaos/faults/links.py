@@ -1,7 +1,8 @@
 """Injects link faults through the fault proxy's control API. See docs/reference/fault-proxy-api.md.
 
-Each fault is one transaction in the proxy. Its effect is measured by the proxy's counters on its links between its start and its end. If
-two faults overlap, both count the events on their shared links, although only the newer fault acts there.
+Each fault is sent as one proxy transaction, which is a set of link faults that start and end together. A fault's effect is measured as the
+increase in the proxy's counters for the affected links while the fault is active. If two faults overlap, events on their shared links are
+counted for both, although only the newer fault acts on those links.
 """
 
 import json
@@ -18,7 +19,7 @@ from quorate.testkit.chaos.faults.kinds import LinkFault
 from quorate.testkit.chaos.faults.vocabulary import CLIENT
 
 REQUEST_S = 30.0
-"""The request timeout. Healing probes every link for up to two seconds each, and a calibration takes longer."""
+"""The timeout for requests to the proxy. Healing probes each link for up to two seconds, and a calibration takes even longer."""
 ERRORS = {400: BadRequest, 404: BadRequest, 429: Overloaded}
 """The error class for each HTTP status. Any other error status maps to Unavailable."""
 Document = Mapping[str, object]
@@ -31,9 +32,9 @@ class LinkView:
 
     name: str
     state: str
-    """One of open, faulty and toxic."""
+    """The link's state, which is "open", "faulty" or "toxic"."""
     mode: str
-    """Either message or stream."""
+    """How the proxy forwards the link's traffic, which is "message" (frame by frame) or "stream" (as raw bytes)."""
     by: str
     """The ID of the transaction whose fault acts on the link."""
     fault: Document
@@ -71,15 +72,17 @@ class ProxyClient:
             self._session = None
 
     async def put(self, id: str, fault: Mapping[str, object], *, ttl_s: float, seed: int) -> Document:
-        """Starts a transaction with one fault. The response lists its links, including those that it took over from other faults."""
+        """Starts one fault as a proxy transaction. The response lists the affected links, including those on which this fault replaced
+        another.
+        """
         return await self._document("PUT", "/faults", {"id": id, "ttl_s": ttl_s, "seed": seed, "faults": [fault]})
 
     async def faults(self) -> list[Document]:
-        """Returns the active transactions."""
+        """Returns the proxy's active fault transactions."""
         return _documents(await self._request("GET", "/faults"))
 
     async def heal(self, id: str | None = None, *, verify: bool = True) -> Document:
-        """Ends one transaction, or all of them. Raises BadRequest if no transaction ever had this ID."""
+        """Ends the fault transaction with the given ID, or all transactions if `id` is None. Raises BadRequest if the ID is unknown."""
         return await self._document("POST", "/heal", {"verify": verify} | ({} if id is None else {"id": id}))
 
     async def links(self) -> dict[str, LinkView]:
@@ -91,7 +94,7 @@ class ProxyClient:
         return await self._document("POST", "/calibrate", {"rounds": rounds})
 
     async def keep_frames(self, count: int) -> None:
-        """Makes the proxy capture the most recent `count` frames between nodes, along with what happened to each."""
+        """Makes the proxy capture the most recent `count` frames between nodes, including whether each frame was delivered."""
         await self._request("PUT", "/frames", {"keep": count, "links": ["*"]})
 
     async def frames(self, from_ns: int, until_ns: int) -> list[object]:
@@ -176,8 +179,8 @@ class LinkInjector(Injector):
         fault = injection.fault
         assert isinstance(fault, LinkFault), fault
         self._before[injection.id] = await self._proxy.links()
-        # The request must not be cancelled. The proxy may still be looking up the leader, and would start the fault after being told to end
-        # it.
+        # The request must not be cancelled. The proxy might still be looking up the leader, and would then start the fault after it had
+        # received the request to end the fault.
         begun = await finish(self._proxy.put(injection.id, fault.payload(), ttl_s=injection.ttl_s, seed=injection.seed))
         links, taken = begun.get("links"), begun.get("took_over")
         injection.links = tuple(links) if isinstance(links, dict) else ()

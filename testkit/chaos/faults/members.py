@@ -1,8 +1,8 @@
 """Injects membership changes and disk losses. After a disk loss, the member is replaced.
 
-A disk is destroyed only if the other nodes form a quorum without it, because data lost by a majority cannot be recovered. The simulator has
-the same rule. A corrupt disk is moved aside and never deleted, whereas a wiped disk is deleted. A membership change is applied to every
-group. The default group comes last, because it determines which nodes belong to the cluster.
+A disk is destroyed only if the other nodes can form a quorum without its node, because data lost by a majority cannot be recovered. The
+simulator follows the same rule. A corrupt disk is moved aside and never deleted, whereas a wiped disk is deleted. A membership change is
+applied to every replication group. The default group comes last, because it determines which nodes belong to the cluster.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_i
 from quorate.testkit.chaos.faults.kinds import FlipBit, ForcePromotion, Learner, NotAFault, Remove, Transfer, WipeDisk
 
 CHANGE_S = 30.0
-"""The timeout of a membership change, which waits for a majority and, for a promotion, for the learner to catch up."""
+"""The timeout of a membership change. A change waits for a majority, and a promotion also waits for the learner to catch up."""
 REQUEST_S = 5.0
 RETRY_S = 0.2
 REJECT_TIMEOUT_S = 20.0
-"""How long to wait for a node to reject a corrupt log, which it must read first."""
+"""How long to wait for a node to read its corrupt log and refuse to start."""
 REFUSED = "quorate member replace"
-"""The text in the last log lines of a node that has rejected its disk."""
+"""Text that appears in a node's last log lines if the node refused to start because its disk is corrupt."""
 LAST_LINES = 3
 
 
@@ -59,7 +59,7 @@ class MemberInjector(Injector):
                 for group in others:
                     try:
                         await group.reconfigure(Promotion(name), timeout=CHANGE_S)
-                    # This happens in a group that was never written to. The other groups still need their primary.
+                    # A group that was never written to refuses the promotion. The node must still be promoted in the other groups.
                     except ChangeRefused as error:
                         injection.notes.append(f"{name} is not the primary of every group: {error.message}")
                 await default.reconfigure(Promotion(name), timeout=CHANGE_S)
@@ -126,7 +126,10 @@ class MemberInjector(Injector):
                     await self.make_voter(name)
 
     async def start(self, name: str) -> bool:
-        """Starts a stopped node. If it has rejected its disk, replaces the member with an empty disk and returns True."""
+        """Starts a stopped node. If the node last exited because its disk is corrupt, it rejoins with an empty disk.
+
+        Returns True if the disk was replaced.
+        """
         if self._cluster.is_running(name):
             return False
         if not any(REFUSED in line for line in tail(self._cluster.log_path(name), LAST_LINES)):
@@ -159,7 +162,9 @@ class MemberInjector(Injector):
             await group.promote_member(name)
 
     async def _in_every_group(self, change: Callable[[Client], Awaitable[None]]) -> None:
-        """Applies a change to every group, with retries, because a learner may need to catch up or an election may intervene."""
+        """Applies a change to every replication group. Failures are retried, because a learner might need time to catch up or an election
+        might intervene.
+        """
         deadline = monotonic() + CHANGE_S
         async with self._client() as client:
             while True:
@@ -195,9 +200,7 @@ class MemberInjector(Injector):
         ready = {status.node: status.groups for status in statuses.values() if status is not None and status.ready}
         groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
         if DEFAULT_GROUP not in groups:
-            raise Unavailable(
-                "no node can report the current membership, and a disk may be destroyed only while the other nodes form a quorum"
-            )
+            raise Unavailable("cannot destroy a disk, because no node is ready to confirm that the remaining nodes form a quorum")
         for group, status in groups.items():
             voters = [member.name for member in status.members if member.voter]
             others = [name for name in voters if name not in names and name in ready]

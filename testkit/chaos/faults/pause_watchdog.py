@@ -1,6 +1,7 @@
 """A child process that resumes paused nodes when the pause expires, or earlier if the process that paused them is killed.
 
-It detects the death of its parent when its standard input is closed. The module has few imports, so that they do not prolong a pause.
+The watchdog detects the death of its parent process by reading end-of-file on standard input. This module has few imports, so that a slow
+startup does not prolong a pause.
 """
 
 import os

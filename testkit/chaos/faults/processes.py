@@ -1,8 +1,8 @@
-"""Injects the process faults kill, stop, restart and pause.
+"""Injects the process faults `kill`, `stop`, `restart` and `pause`.
 
 A paused process resumes when the pause expires, even if the process that paused it was killed (see pause_watchdog.py). A killed or stopped
-process is restarted by `end`. A power failure affects all of its nodes at once: every disk is stalled before the first node dies.
-Otherwise, data that survived on one node could hide a premature acknowledgement.
+process is restarted by `end`. A simulated power failure affects all of the selected nodes at once, so every disk is stalled before the
+first node dies. Otherwise, data that survived on one node could hide a premature acknowledgement.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ STALL_S = 0.2
 STALL_TTL_S = 10.0
 """The time after which stalled disks resume automatically if the crash never happens."""
 EXIT_S = 5.0
-"""How long to wait for a process to exit after it was told to crash, before killing it."""
+"""How long to wait for a process to exit after a crash request. A process that is still running after this time is killed."""
 POLL_S = 0.005
 
 
@@ -61,7 +61,7 @@ class ProcessInjector(Injector):
             for name in injection.nodes
         )
         await asyncio.sleep(STALL_S)
-        # The crash must not be cancelled, or it would be unknown which nodes are about to exit and need a restart.
+        # The crash requests must not be cancelled. Otherwise the injector would not know which nodes are about to exit and need a restart.
         await finish(self._crash(injection, torn=torn))
 
     async def _crash(self, injection: Injection, *, torn: bool) -> None:
@@ -69,7 +69,7 @@ class ProcessInjector(Injector):
         for name in names:
             self._cluster.endings.expect_exit(name, self._cluster.record.nodes[name].identity)
         lost = await _all(_unless_unavailable(self._node_faults.crash(name, torn=torn, seed=injection.seed, stall_ms=0)) for name in names)
-        # A node exits right after its response, but only once it has torn its last write.
+        # After responding, a node truncates its last write and only then exits, so wait for the exit before killing it.
         await finish_in_thread(self._wait_exit, [name for name, count in zip(names, lost, strict=True) if count is not None])
         await finish_in_thread(self._cluster.kill, *names)
         injection.add("bytes not synced", sum(count or 0 for count in lost))
@@ -114,7 +114,10 @@ class ProcessInjector(Injector):
 
 
 async def _unless_unavailable(work: Coroutine[object, object, T]) -> T | None:
-    """Returns None if the node does not respond because it is still starting or is affected by another fault. It is killed anyway."""
+    """Awaits a request to a node and returns the result, or None if the node does not respond.
+
+    The node might still be starting or be affected by another fault. The caller kills the node in either case.
+    """
     try:
         return await work
     except Unavailable:

@@ -1,6 +1,6 @@
-"""Parses and bounds the values in faults and scenarios: durations, fractions, sizes, bandwidths and clock drifts.
+"""Parses and range-checks the values in faults and scenarios: durations, fractions, sizes, bandwidths and clock drifts.
 
-Every parser takes (field, text). On failure it raises NotAFault with the name of the field and the accepted values.
+Every parser takes the arguments `field` and `text`. On failure it raises NotAFault with the name of the field and the accepted values.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,7 +12,7 @@ from quorate.units import BYTES, LENGTH_MAX, SECONDS, parse_duration, parse_quan
 
 MS = {unit: float(seconds * 1_000) for unit, seconds in SECONDS.items()}
 BITS = {f"{prefix}bit": Fraction(1_000**power, 8) for power, prefix in enumerate(("", "k", "m", "g"))}
-"""The number of bytes in each bit-based unit."""
+"""The size in bytes of each bit-based unit, such as `kbit`."""
 DELAY_MS_MAX = 600_000.0
 """The longest delay that the fault proxy supports. A frame that would be delayed longer is dropped."""
 DAY_MS = 86_400_000.0

@@ -24,7 +24,7 @@ from quorate.testkit.chaos.faults.kinds import FORGED, Fault, Mix, Names, NodeFa
 from quorate.units import format_duration
 
 NODE_SELECTORS = ("leader", "follower", "one-follower", "random", "minority", "majority", "*")
-"""The words that select nodes. `all` is parsed as *."""
+"""The keywords that select nodes by role or at random. `all` is parsed as `*`."""
 CLIENT = "client"
 """The name that represents all clients as one end of a link."""
 DISTRIBUTIONS = ("uniform", "normal", "exponential", "pareto")
@@ -118,7 +118,9 @@ def _on_nodes(fault: Callable[[Names], NodeFault]) -> Callable[[Arguments], Faul
 
 LINK, NODES = "[--link A>B]...", "NODE,..."
 DUPLICATE, REORDER, REORDER_MS, CORRUPT = 0.1, 0.1, 20.0, 0.01
-"""Defaults that take effect within a second under any load, but that do not stop any engine."""
+"""The default arguments of `duplicate`, `reorder` and `corrupt`. They have a visible effect within a second under any load, but do not stop
+any replication engine.
+"""
 
 VERBS: dict[str, Verb] = {
     "partition": Verb("NODE,... / NODE,... [/ ...]", _partition, "partition n1,n2 / n3"),
@@ -184,10 +186,12 @@ VERBS: dict[str, Verb] = {
 }
 assert tuple(VERBS) == fault_names.VERBS
 SYNONYMS = {alias: name for alias, name in fault_names.ALIASES.items() if name in VERBS}
-"""The aliases that expand to a verb without arguments."""
+"""Maps alternative fault names to their standard names. Aliases that also supply arguments are not included."""
 
 TEXT_LENGTH_MAX = 10_000
-"""The maximum length of a fault's text. It is far more than any fault needs, and shlex takes quadratic time in the length of a word."""
+"""The maximum length of a fault's text, which is far more than any fault needs. The limit exists because `shlex` takes quadratic time in
+the length of a word.
+"""
 
 
 def parse(text: str | Sequence[str]) -> Fault:
@@ -207,7 +211,7 @@ def parse(text: str | Sequence[str]) -> Fault:
     try:
         words = shlex.split(text) if isinstance(text, str) else list(text)
     except ValueError as error:
-        raise NotAFault(f"{error} in {text!r}") from None
+        raise NotAFault(f"cannot parse the fault {text!r}: {error}") from None
     parts: list[list[str]] = [[]]
     for word in words:
         if word == "+":

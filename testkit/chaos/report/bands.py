@@ -1,4 +1,4 @@
-"""Draws the phases, the fault bands of each node and link, and the node roles as rows on the time axis."""
+"""Draws the run's phases, the faults on each node and link, and the node roles as horizontal bars on the time axis."""
 
 from collections.abc import Iterator, Sequence
 
@@ -14,9 +14,9 @@ from quorate.units import format_duration
 ROW = 17.0
 GAP = 3.0
 ROWS_MAX = 40
-"""The maximum number of fault rows. The page counts the others and lists all faults in a table."""
+"""The maximum number of fault rows in the drawing. The page states how many rows were omitted and lists all faults in a table."""
 WIDTH_MIN = 1.5
-"""The minimum width of a band, so that short bands remain visible."""
+"""The minimum width of a bar, so that short intervals remain visible."""
 FAMILY = {
     **dict.fromkeys(("partition", "isolate", "minority", "one-way", "bridge", "ring", "flapping", "swizzle"), "cut"),
     **dict.fromkeys(("cut", "refuse", "black-hole", "reset", "half-open", "limit-data"), "cut"),
@@ -40,7 +40,7 @@ def phases(record: RunRecord, scale: Scale, top: float) -> Panel:
 
 
 def faults(record: RunRecord, scale: Scale, top: float) -> tuple[Panel, int]:
-    """Returns the fault panel and the number of rows that did not fit."""
+    """Returns a pair: the panel that shows the faults, and the number of rows that did not fit."""
     rows = list(_rows(record))
     drawn, y = [title(top, "Faults", "" if rows else "none")], top + TITLE
     for name, whole, bands in rows[:ROWS_MAX]:
@@ -55,13 +55,17 @@ def faults(record: RunRecord, scale: Scale, top: float) -> tuple[Panel, int]:
 
 
 def family(band: FaultBand) -> str:
-    """Returns a band's colour family. A mix such as "jitter 5ms±1ms + drop 5%" uses the part that comes first in FAMILY."""
+    """Returns the colour family of a fault. A combined fault such as "jitter 5ms±1ms + drop 5%" uses whichever of its parts is listed first
+    in `FAMILY`.
+    """
     verbs = {band.kind, *(part.split(maxsplit=1)[0] for part in band.text.split(" + ") if band.kind == "mix" and part.strip())}
     return next((family for verb, family in FAMILY.items() if verb in verbs), "other")
 
 
 def _rows(record: RunRecord) -> Iterator[tuple[str, str, list[FaultBand]]]:
-    """Yields (name, full description, bands) for the nodes and then the links. Links that always had the same faults share a row."""
+    """Yields a (name, full description, faults) tuple for each row, first for nodes and then for links. Links that always had the same
+    faults share a row.
+    """
     for node in record.nodes:
         if touching := [band for band in record.faults if node in band.nodes]:
             yield node, "", touching
@@ -91,7 +95,7 @@ def _links_name(links: Sequence[str], node_count: int) -> str:
 
 
 def _lines(bands: Sequence[FaultBand], duration_ms: float) -> list[list[FaultBand]]:
-    """Splits bands into lines so that overlapping bands are drawn below each other."""
+    """Distributes the faults of one row over several lines, so that faults that overlap in time are drawn one below another."""
     lines: list[list[FaultBand]] = []
     for band in sorted(bands, key=lambda band: band.start_ms):
         for line in lines:

@@ -1,4 +1,7 @@
-"""Draws the impact of each fault on the time axis: the time to the first error, to a new leader, and from healing to the first success."""
+"""Draws the impact of each fault on the time axis.
+
+Three durations are shown: from the fault to the first error, from the fault to a new leader, and from healing to the first success.
+"""
 
 from collections.abc import Iterator
 from itertools import zip_longest

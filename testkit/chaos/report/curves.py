@@ -19,20 +19,22 @@ from quorate.testkit.reports.svg import element
 from quorate.units import format_duration
 
 BINS_MAX = 500
-"""The maximum number of bins, which makes each about two pixels wide."""
+"""The maximum number of time bins. At this limit, each bin is about two pixels wide."""
 HEIGHT = 84.0
 LOWEST_MS = 0.1
 DECADES_MAX = 5
 """The maximum number of powers of ten whose labels fit on the latency axis."""
 COLOURS = 7
-"""The number of node colours. Further nodes reuse them."""
+"""The number of distinct node colours. In larger clusters, the colours repeat."""
 SAMPLES_MISSED = 3
-"""The number of missed samples that breaks a curve. One late sample on a busy machine does not mean that the process exited."""
+"""The number of missed resource samples after which a curve is drawn with a gap. One late sample on a busy machine does not mean that the
+process exited.
+"""
 
 
 @dataclass(slots=True)
 class Bin:
-    """A group of adjacent buckets that is drawn as one."""
+    """Several adjacent time buckets that are merged into one data point."""
 
     at_ms: Ms
     acknowledged: int = 0
@@ -134,7 +136,9 @@ def latency(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:
 
 
 def lag(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:
-    """Draws how many entries each node's commit index lagged behind the highest index that any node had reported by then."""
+    """Draws each node's commit lag over time. The lag is the number of entries between the node's commit index and the highest commit index
+    reported so far.
+    """
     if not any(record.progress.values()):
         return Panel(Markup(""), top)
     every = lags(record)
@@ -183,7 +187,7 @@ def memory(record: RunRecord, scale: Scale, top: float) -> Panel:
 
 
 def colour(record: RunRecord, process: str) -> int:
-    """Returns the colour index of a process. The proxy uses the colour after the last node's."""
+    """Returns the colour index of a process. The proxy gets the first colour that follows those of the nodes."""
     return (record.nodes.index(process) if process in record.nodes else len(record.nodes)) % COLOURS
 
 

@@ -1,7 +1,8 @@
 """Draws the messages around the first violation as a Lamport diagram, with a lifeline for each node and an arrow for each frame.
 
-Time runs downward with one row per event. The order is exact, but distances are not to scale, so the margin shows the times. A lost frame
-ends in a cross, a duplicate is dashed, a held frame waits at a barrier, and a corrupted frame is marked.
+Time runs downward with one row per event. The order is exact, but distances are not to scale, so the margin shows the times. The arrow of a
+lost frame ends in a cross, and that of a duplicate is dashed. A bar marks a frame that was buffered on a cut link, and a diamond marks a
+corrupted frame.
 
 The notation is from Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", 1978.
 """
@@ -25,7 +26,7 @@ from quorate.units import format_duration
 FRAMES_MAX = 60
 """The maximum number of arrows. More would be unreadable."""
 BEFORE = 0.75
-"""The fraction of the arrows that precede the violation, where its causes are."""
+"""The fraction of the arrows that are drawn before the violation. Most arrows go there because the cause precedes the violation."""
 PROCESSES_MAX = 6
 """The maximum number of clients that get their own lifeline."""
 ROW = 17.0
@@ -60,7 +61,7 @@ def _time(row: Row) -> Ms:
 
 @dataclass(slots=True)
 class Chart:
-    """The positions of all elements."""
+    """The positions of the lanes and rows of a Lamport diagram."""
 
     lanes: list[str]
     """The lanes from left to right: first the clients, then the nodes."""
@@ -100,7 +101,7 @@ class Chart:
 
 @dataclass(frozen=True, slots=True)
 class Lamport:
-    """A Lamport diagram and the counts of what it omits."""
+    """A rendered Lamport diagram, with counts of the frames and clients that it omits."""
 
     drawing: Markup
     drawn: int
@@ -151,7 +152,11 @@ def _window(frames: Sequence[FrameTrace], centre: Ms) -> tuple[int, int]:
 
 
 def _operations(record: RunRecord, from_ms: Ms, until_ms: Ms, centre: Ms) -> tuple[list[Operation], int]:
-    """Returns the findings' operations in the period for the clients nearest to `centre`, and the number of clients that did not fit."""
+    """Returns a pair: the operations to draw, and the number of clients that did not fit.
+
+    The operations are those that appear in a finding and overlap the drawn period. Clients whose operations returned nearest to `centre`
+    are preferred.
+    """
     found: dict[tuple[int, int], Operation] = {}
     for check in record.checks:
         for finding in check.findings:
@@ -166,7 +171,7 @@ def _operations(record: RunRecord, from_ms: Ms, until_ms: Ms, centre: Ms) -> tup
 
 
 def _returned_ms(each: Operation) -> Ms:
-    """Returns the time of the return, or infinity if the operation never returned and may still take effect."""
+    """Returns the time at which an operation returned, or infinity if it never returned and could still take effect."""
     return inf if each.returned is None or each.returned_ns is None else each.returned_ns / NS_PER_MS
 
 
@@ -175,7 +180,7 @@ def _process(number: int) -> str:
 
 
 def _bar_rows(chart: Chart, each: Operation, from_ms: Ms, until_ms: Ms) -> tuple[Operation, Row, Row | None]:
-    """Adds the rows of an operation. There is no return row if the return is unknown or falls after the drawn period."""
+    """Adds rows for an operation's invocation and return. The return gets no row if its time is unknown or is after the drawn period."""
     text = formatting.shorten(formatting.operation(each, with_key=True), COLUMNS)
     lane = _process(each.process)
     call = chart.add(Row(max(each.called_ns / NS_PER_MS, from_ms), 0, lane, text))
@@ -184,7 +189,7 @@ def _bar_rows(chart: Chart, each: Operation, from_ms: Ms, until_ms: Ms) -> tuple
 
 
 def _arrow_rows(chart: Chart, shown: Iterable[FrameTrace]) -> Iterator[tuple[FrameTrace, Row, Row | None]]:
-    """Adds the rows of the frames. All copies of a frame start in the same row."""
+    """Adds rows for the sending and arrival of each frame. All copies of a frame start in the same row."""
     sent: dict[tuple[str, int], Row] = {}
     for flight in shown:
         key = flight.link, flight.number
@@ -224,7 +229,7 @@ def _first_of_each_time(rows: Sequence[Row]) -> Iterator[Row]:
 
 
 def _moment(ms: Ms) -> str:
-    """Formats a time to a hundredth of a millisecond, because frames do not take much longer than that."""
+    """Formats a time with a precision of 0.01 ms, because the transit time of a frame can be nearly that short."""
     return f"{ms:,.2f}"
 
 
@@ -293,7 +298,7 @@ def _path(route: str, fate: str, *, tip: bool = False) -> Markup:
 
 
 def _end(x: float, y: float, fate: str) -> Markup:
-    """Draws the marker for a frame's fate."""
+    """Draws the marker that shows whether a frame was dropped, buffered, corrupted or still in flight."""
     match fate:
         case "dropped":
             return element("path", d=f"M{x - 4:.1f},{y - 4:.1f}l8,8m0,-8l-8,8", class_="lost")

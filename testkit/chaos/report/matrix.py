@@ -19,7 +19,9 @@ MOMENTS_MAX = 4_000
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """The link from one node to another. The state is empty on the diagonal, because a node has no link to itself."""
+    """One cell of the matrix, which represents the link from one node to another. `state` is empty on the diagonal, because a node has no
+    link to itself.
+    """
 
     link: str
     state: str
@@ -27,7 +29,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Matrix:
-    """The matrix as initially displayed, and the data for all other times."""
+    """The reachability matrix as it is first displayed, plus the data that the slider needs to show other times."""
 
     nodes: tuple[str, ...]
     rows: list[tuple[str, list[Cell]]]
@@ -35,7 +37,7 @@ class Matrix:
     until_ms: int
     when: str
     moments: str
-    """The JSON {"times": [ms], "links": [{link: state}], "roles": {node: [[start ms, role and term]]}}.
+    """The slider's data, as JSON of the form {"times": [ms], "links": [{link: state}], "roles": {node: [[start ms, role and term]]}}.
 
     Open links are omitted. Times are rounded up to whole milliseconds to match the slider.
     """
@@ -76,13 +78,16 @@ def matrix(record: RunRecord) -> Matrix:
 
 
 def _downsampled(moments: Sequence[Reachability]) -> list[Reachability]:
-    """Returns all changes, or an evenly spaced sample if there are too many."""
+    """Returns all link state changes, or an evenly spaced subset if there are too many."""
     every = -(-len(moments) // MOMENTS_MAX)
     return list(moments[:: max(every, 1)])
 
 
 def _worst_moment(record: RunRecord, moments: Sequence[Reachability]) -> Ms:
-    """Returns the time of the worst link state up to the first violation. If all links were open, returns the violation time or 0."""
+    """Returns the time, no later than the first violation, at which the links were most impaired.
+
+    If no link was impaired, returns the time of the violation, or 0 if there was no violation.
+    """
     until_ms = record.duration_ms if record.violation_ms is None else record.violation_ms
     broken = {
         moment.at_ms: harm

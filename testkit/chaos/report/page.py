@@ -1,6 +1,6 @@
 """Renders a chaos run as one HTML file, reusing the style and components of the `quorate verify` pages.
 
-Nothing is omitted silently: wherever items do not fit, the page shows their count. All content from a record is rendered as text.
+Nothing is omitted silently. Wherever items do not fit, the page says how many were left out. All content from a record is HTML-escaped.
 """
 
 from collections.abc import Callable, Mapping
@@ -27,7 +27,7 @@ from quorate.units import format_duration
 
 PACKAGE = "quorate.testkit.chaos.report"
 DRAWN_MAX = 3
-"""The maximum number of findings drawn per check. Three are enough to show a pattern, and the others are listed in a table."""
+"""The maximum number of findings drawn per check. Three are enough to show a pattern, and the remaining findings are listed in a table."""
 ROWS_MAX = 500
 """The maximum number of rows in a table. Larger tables are unreadable and slow browsers down."""
 SYMBOLS = {RunVerdict.PASSED: "✓", RunVerdict.VIOLATED: "✗", RunVerdict.UNKNOWN: "?", RunVerdict.INCONCLUSIVE: "?"}
@@ -107,7 +107,7 @@ def write_report(record: RunRecord, path: str | Path) -> None:
 
 
 def overview(record: RunRecord) -> Overview:
-    """Stacks all panels on one time axis and marks the first violation across them."""
+    """Stacks all panels on one time axis and draws a vertical line through them at the first violation."""
     scale, bins = Scale(record.duration_ms), curves.Bins.of(record)
     panels: list[Panel] = [bands.phases(record, scale, HEAD)]
     faults, hidden_rows = bands.faults(record, scale, panels[-1].bottom)
@@ -182,7 +182,7 @@ def _number(count: int, noun: str) -> tuple[str, str]:
 
 
 def _cost(gap: FaultImpact, record: RunRecord) -> tuple[str, str, str, str, str]:
-    """Returns the cells of a fault's row. The last cell is the unavailability in election timeouts."""
+    """Returns the cells of a fault's row in the impact table. The last cell is the unavailability, measured in election timeouts."""
     counts = [
         "-" if ms is None else format_duration(ms, "precise")
         for ms in (gap.first_error_ms, gap.election_ms, gap.heal_to_first_success_ms, gap.unavailable_ms)
@@ -207,12 +207,12 @@ def _facts(record: RunRecord) -> list[tuple[str, list[tuple[str, str]]]]:
 
 
 def _label(key: str) -> str:
-    """Converts the key of a fact, which is part of the record format, to its label on the page."""
+    """Converts a dictionary key from the run record to the label that is shown on the page."""
     return key.replace("_", " ").replace("away after", "unavailability after")
 
 
 def _fact(fact: Fact) -> str:
-    """Formats a fact without scientific notation for large measurements."""
+    """Formats a value from the run record, avoiding scientific notation for large numbers."""
     return f"{fact:,.1f}" if isinstance(fact, float) and abs(fact) >= 100 else formatting.fact(fact)
 
 

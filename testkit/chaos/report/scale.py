@@ -1,4 +1,4 @@
-"""The time axis and drawing elements that all panels of a run share."""
+"""The time axis and drawing elements that all panels of a chaos report share."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from quorate.text import visible
 from quorate.units import format_duration
 
 WIDTH = 1150.0
-"""The width available on a page of 1280 px, or of 1200 px with narrow margins."""
+"""The width of a drawing in pixels. It fits in a browser window of 1280 px, or in one of 1200 px with narrow margins."""
 LEFT = 132.0
 NAME_COLUMNS = 16
 """The maximum width of a row name in the margin, in characters."""
@@ -33,7 +33,7 @@ class Scale:
         return self.x(end_ms) - self.x(start_ms)
 
     def marks(self) -> list[tuple[float, str]]:
-        """Returns axis labels at round times."""
+        """Returns the x coordinate and text of each axis label. Labels are placed at round time values."""
         return [(self.x(ms), format_duration(ms, "precise")) for ms in svg.ticks(0.0, self.duration_ms, MARKS_MAX)]
 
 
@@ -46,13 +46,13 @@ class Panel:
 
 
 def title(top: float, name: str, aside: str = "") -> Markup:
-    """Draws the heading of a panel, which has the height TITLE."""
+    """Draws the heading of a panel. The heading is `TITLE` pixels high."""
     heading = svg.text(0, top + 17, name, "panel-name")
     return heading + svg.text(text_width(name) + 14, top + 17, aside, "tick") if aside else heading
 
 
 def row_name(top: float, height: float, name: str, whole: str = "") -> Markup:
-    """Draws a row name in the margin. `whole` is the tooltip, for rows that the name does not fully describe."""
+    """Draws a row's name in the margin. `whole` is an optional longer description that is shown as a tooltip."""
     shown = formatting.shorten(visible(name), NAME_COLUMNS)
     heading = whole or (name if shown != name else "")
     label = svg.text(LEFT - 10, top + height / 2 + 4, shown, "lane-name", "end")

@@ -12,7 +12,7 @@ KEYS = "keys"
 
 
 def named(name: str) -> "type[Workload]":
-    """Returns the workload of this name, or raises BadRequest with the known names. The first call imports the workloads."""
+    """Returns the workload class with the given name. For an unknown name, raises BadRequest with a list of the available workloads."""
     from quorate.cluster.node.services import installed_services
     from quorate.testkit.chaos.workloads import load, primitives, workload
     from quorate.testkit.chaos.workloads.transactions import bank, lists

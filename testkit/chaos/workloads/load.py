@@ -1,13 +1,14 @@
 """The default workload, in which clients read, put and compare-and-swap a few keys and record every request and response.
 
 - Each client runs one operation at a time. An outage therefore reduces the number of operations and does not build up a backlog.
-- Each client reads from its own node, so that partitioned nodes are queried too. Writes go to the leader.
-- One key is hot. Each client also has a counter key that only it writes, where a put that is applied twice shows up as an extra version.
+- Each client is assigned to one node and reads from that node, so that partitioned nodes are queried too. Writes go to the leader.
+- One key is hot. Each client also has a counter key that no other client writes. On that key, a put that is applied twice shows up as an
+  extra version.
 - Every value is unique, so the history shows which write each read observed.
 - The keys of each run have a unique prefix, so a run on a shared cluster never reads or overwrites the keys of other runs or users.
 - The store is compacted during the run (see `compaction`). Otherwise the nodes' memory would grow with the old revisions of these keys.
-- Every ROUND_S, all clients switch to new keys, and the old keys are read again only at the end. The checker's memory for one key grows
-  with the square of the number of operations on that key.
+- Every `ROUND_S` seconds, all clients switch to new keys, and the old keys are read again only at the end. The switch is needed because the
+  checker's memory use grows with the square of the number of operations on one key.
 """
 
 import asyncio
@@ -32,20 +33,24 @@ HOT = "hot"
 PREFIX = "chaos/"
 """The key prefix that all runs share."""
 ROUND_S = 20
-"""The time after which clients switch to new keys. It allows a few thousand operations on the hot key."""
+"""The time after which clients switch to new keys. In this time, the hot key receives a few thousand operations."""
 COUNTER_SHARE = 0.25
-"""The fraction of blind puts that go to the client's own counter key."""
+"""The fraction of unconditional puts that go to the client's own counter key."""
 CONNECT_S = 30.0
-"""The timeout for each client's first connection, before any fault. It is longer than an operation's because a failure ends the run."""
+"""The timeout for each client's first connection, before any fault. It is longer than the timeout of an operation, because a failure to
+connect ends the run.
+"""
 READ_S = 1.0
-"""The timeout of a read. It is shorter than that of a write because an abandoned read has no effect."""
+"""The timeout of a read. It is shorter than the timeout of a write, because an abandoned read has no effect."""
 
 
 class KeysWorkload(ClientTasks):
     """The default workload of reads, puts and compare-and-swaps."""
 
     models = ("kv", "session")
-    """`kv` searches for a linearization. `session` finds lost, duplicated and phantom writes without a search."""
+    """The models that check the history. `kv` searches for a linearization, and `session` finds lost, duplicated and phantom writes without
+    a search.
+    """
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
@@ -94,7 +99,7 @@ class KeysWorkload(ClientTasks):
 
     @property
     def keys(self) -> list[str]:
-        """All keys that may have been written."""
+        """All keys that the clients might have written."""
         names = [HOT, *(f"k{at}" for at in range(1, self._load.keys)), *(f"c{at}" for at in range(self._load.clients))]
         return [f"{self.prefix}{name}.{at}" for at in range(round_at(self._clock) + 1) for name in names]
 
@@ -110,7 +115,7 @@ class KeysWorkload(ClientTasks):
 
 
 class _Worker:
-    """One client. It writes through `pair[0]` and sends most reads to its own node through `pair[1]`."""
+    """One client of the workload. It writes through `pair[0]`, and sends most reads to its assigned node through `pair[1]`."""
 
     def __init__(
         self,
@@ -182,5 +187,5 @@ class _Worker:
 
 
 def round_at(clock: Clock) -> int:
-    """Returns the number of the current round, counted from the start of the run."""
+    """Returns the index of the current set of keys, which starts at 0 and increases every `ROUND_S` seconds."""
     return clock.now_ns() // (ROUND_S * 1_000_000_000)

@@ -27,7 +27,7 @@ class MeasuredOperation:
 
 
 class OperationMeter:
-    """Stores the timing of all operations. Each takes 16 bytes and two flags, so hours of load fit in memory."""
+    """Stores the timing of all operations. Each operation takes 18 bytes, so hours of load fit in memory."""
 
     def __init__(self) -> None:
         self._called_us = array("q")
@@ -51,7 +51,7 @@ class OperationMeter:
         return self._outcomes.count(OUTCOMES.index(outcome))
 
     def __iter__(self) -> Iterator[MeasuredOperation]:
-        """Yields the operations in order of return."""
+        """Yields the operations in the order in which they returned."""
         for called, took, outcome, write in zip(self._called_us, self._took_us, self._outcomes, self._writes, strict=True):
             yield MeasuredOperation(called / US_PER_MS, (called + took) / US_PER_MS, OUTCOMES[outcome], bool(write))
 

@@ -1,7 +1,7 @@
-"""A client without sessions that retries an uncertain write as a new command.
+"""A client without sessions that retries a write with an unknown outcome as a new command.
 
-It is used only in control runs, whose histories the checkers must reject. A put that is applied twice is one operation for the caller but
-two for the service.
+This client is used only in control runs, whose histories the checkers must reject. The history records a retried put as one operation,
+although the service might have applied it twice.
 """
 
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ from quorate.cluster.kv_api.results import PutResult
 from quorate.errors import QuorateError
 
 ATTEMPT_TIMEOUT_S = 0.15
-"""The timeout of one attempt. It is a few heartbeats, which is far less than an election takes."""
+"""The timeout of one attempt. It equals a few heartbeat intervals, which is far less than an election takes."""
 
 
 class NaiveClient(Client):

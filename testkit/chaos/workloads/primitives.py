@@ -1,9 +1,9 @@
 """The `locks`, `semaphores` and `queues` workloads, in which clients on all nodes use a few primitives and record their operations.
 
-- Locks are checked by their fencing tokens, not by time. A paused client may still believe that it holds an expired lock, but a resource
-  that rejects its old token is safe.
-- Permits have no such ordering, so they must not expire, and their leases outlast every outage. The same applies to queue workers, whose
-  jobs would otherwise be redelivered.
+- Locks are checked by their fencing tokens, not by time. A paused client might still believe that it holds an expired lock, but a resource
+  that rejects the client's old token is safe.
+- Semaphore permits cannot be checked by token order, so they must not expire. Their leases therefore outlast every outage. Queue workers
+  also get long leases, because their jobs would otherwise be redelivered.
 - Queues are short and have few clients each, because the cost of the linearizability search grows with the number of concurrent requests.
 """
 
@@ -32,11 +32,13 @@ LASTING_TTL_S = 60.0
 HOLD_S = 0.005
 PERMITS = 3
 PUT_SHARE = 0.45
-"""The fraction of queue requests that are puts. Takes outnumber puts, so that a queue stays short and is sometimes empty."""
+"""The fraction of queue requests that enqueue a job. Dequeues outnumber enqueues, so that a queue stays short and is sometimes empty."""
 
 
 class PrimitivesWorkload(ClientTasks):
-    """The base class of the workloads whose clients use `load.keys` named primitives."""
+    """The base class of the workloads that exercise locks, semaphores or queues. `load.keys` is the number of distinct primitives that the
+    clients use.
+    """
 
     stop_grace_s = 4.0  # A client that waits for a lock whose holder is partitioned must wait for the lock's TTL.
 
@@ -46,7 +48,7 @@ class PrimitivesWorkload(ClientTasks):
         self._prefix = f"chaos/{secrets.token_hex(4)}/"
         self._entered = AsyncExitStack()
         self._backends: dict[str, Client | Backend] = {}
-        """The backends, keyed by the name of the node that each connects to first."""
+        """The backends, keyed by the name of the node that each backend tries first."""
         self._recorded = [recorder.client() for _ in range(load.clients)]
         self._rngs = [Random(f"{seed}/client {number}") for number in range(load.clients)]
 
@@ -68,10 +70,10 @@ class PrimitivesWorkload(ClientTasks):
 
     @abstractmethod
     async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
-        """Performs one request on, or one use of, the primitive with the given number."""
+        """Uses the primitive with the given number once, for example by acquiring and releasing a lock, and records the operations."""
 
     def _choose(self, client: int, rng: Random) -> int:
-        """Chooses the primitive that the client uses next. The first one is chosen with probability `load.hot`."""
+        """Returns the number of the primitive that a client uses next. Primitive 0 is chosen with probability `load.hot`."""
         return 0 if self._load.keys == 1 or rng.random() < self._load.hot else rng.randrange(1, self._load.keys)
 
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
@@ -94,7 +96,7 @@ class PrimitivesWorkload(ClientTasks):
 
 
 class LocksWorkload(PrimitivesWorkload):
-    """Clients acquire a lock, hold it briefly, and record the fencing token that they received."""
+    """A workload in which clients acquire a lock, hold it briefly, and record the fencing token that they received."""
 
     models = ("lock",)
 
@@ -116,7 +118,7 @@ class LocksWorkload(PrimitivesWorkload):
 
 
 class SemaphoresWorkload(PrimitivesWorkload):
-    """Clients acquire one of PERMITS permits and release it shortly afterwards."""
+    """A workload in which clients acquire one of a semaphore's `PERMITS` permits and release it shortly afterwards."""
 
     models = ("semaphore",)
 
@@ -144,10 +146,10 @@ class SemaphoresWorkload(PrimitivesWorkload):
 
 
 class QueuesWorkload(PrimitivesWorkload):
-    """Clients put and take jobs. Each queue always has the same clients.
+    """A workload in which clients enqueue and dequeue jobs. Each client always uses the same queue.
 
-    A job counts as dequeued when it is taken for the first time. If its worker did not learn that the take or the completion succeeded, the
-    job may be redelivered once, and that redelivery is not recorded as another dequeue.
+    A job counts as dequeued when it is delivered for the first time. If the worker did not learn whether its dequeue or completion
+    succeeded, the job can be redelivered once. That redelivery is not recorded as another dequeue.
     """
 
     models = ("queue",)
@@ -158,7 +160,7 @@ class QueuesWorkload(PrimitivesWorkload):
         self._queues: dict[tuple[Client | Backend, int], Queue] = {}
         self._put_count = 0
         self._redeliverable = Counter[int]()
-        """The number of jobs in each queue that may be redelivered."""
+        """The number of jobs in each queue for which a redelivery is allowed."""
 
     def _choose(self, client: int, rng: Random) -> int:
         return client % self._load.keys
@@ -192,7 +194,7 @@ class QueuesWorkload(PrimitivesWorkload):
         except Busy:
             process.ok()
             return False
-        # This includes definite errors, because an earlier attempt of the same request may have taken a job.
+        # Even a definite error counts as an unknown outcome, because an earlier attempt of the same request might have taken a job.
         except BaseException as error:
             self._redeliverable[number] += 1
             process.unknown(str(error))
@@ -210,7 +212,9 @@ class QueuesWorkload(PrimitivesWorkload):
             raise
 
     def _queue(self, on: Client | Backend, number: int) -> Queue:
-        """Returns the queue object, which the tasks of one client share as they would in an application."""
+        """Returns the cached `Queue` object for a backend and queue number. Tasks that use the same backend share the object, as they would
+        in an application.
+        """
         if (on, number) not in self._queues:
             self._queues[on, number] = Queue(f"{self._prefix}{number}", on=on, ttl=LASTING_TTL_S)
         return self._queues[on, number]
@@ -218,7 +222,9 @@ class QueuesWorkload(PrimitivesWorkload):
 
 @contextmanager
 def recorded_request(process: RecordedProcess, function: str, key: str | int, argument: object = None) -> Iterator[None]:
-    """Records the invocation of the block's request and, if the block raises, records the error as its outcome."""
+    """Records an invocation on entry to the `with` block. If the block raises an exception, records the exception as the operation's
+    outcome.
+    """
     process.invoke(function, key, argument)
     try:
         yield

@@ -1,8 +1,8 @@
 """Defines the workload interface and the base class for workloads whose clients are tasks in this process.
 
 A workload specifies what the clients of a chaos run do and which models their history must satisfy. The default workload is in load.py. A
-service registers its own workloads in `workloads()`. They are run with `quorate chaos run SCENARIO --workload NAME` or `quorate compare
---workload NAME`.
+service registers its own workloads in `Service.workloads`. To run a workload, use `quorate chaos run SCENARIO --workload NAME` or `quorate
+compare --workload NAME`.
 """
 
 from abc import ABC, abstractmethod
@@ -29,9 +29,10 @@ class Clock(Protocol):
 class Workload(RenamedMembers, ABC):
     """The base class of workloads, which define what the clients of a chaos run do and how their history is checked.
 
-    The run enters the workload with `async with` and may call `start` and `stop` several times. A subclass sets `models` and implements
-    `__aenter__`, `__aexit__`, `start`, `stop`, `check` and `read_back`. It records each operation with the recorder and adds it to `meter`.
-    To make a workload available to `quorate chaos run --workload NAME`, return it from `Service.workloads`.
+    A chaos run enters the workload with `async with` and can call `start` and `stop` several times. A subclass sets `models` and implements
+    `__aenter__`, `__aexit__`, `start`, `stop`, `check` and `read_back`. The subclass must record each operation with the recorder and add
+    the operation to `meter`. To make a workload available to `quorate chaos run --workload NAME`, return its class from
+    `Service.workloads`.
 
     Args:
         load: The load parameters of the scenario, such as `clients`, `rate` and `timeout_s`.
@@ -46,18 +47,20 @@ class Workload(RenamedMembers, ABC):
     settings: ClassVar[Settings] = {}
     """The node settings that the workload needs, such as a group that runs the service's state machine."""
     acknowledged_min: ClassVar[int] = ACKNOWLEDGED_MIN
-    """The minimum number of acknowledged operations before, during and after the faults. With fewer, the run is inconclusive."""
+    """The minimum number of acknowledged operations in each phase (before, during and after the faults). With fewer operations, the run is
+    inconclusive.
+    """
     scenario: ClassVar[str] = ""
     """The path of the default scenario file. If it is empty, the user must name a scenario."""
 
     @classmethod
     def facts(cls) -> Mapping[str, object]:
-        """Returns the facts that the checkers need in addition to the operations, such as initial values."""
+        """Returns metadata that the checkers need, such as initial values. It is stored under `facts` in the history's header."""
         return {}
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         self.meter = OperationMeter()
-        """The meter to which the workload adds each operation when it returns."""
+        """The meter that collects timing statistics. The workload must add each operation to the meter when the operation returns."""
         self._load = load
         self._addresses = dict(addresses)
         self._recorder = recorder
@@ -77,11 +80,13 @@ class Workload(RenamedMembers, ABC):
 
     @abstractmethod
     async def stop(self) -> None:
-        """Stops sending new requests and waits for the operations in progress, for as long as they are allowed to take."""
+        """Stops sending new requests and waits until the operations in progress complete or time out."""
 
     @abstractmethod
     def check(self) -> None:
-        """Raises the error that terminated a client, if there was one, because a history with missing operations proves nothing."""
+        """Raises the error that terminated a client, if there was one. Such an error must fail the run, because a history with missing
+        operations proves nothing.
+        """
 
     @abstractmethod
     async def read_back(self, name: str, timeout_s: float) -> None:
@@ -107,7 +112,10 @@ class Workload(RenamedMembers, ABC):
 
     @property
     def bands(self) -> Sequence[FaultBand]:
-        """The faults that `inject_faults` has injected, for the report. Their IDs must not be numbers, which the scenario's faults use."""
+        """The faults that `inject_faults` has injected, as intervals for the report's timeline.
+
+        Their IDs must not be numeric, because numeric IDs are reserved for the scenario's faults.
+        """
         return ()
 
     def verdicts(self) -> Sequence[Verdict]:
@@ -116,12 +124,12 @@ class Workload(RenamedMembers, ABC):
 
 
 class ClientTasks(Workload, RenamedMembers):
-    """A workload whose clients are tasks. Each task waits for the response to one request before it sends the next."""
+    """A workload whose clients are asyncio tasks. Each task waits for the response to one request before it sends the next request."""
 
     stop_grace_s: ClassVar[float | None] = 2.0
-    """How long `stop` waits beyond an operation's own timeout, in case a process was paused, before it cancels the clients.
+    """How long `stop` waits, in addition to the operation timeout, before it cancels the clients.
 
-    If it is None, `stop` waits indefinitely.
+    The extra time allows for a paused process. If the value is None, `stop` waits indefinitely.
     """
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
@@ -130,7 +138,7 @@ class ClientTasks(Workload, RenamedMembers):
 
     @abstractmethod
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
-        """Yields the coroutine of each client. Each coroutine runs until its `turns` iterator ends."""
+        """Yields one coroutine per client. Each coroutine runs until the iterator that it gets from the `turns` method is exhausted."""
 
     def start(self) -> None:
         self._driver.start(self._work())
@@ -142,5 +150,7 @@ class ClientTasks(Workload, RenamedMembers):
         self._driver.check()
 
     def turns(self, rng: Random) -> AsyncIterator[None]:
-        """Yields once for each request of a client, no faster than the client's share of the rate."""
+        """Returns an async iterator that paces one client. It yields whenever the client can send its next request without exceeding its
+        share of `load.rate`.
+        """
         return self._driver.paced(self._load.clients / self._load.rate, rng)

@@ -19,7 +19,9 @@ _TOKEN = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _SPECIAL = re.compile(r'["#;\\]')
-"""Lines without these characters contain only brackets and words. Most lines do, and they can be tokenized ten times faster."""
+"""Matches the characters that require the full tokenizer. Most lines contain only brackets and words, and such lines can be tokenized ten
+times faster.
+"""
 _SPACE_BRACKETS = str.maketrans({bracket: f" {bracket} " for bracket in "()[]{}"} | {",": " "})
 _BRACKETS = dict.fromkeys("([{", "open") | dict.fromkeys(")]}", "close")
 _INTEGER = re.compile(r"[+-]?\d+N?")
@@ -35,7 +37,9 @@ QUOTED_CHARACTERS_MAX = 40
 DIGITS_MAX = 300
 """The maximum number of digits in an integer. It keeps integers below NUMBER_BITS_MAX."""
 STRING_CHARACTERS_MAX = 1 << 16
-"""The maximum length of a string. Strings hold error messages, so a longer one lacks its closing quote and would consume the whole file."""
+"""The maximum length of a string. Strings in a history hold error messages, so a longer string is assumed to lack its closing quote.
+Without this limit it would consume the rest of the file.
+"""
 
 
 class BadEdn(Exception):
@@ -57,7 +61,9 @@ class _OpenCollection:
 
 
 def forms(lines: Iterable[tuple[int, str]], *, unwrap: bool = False) -> Iterator[tuple[int, object]]:
-    """Yields each form with the number of its first line. With `unwrap`, a top-level vector or list yields its items instead."""
+    """Yields a (line number, value) pair for each top-level EDN form. If `unwrap` is True, the items of a top-level vector or list are
+    yielded individually.
+    """
     stack: list[_OpenCollection] = []
     number = 0
     base = 0

@@ -20,7 +20,7 @@ class Event:
     kind: str
     process: int
     function: str = ""
-    """The name of the function. It is empty for a return if the file does not repeat it."""
+    """The name of the function. It can be empty for a return event, because files need not repeat the name."""
     key: str | bytes | int | None = None
     value: object = None
     """The argument of an invocation, or the result of a successful return."""
@@ -71,7 +71,7 @@ def assemble(events: Iterable[Event], *, source: str = "", facts: Mapping[str, o
 
 
 def _check_idle(event: Event, previous: _Call, source: str) -> None:
-    """Checks that the outcome of the process's previous operation is known, which a new invocation requires."""
+    """Raises BadHistory if a process invokes an operation while its previous operation is pending or has an unknown outcome."""
     earlier = f"{previous.event.function} on line {previous.event.line}"
     if previous.returned is None:
         problem = f"process {event.process} invokes {event.function}, but its {earlier} has not returned"

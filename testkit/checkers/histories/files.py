@@ -126,7 +126,9 @@ def read_stream(file: BinaryIO, source: str) -> History:
 
 
 def _lines(file: BinaryIO, source: str) -> Iterator[tuple[int, str]]:
-    """Yields numbered lines. Invalid UTF-8 is kept as surrogates, because a recorder crash may have truncated the last character."""
+    """Yields (line number, text) pairs. Invalid UTF-8 is kept as surrogates, because a crash of the recorder might have truncated the last
+    character.
+    """
     number = 0
     try:
         for number, line in enumerate(read_lines(file, line_length_max=LINE_LENGTH_MAX, errors="surrogateescape"), 1):
@@ -153,7 +155,9 @@ def _header(line: str, number: int, source: str) -> dict[str, object]:
 
 
 def _json_events(lines: Iterator[tuple[int, str]], facts: dict[str, object], source: str) -> Iterator[Event]:
-    """Yields the events after the header. A recorder crash can truncate the last line, which is noted in `facts` and is not an error."""
+    """Yields the events after the header. If a crash of the recorder truncated the last line, this is noted in `facts` and no error is
+    raised.
+    """
     for number, line in lines:
         if not line.strip():
             continue
@@ -188,7 +192,9 @@ def _event(line: str, number: int, source: str) -> Event:
 
 
 def _integer(value: object) -> object:
-    """Converts 3.0, as written by tools without an integer type, to 3. Floats of 2**53 or more may have been rounded and are kept."""
+    """Converts a whole-number float such as 3.0 to an integer, because some tools have no integer type. Floats of 2**53 or more might have
+    been rounded, so they are returned unchanged.
+    """
     return int(value) if type(value) is float and value.is_integer() and abs(value) < 1 << 53 else value
 
 

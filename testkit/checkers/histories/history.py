@@ -10,7 +10,7 @@ from enum import Enum
 from quorate.errors import QuorateError
 
 NUMBER_BITS_MAX = 1_000
-"""The maximum size of an integer in a history. Larger integers overflow a float, and Python refuses to print their sums."""
+"""The maximum size, in bits, of an integer in a history. Larger integers overflow a float, and Python refuses to print their sums."""
 DEPTH_MAX = 100
 """The maximum nesting depth of tuples. It is limited because printing and comparing tuples is recursive."""
 
@@ -55,7 +55,9 @@ class Operation:
     """The position of the return, or None if the outcome is unknown."""
     called_ns: int = 0
     returned_ns: int | None = None
-    """The time of the return. Times are used only for display, and the order is determined by the positions."""
+    """The time at which the operation returned. Times are used only for display. The order of events is determined by `called` and
+    `returned`.
+    """
     line: int = 0
     """The line number of the invocation, or 0 if the history was not read from a file."""
     returned_line: int | None = None
@@ -77,10 +79,11 @@ class History:
     """The name of the file from which the history was read."""
 
     def flag(self, name: str) -> bool:
-        """Returns a boolean fact, or False if it is absent. Raises BadHistory for any other value, because a guess could weaken
-        the check.
+        """Returns the boolean metadata entry `facts[name]`, or False if the entry is absent.
+
+        Raises BadHistory if the value is not a boolean, because guessing its meaning could weaken the check.
         """
         value = self.facts.get(name, False)
         if not isinstance(value, bool):
-            raise BadHistory(self.source, 1, f"the fact `{name}` must be true or false, got {value!r:.100}")
+            raise BadHistory(self.source, 1, f"facts.{name} in the history's header must be true or false, got {value!r:.100}")
         return value

@@ -4,10 +4,11 @@
     {:process 1, :type :ok, :f :txn, :value [[:append 3 1] [:r 4 [1 2]]]}
     INFO  jepsen.util - 4  :invoke  :read  nil
 
-The maps either follow each other or are wrapped in one vector. Nemesis operations are skipped. A read or write whose value is a vector is a
-`[key value]` pair from jepsen.independent, and in that case all operations in the file must be such pairs. As usual, `:fail` is a definite
-failure and `:info` is an unknown outcome. Results are converted to the form that Quorate's models expect: a write returns None, an `:ok`
-cas returns True, and a transaction returns its list of operations with the values that they read.
+The operation maps either follow each other or are wrapped in one vector. Nemesis operations are skipped. If the value of a read or write is
+a vector, it is taken to be a `[key value]` pair from jepsen.independent, and all operations in the file must then have such pairs as
+values. As usual, `:fail` is a definite failure and `:info` is an unknown outcome. Results are converted to the form that Quorate's models
+expect: a write returns None, a successful `:cas` returns True, and a transaction returns its list of operations with the values that they
+read.
 """
 
 import re

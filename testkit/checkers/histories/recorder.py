@@ -1,8 +1,8 @@
 """Records the requests and responses of concurrent clients as they happen.
 
-An invocation is written before its request is sent, and each line is written with one system call. A recorder crash therefore leaves a
-readable file in which pending invocations have an unknown outcome. After a power failure, lines may be missing, and such a history proves
-nothing. After an operation with an unknown outcome, the client continues with a new process number.
+An invocation is written before its request is sent, and each line is written with one system call. If the recorder crashes, the file
+therefore remains readable, and its pending invocations have an unknown outcome. After a power failure, lines might be missing, and such a
+history proves nothing. After an operation with an unknown outcome, the client continues with a new process number.
 """
 
 import json
@@ -74,7 +74,7 @@ class Recorder:
         self.close()
 
     def client(self) -> "RecordedProcess":
-        """Creates a process with a new process number.
+        """Creates a logical client, which histories call a process, with an unused process number.
 
         Returns:
             A `RecordedProcess`. For each operation, call its `invoke` method and then one of `ok`, `fail` and `unknown`.
@@ -146,7 +146,7 @@ class Recorder:
 
 
 class RecordedProcess:
-    """A client that runs one operation at a time. Call `invoke` and then one of `ok`, `fail` and `unknown`."""
+    """Records the operations of one sequential client. For each operation, call `invoke` and then one of `ok`, `fail` and `unknown`."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder

@@ -1,10 +1,12 @@
-"""Checks the isolation of list-append transactions with Elle's inference (Kingsbury & Alvaro, VLDB 2020).
+"""Checks the isolation of list-append transactions by inferring their dependencies, as Elle does (Kingsbury & Alvaro, VLDB 2020).
 
-If the dependencies have no cycle and the reads show no anomaly, one order of the transactions explains all reads. At strict-serializable,
-"valid" is therefore a proof: all dependencies are known except the order of unobserved appends, and those can have any order. Below
-serializable, "valid" means only that no violation was found. A cycle proves that the level is violated.
+If the dependencies have no cycle and the reads show no anomaly, one order of the transactions explains all reads. At the
+strict-serializable level, a valid verdict is therefore a proof, because the only unknown dependencies are between unobserved appends, which
+can have any order. At levels weaker than serializable, a valid verdict means only that no violation was found. A cycle that a level forbids
+proves that the level is violated.
 
-`transactions` describes the history format, `versions` and `cycles` describe the anomalies, and `isolation` describes the levels.
+The `transactions` module describes the history format, `versions` and `cycles` describe the anomalies, and `isolation` describes the
+levels.
 """
 
 from quorate.testkit.checkers.histories.history import History, Outcome
@@ -32,7 +34,9 @@ _ORDER_ASSUMPTIONS = (
 
 
 def check_list_append(history: History, budget: Budget, level: str = "strict-serializable") -> Verdict:
-    """Checks a history at one of LEVELS. Raises BadHistory if it does not consist of list-append transactions."""
+    """Checks a history against one of the isolation levels in `LEVELS`. Raises BadHistory if the history does not consist of list-append
+    transactions.
+    """
     if level not in LEVELS:
         raise ValueError(f"level must be one of {', '.join(LEVELS)}, got {level!r}")
     meter = BudgetMeter(budget)

@@ -1,8 +1,9 @@
-"""Finds cycles in a dependency graph. It reports one short cycle per component and anomaly class, most severe class first.
+"""Finds cycles in a dependency graph. One short cycle is reported per strongly connected component and anomaly class, most severe class
+first.
 
-The strongly connected components determine whether a class is present. Only the length of the reported cycle depends on the budget. A
-component is not reported again if it already has a cycle of a more severe class, or a cycle of the same class that assumes a weaker order
-and therefore proves more.
+The components alone determine whether an anomaly class is present. Only the length of the reported cycle depends on the budget. A component
+is not reported again if it already has a cycle of a more severe class. It is also skipped if it has a cycle of the same class that needs
+fewer assumptions about process or real-time order, because that cycle proves more.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -26,13 +27,17 @@ from quorate.testkit.checkers.list_append.graph import (
 from quorate.testkit.checkers.list_append.isolation import CLASSES, ORDERS
 
 CYCLES_MAX = 8
-"""The maximum number of cycles reported for each anomaly. The others are only counted."""
+"""The maximum number of cycles reported for each anomaly. Any further cycles are only counted."""
 SEARCH_NODES_MAX = 400_000
-"""The maximum number of nodes visited per component in search of a shorter cycle. This takes well under a second."""
+"""The maximum number of graph nodes visited per component while searching for a shorter cycle. Visiting this many takes well under a
+second.
+"""
 
 G0, G1C, G_SINGLE, G_NONADJACENT, G2 = range(len(CLASSES))
 _ORDER_KINDS = (0, kinds(PROCESS), kinds(REALTIME))
-"""The edge kinds that each order adds. Process order is a subset of real-time order."""
+"""The edge kinds that are added when assuming no client order, process order and real-time order, respectively. Process order is a subset
+of real-time order.
+"""
 Successors = Callable[[int], list[int]]
 
 
@@ -45,7 +50,7 @@ class Cycle:
 
     @property
     def rank(self) -> int:
-        """The index of the cycle's class in CLASSES."""
+        """The index in `CLASSES` of the cycle's anomaly class."""
         count = self.kinds.count(RW)
         if count == 0:
             return G1C if WR in self.kinds else G0
@@ -56,7 +61,7 @@ class Cycle:
 
     @property
     def order(self) -> int:
-        """The index of the cycle's order in ORDERS."""
+        """The index in `ORDERS` of the ordering assumption that the cycle relies on (none, process order or real-time order)."""
         return 2 if REALTIME in self.kinds else 1 if PROCESS in self.kinds else 0
 
     @property
@@ -65,8 +70,8 @@ class Cycle:
 
 
 class CycleSearch:
-    """A search for cycles. After one call to `run`, `cycles` holds the results and `omitted` counts the unreported components
-    per anomaly.
+    """A search for dependency cycles. After `run` returns, `cycles` holds the results, and `omitted` holds the number of unreported
+    components for each anomaly.
     """
 
     def __init__(self, graph: Graph, check: BudgetCheck) -> None:
@@ -76,7 +81,9 @@ class CycleSearch:
         self._check = check
         self._alive = bytearray(b"\1") * len(graph.out)
         self._found: list[tuple[int, int, int]] = []
-        """The class, the order and one position of each cycle found so far."""
+        """A tuple for each cycle found so far, holding its anomaly class, its ordering assumption and one graph position in its
+        component.
+        """
         self._shown: dict[str, int] = {}
 
     def run(self) -> None:
@@ -140,7 +147,9 @@ class CycleSearch:
         return any(other <= rank and kept <= order and position in positions for other, kept, position in self._found)
 
     def _shortest(self, searches: Iterable[tuple[list[int], int]], inside: Successors, free_from: int) -> list[int]:
-        """Returns the shortest closed walk found by the (starts, goal) searches. The walk begins with the goal."""
+        """Runs a shortest-path search for each (start nodes, goal node) pair, and returns the shortest closed walk. The walk begins with
+        its goal node.
+        """
         best: list[int] = []
         length, visited = len(self._graph.out) * 2, 0
         for starts, goal in searches:
@@ -181,10 +190,11 @@ class CycleSearch:
 
 
 def _without_repeated_nodes(walk: list[tuple[int, bool]]) -> list[tuple[int, bool]]:
-    """Shortens a closed walk of (node, reached by RW) steps with no two consecutive RW edges, so that it visits no node twice.
+    """Shortens a closed walk so that it visits no node twice.
 
-    Such a walk visits a node at most once by an RW edge and once by another edge. The part from the first kind of visit to the second is
-    also a closed walk, and the edge that closes it is not RW.
+    Each step is a pair of a node and a flag that is True if the node was reached by an RW edge. The walk must not have two consecutive RW
+    edges. It visits a node at most once by an RW edge and at most once by another edge. The part from the RW visit to the other visit is
+    also a closed walk, and the edge that closes that part is not RW.
     """
     index = 0
     place: dict[int, int] = {}

@@ -1,11 +1,12 @@
 """Builds the dependency graph from Adya's dependencies, process order and real-time order, and explains each edge.
 
-The graph has an edge only if every execution that explains the history has it. The nodes are the committed transactions. A ww edge leads to
-the next append to a key. A wr edge leads to a transaction that read the source's last append. An rw edge leads from a reader to the append
-that followed the version it read. An unobserved append comes after the longest read of its key.
+The graph's nodes are the committed transactions. An edge is added only if the dependency exists in every execution that is consistent with
+the history. A `ww` edge leads from one append to the next append to the same key. A `wr` edge leads from a writer to a transaction that
+read the writer's last append. An `rw` edge leads from a reader to the append that followed the version that was read. An append that no
+read observed is ordered after the longest read of its key.
 
-Auxiliary nodes keep the size of the graph linear. Real-time order uses one for each boundary between returns and invocations. The edges
-from many readers to many unobserved appends use two for each append.
+Auxiliary nodes keep the size of the graph linear in the size of the history. Real-time order uses one auxiliary node for each run of
+consecutive returns. The edges from many readers to many unobserved appends use two auxiliary nodes per append.
 """
 
 from itertools import pairwise
@@ -47,7 +48,9 @@ class Dependencies:
                 add(reader, RW, chain[position])
 
     def _is_final(self, versions: Versions, index: int) -> bool:
-        """Returns True if this is the writer's last append to the key. A read that ends earlier is reported as G1b and adds no edge."""
+        """Returns True if the append at `index` is its transaction's last append to the key. A read that ends at an earlier append is
+        reported as G1b and adds no edge.
+        """
         appended = self.transactions[self._node[versions.writers[index]]].appends[versions.key]
         return bool(appended[-1] == versions.values[index])
 
@@ -63,8 +66,8 @@ class Dependencies:
         readers = {self._node[read.transaction] for read in versions.reads if read.external >= 0 and versions.position(read) == len(chain)}
         if not readers or not unread:
             return
-        # up[i] leads to the unobserved appends from index i onward, and down[i] leads to those up to i. A reader that made one of these
-        # appends uses both chains to skip its own.
+        # up[i] leads to the unobserved appends from index i onward, and down[i] leads to those up to index i. A reader that made one of
+        # these appends links to both chains, so that it skips its own append.
         up = [graph.add_auxiliary() for _ in unread]
         down = [graph.add_auxiliary() for _ in unread]
         for index, writer in enumerate(unread):

@@ -1,10 +1,11 @@
 """Directed graphs with labelled edges, and iterative algorithms for strongly connected components and shortest cycles.
 
-Time and memory are linear. A relation that would need many edges, such as real-time order, is routed through auxiliary nodes. These are
-numbered from `size` upward and do not represent transactions. The edge into an auxiliary node has the kind of the relation. The edges out
-of it have the kind AUXILIARY and add no length.
+Time and memory are linear in the size of the graph. A relation that would need many edges, such as real-time order, is routed through
+auxiliary nodes. Auxiliary nodes are numbered from `size` upward and do not represent transactions. An edge into an auxiliary node has the
+kind of the relation. An edge out of an auxiliary node has the kind `AUXILIARY` and does not count toward a path's length.
 
-For walks that must not have two consecutive RW edges, a position is node * 2 + (whether the last edge was RW).
+Some searches must not follow two consecutive RW edges. They operate on positions instead of nodes. A position is `node * 2 + 1` if the node
+was reached by an RW edge, and `node * 2` otherwise.
 
 Components are found with Tarjan's algorithm (1972), and cycles with 0-1 breadth-first search.
 """
@@ -13,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 WW, WR, RW, PROCESS, REALTIME, AUXILIARY = range(6)
-"""The edge kinds. An AUXILIARY edge may always be followed, because the edges into its source all belong to one relation."""
+"""The edge kinds. A search can always follow an `AUXILIARY` edge, because all edges into an auxiliary node belong to the same relation."""
 KIND_BITS = 3
 KIND_MASK = (1 << KIND_BITS) - 1
 CHECK_EVERY = 4_096
@@ -29,7 +30,9 @@ def kinds(*members: int) -> Kinds:
 
 
 class Graph:
-    """A graph of `size` transaction nodes followed by auxiliary nodes. Each adjacency list stores edges as target << KIND_BITS | kind."""
+    """A graph of `size` transaction nodes followed by auxiliary nodes. Each adjacency list stores an edge as the integer `target <<
+    KIND_BITS | kind`.
+    """
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -52,7 +55,10 @@ class Graph:
         return [code >> KIND_BITS for code in self.out[node] if allowed >> (code & KIND_MASK) & 1]
 
     def position_successors(self, position: int, allowed: Kinds) -> list[int]:
-        """Returns the next positions. An auxiliary node preserves the RW flag, and a transaction reached by RW cannot be left by RW."""
+        """Returns the positions that can follow `position` in a walk that has no two consecutive RW edges.
+
+        An auxiliary node passes the RW flag on unchanged. A transaction that was reached by an RW edge cannot be left by another RW edge.
+        """
         node, after_rw = position >> 1, position & 1
         if node >= self.size:
             return [code >> KIND_BITS << 1 | after_rw for code in self.out[node]]
@@ -62,9 +68,13 @@ class Graph:
 
 
 def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Sequence[int]], check: BudgetCheck) -> Iterator[list[int]]:
-    """Yields the strongly connected components reachable from `nodes`, in reverse topological order. All nodes are below `limit`."""
+    """Yields the strongly connected components reachable from `nodes`, in reverse topological order. All node numbers must be less than
+    `limit`.
+    """
     number = [0] * limit
-    """For each node: 0 if unvisited, `done` once its component is complete, and otherwise its low-link value, counted from 1."""
+    """The state of each node. It is 0 if the node is unvisited, `done` once the node's component is complete, and otherwise the node's
+    low-link value, counted from 1.
+    """
     done = limit + 1
     visited = 0
     stack: list[int] = []
@@ -112,10 +122,10 @@ def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Seq
 def shortest_path(
     starts: Iterable[int], goal: int, free_from: int, successors: Callable[[int], Sequence[int]], longest: int
 ) -> tuple[list[int], int]:
-    """Returns the shortest path from one of `starts` to `goal`, including both ends, and the number of nodes visited.
+    """Returns a pair: the shortest path from one of `starts` to `goal`, including both ends, and the number of nodes visited.
 
-    The path is empty if it would be longer than `longest`. Positions from `free_from` upward are auxiliary and cost nothing. A start costs
-    as much as any other step.
+    The path is empty if it would be longer than `longest`. The length of a path is its number of nodes, including the start node. Nodes
+    numbered `free_from` or higher are auxiliary and are not counted.
     """
     came: dict[int, int] = {}
     queue: deque[tuple[int, int, int]] = deque()

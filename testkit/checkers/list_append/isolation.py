@@ -1,18 +1,25 @@
 """Defines which anomalies each isolation level forbids.
 
 A level is violated only by anomalies that its definition excludes. The sources are Adya's thesis (1999) for the cycle classes, Cerone and
-Gotsman (2018) for snapshot isolation, and Daudjee and Salem (2004, 2006) for its strong and session variants.
+Gotsman (2018) for snapshot isolation, and Daudjee and Salem (2004, 2006) for the strong and session variants of snapshot isolation.
 
-An anomaly has two ranks. Its class depends on the kinds of dependencies in its cycle. Its order depends on the ordering guarantee that the
-cycle assumes. A level also has two ranks, and it forbids the anomalies whose ranks do not exceed its own.
+Each anomaly has two ranks. The class rank is an index into `CLASSES` and depends on the kinds of dependencies in the anomaly's cycle. The
+order rank is an index into `ORDERS` and depends on the ordering guarantee that the cycle assumes. Each level has the same two ranks, and it
+forbids an anomaly if neither rank of the anomaly exceeds the level's.
 """
 
 from collections.abc import Iterable
 
 CLASSES = ("G0", "G1c", "G-single", "G-nonadjacent", "G2")
-"""The cycle classes, most severe first: only ww edges, ww and wr edges, one rw edge, several non-adjacent rw edges, and any edges."""
+"""The classes of dependency cycles, most severe first.
+
+G0 has only `ww` edges, and G1c has `ww` and `wr` edges. G-single has one `rw` edge, G-nonadjacent has several non-adjacent `rw` edges, and
+G2 can have any edges.
+"""
 ORDERS = ("", "-process", "-realtime")
-"""The name suffixes for cycles that use only data dependencies, that also use process order, and that also use real-time order."""
+"""The suffixes of anomaly names. A cycle that uses only data dependencies has no suffix. The other suffixes mark cycles that also use
+process order or real-time order.
+"""
 
 LEVELS = {
     "strict-serializable": (4, 2),
@@ -23,14 +30,18 @@ LEVELS = {
     "snapshot-isolation": (3, 0),
     "read-committed": (1, 0),
 }
-"""Maps each level to the last class that it forbids and the strongest order that it guarantees."""
+"""Maps each isolation level to a pair of indices: the last entry of `CLASSES` that the level forbids, and the strongest entry of `ORDERS`
+that it guarantees.
+"""
 
 ANOMALY_RANKS = {
     **{name + suffix: (place, order) for place, name in enumerate(CLASSES) for order, suffix in enumerate(ORDERS)},
     **dict.fromkeys(("incompatible order", "duplicate write", "garbage read", "internal", "G1a", "G1b", "dirty update"), (0, 0)),
     **dict.fromkeys(("non-repeatable read", "lost update"), (2, 0)),
 }
-"""Maps each anomaly to its (class, order). A non-cycle anomaly violates the same levels as a cycle with the same ranks."""
+"""Maps each anomaly to its pair of indices into `CLASSES` and `ORDERS`. An anomaly without a cycle violates the same levels as a cycle with
+the same indices.
+"""
 
 
 def violates(anomaly: str, level: str) -> bool:

@@ -24,7 +24,7 @@ class Read:
     key: Key
     value: List
     external: int
-    """The number of elements before the transaction's own appends, or -1 if the value does not end with those appends."""
+    """The number of elements in `value` that precede the transaction's own appends, or -1 if `value` does not end with those appends."""
 
 
 @dataclass(slots=True)
@@ -47,12 +47,14 @@ class Transaction:
 
 
 class Transactions:
-    """All transactions of a history. An indeterminate transaction counts as committed if a committed read contains one of its appends."""
+    """All transactions of a history. A transaction with an unknown outcome counts as committed if a committed transaction read one of its
+    appends.
+    """
 
     def __init__(self, history: History) -> None:
         self.all: list[Transaction] = []
         self.writers: dict[Key, dict[object, int]] = {}
-        """For each key and value, the number of the transaction that appended the value."""
+        """The index of the transaction that appended each value, keyed first by key and then by value."""
         self.reads: dict[Key, list[Read]] = {}
         self._source = history.source
         for number, operation in enumerate(history.operations):

@@ -1,7 +1,8 @@
 """Infers the version order of each key from its reads, and finds the anomalies that do not involve a cycle.
 
-The longest read of a key gives its version order, provided that every other read is a prefix of it. If the reads of a key contradict each
-other, contradict the order of a transaction's own appends, or repeat a value, the key is reported and contributes no dependencies.
+The longest read of a key gives the key's version order, provided that every other read is a prefix of that read. If the reads of a key
+contradict each other, contradict the order of a transaction's own appends, or repeat a value, the key is reported and contributes no
+dependencies.
 """
 
 from collections.abc import Iterator
@@ -28,9 +29,11 @@ class Versions:
     values: List
     """The elements of the longest read, without uncommitted appends."""
     rank: list[int] | None
-    """For each read length, the number of committed elements in such a read. None if all elements are committed."""
+    """Maps the length of a read to the number of committed elements in a read of that length. It is None if all elements are committed."""
     unread: list[int]
-    """The committed transactions with unobserved appends. These appends follow the longest read in an unknown order."""
+    """The committed transactions that made appends that no read observed. These appends come after the longest read, in an
+    unknown order.
+    """
     reads: list[Read]
 
     def position(self, read: Read) -> int:
@@ -39,7 +42,9 @@ class Versions:
 
 
 class ReadAnalysis:
-    """Analyzes the reads of every key. `versions` holds the consistent keys, and `findings` holds the anomalies."""
+    """Analyzes the reads of every key. `versions` holds the version order of each key whose reads are consistent, and `findings` holds the
+    anomalies.
+    """
 
     def __init__(self, transactions: Transactions) -> None:
         self.transactions = transactions
@@ -172,7 +177,9 @@ class ReadAnalysis:
                 yield self._finding("G1b", message, key, [writer, reader])
 
     def _misordered_appends(self, key: Key, longest: Read) -> Iterator[Finding]:
-        """Checks that each transaction's appends appear in order and without gaps. No edge between two transactions would reveal this."""
+        """Checks that each transaction's appends appear in order and without gaps. The dependency graph cannot reveal such a violation,
+        because it involves only one writer.
+        """
         writers, seen = self.transactions.writers.get(key, {}), dict[int, int]()
         for value in longest.value:
             if value not in writers:
@@ -187,7 +194,9 @@ class ReadAnalysis:
                 return
 
     def _lost_updates(self, versions: Versions) -> Iterator[Finding]:
-        """Finds transactions that read the same version of a key and then appended to it. All but the first missed an earlier append."""
+        """Finds groups of transactions that read the same version of a key and then appended to that key. In such a group, every
+        transaction except the first missed an earlier append.
+        """
         upon: dict[int, list[Transaction]] = {}
         for read in versions.reads:
             reader = self._reader(read)
@@ -220,7 +229,9 @@ class ReadAnalysis:
 
 
 def format_list(values: List | list[object], around: int | None = None) -> str:
-    """Formats a list for a message. A long list is cut down to its end, or to the elements near the index `around`."""
+    """Formats a list for a message. Of a long list, only the last elements are shown, or the elements near the index `around` if it is
+    given.
+    """
     end = len(values) if around is None else min(len(values), around + 2)
     start = max(0, end - ELEMENTS_SHOWN_MAX)
     dots = "... " if start else ""

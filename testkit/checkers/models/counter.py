@@ -3,10 +3,11 @@
 | function | argument | result |
 |---|---|---|
 | increment | None | None, or the new value |
-| add | the amount, which may be negative | None, or the new value |
+| add | the amount, which can be negative | None, or the new value |
 | read | None | the value |
 
-Each key is a separate counter. The facts `initial` and `initial_by_key` work as for registers, and the default is 0.
+Each key is a separate counter. A counter starts at 0, unless the history's metadata (`History.facts`) gives a starting value for all keys
+in `initial` or for individual keys in `initial_by_key`.
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -59,7 +60,9 @@ class Counter(Model):
         return with_outcome(operation, f"added {_amount(operation)}{received}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Detects a read outside the bounds that the completed and attempted additions allow."""
+        """Explains a read whose value is lower or higher than the completed and attempted additions allow. Returns None for any other
+        failure.
+        """
         if stuck.function != "read" or stuck.returned is None or not isinstance(initial, int):
             return None
         least = most = initial

@@ -6,8 +6,8 @@
 | release | the owner, or None for the process itself | None or True; False if the owner did not hold the lock |
 
 Each key is a separate lock, which is initially free and is not reentrant. Each token is higher than all earlier tokens. If locks expire
-with a lease, the history sets the fact `expires` to true. An acquisition may then succeed while another owner holds the lock, a release may
-come too late, and only the tokens are checked.
+with a lease, `expires` must be true in the history's metadata (`History.facts`). In that case only the tokens are checked, because an
+acquisition can succeed while another owner appears to hold the lock, and a release can arrive after the lease has expired.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -55,7 +55,7 @@ class Lock(Model):
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         expires = facts.get("expires", False)
         if not isinstance(expires, bool):
-            raise ValueError(f"the fact `expires` must be true or false, got {expires!r:.100}")
+            raise ValueError(f"facts.expires in the history's header must be true or false, got {expires!r:.100}")
         return LockState(None, -1, expires)
 
     def step(self, state: Hashable, operation: Operation) -> Step:
@@ -98,7 +98,7 @@ class Lock(Model):
         return with_outcome(operation, f"acquired{owner}{token}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Detects a token that is not higher than one issued earlier."""
+        """Explains an acquisition whose fencing token is not higher than an earlier token. Returns None for any other failure."""
         token = stuck.result
         if stuck.function != "acquire" or isinstance(token, bool) or not isinstance(token, int):
             return None

@@ -1,7 +1,7 @@
 """The base class of the sequential models that the linearizability checker uses.
 
-A state is an immutable, hashable value, and `step` is a pure function. An operation with an unknown outcome has no result to compare. It is
-legal wherever its arguments are, and it changes the state as if it had been executed.
+A state is an immutable, hashable value, and `step` is a pure function. An operation with an unknown outcome has no result to compare. Such
+an operation is legal in any state that allows its arguments, and it changes the state as if it had been executed.
 """
 
 from abc import ABC, abstractmethod
@@ -11,25 +11,29 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 
 Key = str | bytes | int | None
 Step = tuple[bool, Hashable]
-"""Whether the operation's result is legal in this state, and the state after the operation."""
+"""The result of `Model.step`. It is a pair: whether the operation's result is legal in the given state, and the state after the
+operation.
+"""
 
 
 NEVER: Hashable = object()
-"""The state returned for a step that is illegal now and after any further operations, so that the search backtracks immediately.
+"""A sentinel state that `Model.step` returns if an operation is illegal now and can never become legal. It makes the search backtrack
+immediately.
 
 This is only an optimization. Returning any other state is also correct.
 """
 
 
 class Undecided(Exception):
-    """The effect of an indeterminate operation depends on information that is not in the history.
+    """The effect of an operation with an unknown outcome depends on information that is not in the history.
 
-    `args[0]` describes that information. The search skips the operation, and reports UNKNOWN if it finds no order without it.
+    `args[0]` describes the missing information. The search skips the operation. If the search then finds no valid order, it reports
+    UNKNOWN.
     """
 
 
 Hint = tuple[str, tuple[Operation, ...]]
-"""An explanation and the operations that prove it."""
+"""A pair of a sentence that explains a violation and the operations that prove the violation."""
 
 
 class Model(ABC):
@@ -50,7 +54,9 @@ class Model(ABC):
         """Returns True if the operation changes nothing in any state in which its result is legal."""
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
-        """Returns the independent partitions, each with a key as its name and its operations in order. The default is one per key."""
+        """Splits operations into partitions that can be checked independently, and returns (name, operations) pairs. By default there is
+        one partition per key.
+        """
         parts: dict[Key, list[Operation]] = {}
         for operation in operations:
             parts.setdefault(operation.key, []).append(operation)
@@ -62,7 +68,7 @@ class Model(ABC):
 
     @abstractmethod
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
-        """Returns the initial state of a partition. Raises ValueError if the facts are invalid for the model."""
+        """Returns the initial state of a partition. Raises ValueError if the history's metadata in `facts` is invalid for the model."""
 
     @abstractmethod
     def step(self, state: Hashable, operation: Operation) -> Step:
@@ -77,12 +83,17 @@ class Model(ABC):
         """Describes an operation and its result as a phrase that follows the process name, such as "read 3"."""
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Explains why no order allows `stuck`, if individual operations of its partition (including failed ones) prove it."""
+        """Returns a simple explanation of why the operation `stuck` is illegal in every order, or None if there is no such explanation.
+
+        The proof consists of individual operations from the same partition, and can include failed operations.
+        """
         return None
 
 
 def initial_value(operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
-    """Returns the partition's initial value from the ((key, value), ...) pairs in `initial_by_key`, or else from the fact `initial`."""
+    """Returns the initial value of a partition's key. The value comes from `facts["initial_by_key"]` if the key is listed there, and
+    otherwise from `facts["initial"]`.
+    """
     pairs = facts.get("initial_by_key")
     if isinstance(pairs, tuple) and operations:
         for pair in pairs:

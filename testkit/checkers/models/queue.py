@@ -1,11 +1,12 @@
-"""The FIFO queue model: values are dequeued in the order in which they were enqueued, each at most once.
+"""The FIFO queue model: values are dequeued in the order in which they were enqueued, and each value is dequeued at most once.
 
 | function | argument | result |
 |---|---|---|
 | enqueue | the value | None (True and the value itself are also accepted) |
 | dequeue | None | the value, or None if the queue was empty |
 
-Each key is a separate queue. The fact `initial` is the tuple of its initial values, oldest first.
+Each key is a separate queue. In the history's metadata (`History.facts`), `initial` is the tuple of values that a queue starts with, oldest
+first.
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -68,7 +69,9 @@ class Queue(Model):
         return "found the queue empty" if operation.result is None else f"dequeued {operation.result!r}"
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Detects a value that was never enqueued, or that was dequeued more often than it was enqueued."""
+        """Explains a dequeue of a value that was never enqueued, or that was dequeued more often than it was enqueued. Returns None for any
+        other failure.
+        """
         if stuck.function != "dequeue" or stuck.result is None:
             return None
         assert isinstance(initial, tuple), initial

@@ -6,8 +6,8 @@
 | write | the value | None |
 | cas (model `cas` only) | (expected, new) | whether the swap succeeded |
 
-Each key is a separate register. The fact `initial` is the value before the first write, and defaults to None. If keys have different
-initial values, the fact `initial_by_key` is ((key, value), ...).
+Each key is a separate register. In the history's metadata (`History.facts`), `initial` is the value before the first write, and defaults to
+None. If keys have different initial values, `initial_by_key` lists them as ((key, value), ...).
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -47,7 +47,9 @@ class Register(Model):
         return with_outcome(operation, f"wrote {operation.argument!r}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Detects a read of a value that was never written, was written only by a failed write, was written later, or was overwritten."""
+        """Explains a read of a value that was never written, was written only by a failed write, was written after the read, or had been
+        overwritten.
+        """
         value = stuck.result
         if stuck.function != "read" or stuck.outcome is not Outcome.OK or value == initial:
             return None
@@ -61,7 +63,7 @@ class Register(Model):
         return self._overwritten(stuck, operations, writers)
 
     def _overwritten(self, stuck: Operation, operations: Sequence[Operation], writers: Sequence[Operation]) -> Hint | None:
-        """Finds a write that followed all writes of the value and that returned before the read began."""
+        """Finds a write that overwrote the value before the read `stuck` began."""
         if any(writer.outcome is Outcome.UNKNOWN for writer in writers):
             return None
         last = max(writer.returned or 0 for writer in writers)
@@ -73,8 +75,8 @@ class Register(Model):
         return None
 
     def _written(self, operation: Operation) -> tuple[object, ...]:
-        """Returns a tuple with the value that the operation writes if it takes effect, or an empty tuple if it definitely
-        writes nothing.
+        """Returns a one-element tuple with the value that the operation would write, or an empty tuple if the operation definitely writes
+        nothing.
         """
         return (operation.argument,) if operation.function == "write" else ()
 

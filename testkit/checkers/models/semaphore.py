@@ -5,12 +5,12 @@
 | acquire | the owner, or None for the process itself | True; False if all permits were held |
 | release | the owner, or None for the process itself | None or True; False if the owner had no permit |
 
-Each key is a separate semaphore. The fact `permits` gives the number of permits, all of which are initially free. An owner may hold
-several.
+Each key is a separate semaphore. In the history's metadata (`History.facts`), `permits` gives the number of permits, all of which are
+initially free. An owner can hold several permits.
 
-Permits do not expire in this model. With expired leases there could be more holders than permits, and nothing would be left to check.
-Record histories with leases that outlast every outage. A client that is no longer sure that it holds its permit must record the release
-with an unknown outcome.
+Permits do not expire in this model. If leases could expire, there could be more holders than permits, and nothing would be left to check.
+When recording a history, use leases that outlast every outage. A client that is no longer sure that it holds its permit must record the
+release with an unknown outcome.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -57,7 +57,7 @@ class Semaphore(Model):
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         permits = facts.get("permits")
         if not isinstance(permits, int) or isinstance(permits, bool) or permits < 1:
-            raise ValueError(f"the fact `permits` must be an integer of at least 1, got {permits!r:.100}")
+            raise ValueError(f"facts.permits in the history's header must be an integer of at least 1, got {permits!r:.100}")
         return SemaphoreState((), permits)
 
     def step(self, state: Hashable, operation: Operation) -> Step:
@@ -89,7 +89,9 @@ class Semaphore(Model):
         return with_outcome(operation, f"acquired a permit{owner}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Detects an acquisition during which all permits were held the whole time."""
+        """Explains an acquisition that succeeded although all permits were held for its entire duration. Returns None for any other
+        failure.
+        """
         assert isinstance(initial, SemaphoreState), initial
         if stuck.function != "acquire" or stuck.result is not True or stuck.returned is None:
             return None

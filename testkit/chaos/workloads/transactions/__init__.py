@@ -1,4 +1,6 @@
-"""The chaos workloads `transactions`, a bank with accounts in several databases and groups, and `transactions-lists`.
+"""The chaos workloads for distributed transactions.
+
+`transactions` simulates a bank with accounts in several databases and replication groups. `transactions-lists` appends to and reads lists.
 
 Read the modules in this order: `accounts` (the interface of a participant with accounts), `groups` and `databases` (its two
 implementations), `application` (the processes that run transactions and are killed), `processes` (the run's handles for those processes),

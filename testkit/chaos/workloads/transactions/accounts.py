@@ -1,6 +1,7 @@
-"""The interfaces to the accounts of one database or group: `Accounts` for transactions and `Ledger` for the audit.
+"""The interfaces to the accounts in one database or replication group: `Accounts` for transactions and `Ledger` for the audit.
 
-Every balance change writes a receipt with the transfer's number in the same branch. The receipts show later where a transfer took effect.
+Every balance change also writes a receipt, which is a record of the transfer's ID, in the same transaction branch. The audit later uses the
+receipts to determine where a transfer took effect.
 """
 
 import json
@@ -11,7 +12,7 @@ from typing import NamedTuple
 from quorate.errors import Refused
 
 ACCOUNT_COUNT = 8
-"""The number of accounts per participant. It is small enough for transfers to conflict and large enough that most do not."""
+"""The number of accounts per participant. It is small enough that some transfers conflict and large enough that most transfers do not."""
 OPENING_BALANCE = 1_000
 
 
@@ -20,7 +21,7 @@ class Overdrawn(Refused):
 
 
 class BankConfig(NamedTuple):
-    """The locations of the accounts, which are passed to every application."""
+    """The configuration that tells every application process where the accounts are stored."""
 
     endpoints: list[str]
     databases: dict[str, str]
@@ -50,7 +51,7 @@ class Accounts(ABC):
 
     @abstractmethod
     async def balances(self) -> dict[str, int]:
-        """Returns the balances of all accounts, which cannot change until the transaction ends."""
+        """Returns the balances of all accounts and locks them until the transaction ends."""
 
 
 class Ledger(ABC):
@@ -67,7 +68,7 @@ class Ledger(ABC):
 
     @abstractmethod
     async def receipts(self) -> set[int]:
-        """Returns the numbers of the transfers that have taken effect here since the last call to `forget`."""
+        """Returns the IDs of the transfers that have taken effect in this participant since the last call to `forget`."""
 
     @abstractmethod
     async def forget(self, receipts: Collection[int]) -> None: ...
@@ -78,7 +79,10 @@ class Ledger(ABC):
 
     @abstractmethod
     async def locked(self) -> str:
-        """Describes a lock that blocks writes to an account, or returns an empty string. Raises QuorateError if there is no response."""
+        """Returns a description of a lock that blocks writes to an account, or an empty string if no account is locked.
+
+        Raises QuorateError if the participant does not respond.
+        """
 
     @abstractmethod
     async def close(self) -> None: ...

@@ -1,10 +1,10 @@
 """An application process that runs transactions on request until it is killed.
 
-    python -m quorate.testkit.chaos.workloads.transactions.application
+The first line of its standard input is the `BankConfig`. Each further line is a request, [id, function, arguments, timeout]. On standard
+output, the process writes [0, "ready", null] once it is ready, and then [id, outcome, result] for each request. It exits when its input is
+closed. A process that receives no requests acts as a worker and finishes the transactions that other processes have abandoned.
 
-The first line of its standard input is the BankConfig. Each further line is a request, [id, function, arguments, timeout]. On its standard
-output, it writes [0, "ready", null] once it is ready, and then [id, outcome, result] for each request. It exits when its input is closed. A
-process that receives no requests acts as a worker and finishes the transactions that others have abandoned.
+Run it with `python -m quorate.testkit.chaos.workloads.transactions.application`.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ class Application:
                     tasks.create_task(self._handle(*json.loads(line)))
 
     async def _enter(self, running: AsyncExitStack) -> None:
-        """Connects the client and the coordinator, with retries because nodes may be down."""
+        """Connects the client and the coordinator. Failures are retried, because nodes might be down."""
         for context in (self._client, self.tx):
             while True:
                 try:
@@ -98,7 +98,7 @@ class Application:
 
 
 def write_reply(id: int, outcome: str, result: object) -> None:
-    """Writes a reply with a single write, so that the reader never sees parts of different lines interleaved."""
+    """Writes a reply to standard output in a single call, so that concurrent replies are never interleaved."""
     sys.stdout.write(json.dumps([id, outcome, result]) + "\n")
     sys.stdout.flush()
 

@@ -22,7 +22,7 @@ from quorate.transactions.records import GROUP
 
 POLL_S = 0.2
 SHOWN_MAX = 5
-"""The maximum number of problems of one kind in a report."""
+"""The maximum number of unfinished transactions that an audit message lists."""
 DIGEST_ATTEMPTS = 50
 DIGEST_MS_MAX = 10_000
 
@@ -39,13 +39,16 @@ class Transfer:
     outcome: Outcome = Outcome.UNKNOWN
     """The outcome that was reported to the client."""
     process: RecordedProcess | None = None
-    """The process whose operation is still open in the history because the outcome was not reported, or None."""
+    """The history process that invoked the transfer, if the outcome is still unknown and the audit must record it. Otherwise None."""
 
     def __str__(self) -> str:
         return f"transfer {self.number} of {self.amount} from {self.source} to {self.target}"
 
     def contradiction(self, places: Sequence[str]) -> str:
-        """Returns the violation implied by the transfer having taken effect in exactly `places`, or an empty string if there is none."""
+        """Checks the transfer's reported outcome against `places`, the participants in which it took effect.
+
+        Returns a description of the violation, or an empty string if there is none.
+        """
         if len(places) == 1:
             other = next(place for place in self.places if place not in places)
             return f"{self} took effect in {places[0]} but not in {other}"
@@ -71,7 +74,10 @@ class Audit:
         self._addresses = addresses
 
     async def unfinished(self, within_s: float) -> str:
-        """Waits until every transaction has ended and no branch is prepared. Returns what remains on timeout, or else an empty string."""
+        """Waits until every transaction has ended and no branch is prepared.
+
+        Returns an empty string on success. On timeout, returns a description of what is still unfinished.
+        """
         left = "no status query completed"
         try:
             async with asyncio.timeout(within_s):
@@ -102,8 +108,10 @@ class Audit:
         return ""
 
     async def check(self, transfers: Sequence[Transfer]) -> list[str]:
-        """Returns the violations, and records the outcomes of the open transfers in the history. It is safe to retry after a
-        QuorateError.
+        """Audits the accounts and returns the violations. Also records in the history the outcome of each transfer whose outcome was
+        unknown.
+
+        This method is safe to call again after it raises QuorateError.
         """
         receipts = {ledger.name: await ledger.receipts() for ledger in self._ledgers}
         balances = {ledger.name: await ledger.balances() for ledger in self._ledgers}
@@ -120,12 +128,14 @@ class Audit:
             problems.append(f"the total balance is {total:,}, but it must be {expected:,}")
         problems += [f"an account is locked although every transaction has ended: {reason}" for reason in locks]
         for ledger in self._ledgers:
-            with suppress(QuorateError):  # The next audit finds these receipts again.
+            with suppress(QuorateError):  # If the deletion fails, the next audit finds these receipts again.
                 await ledger.forget(receipts[ledger.name])
         return problems
 
     async def disagreement(self, groups: Sequence[str]) -> list[str]:
-        """Returns a problem for each group whose state differs between nodes. Raises Unavailable if the states cannot be compared."""
+        """Returns a description of each replication group whose state differs between nodes. Raises Unavailable if the states cannot be
+        compared.
+        """
         connections = {name: NodeConnection(address) for name, address in self._addresses.items()}
         try:
             return [problem for group in groups if (problem := await _difference(group, connections))]

@@ -1,8 +1,8 @@
-"""The `transactions` workload, in which clients request transfers between databases and groups of the cluster.
+"""The `transactions` workload, in which clients transfer money between accounts in SQL databases and in the cluster's replication groups.
 
+- A quiescent point is a time at which no request is in progress. The run might not reach one while faults are active, but it must reach one
+  at the end.
 - If an application dies during a transfer, the outcome is determined and recorded at the next quiescent point.
-- A quiescent point is a time at which no client has a request in progress. It may be unreachable while faults are active, but it must be
-  reached at the end of the run.
 """
 
 import asyncio
@@ -31,9 +31,9 @@ READ_SHARE = 0.04
 """The fraction of requests that read, and therefore lock, the balances of all accounts."""
 AMOUNT_MAX = 50
 ROUND_S = 12.0
-"""The interval between two quiescent points during the fault phase."""
+"""The interval between audits during the fault phase. The load pauses for each audit."""
 QUIESCENCE_TIMEOUT_S = 20.0
-"""How long to wait for a quiescent point."""
+"""How long an audit waits for all transactions to finish."""
 
 
 def _databases() -> dict[str, str]:
@@ -80,7 +80,7 @@ class BankWorkload(TransactionsWorkload):
         return bank
 
     async def _open_databases(self, running: AsyncExitStack) -> dict[str, str]:
-        """Starts the database servers if needed, and returns the URL of a dedicated database on each."""
+        """Starts the database servers if needed, and returns the URL of a dedicated database on each server."""
         found = {}
         for name, address in self.databases().items():
             from quorate.testkit.chaos.workloads.transactions.databases import DatabaseLedger
@@ -128,7 +128,8 @@ class BankWorkload(TransactionsWorkload):
         if outcome is Outcome.OK and isinstance(result, list):
             process.ok(tuple((str(account), int(balance)) for account, balance in result))
         else:
-            process.fail(str(result))  # Whatever the outcome was, the client observed nothing.
+            # A read that returned no balances is recorded as failed, because it has no effect whatever its outcome.
+            process.fail(str(result))
         return True
 
     # Quiescent points
@@ -145,7 +146,10 @@ class BankWorkload(TransactionsWorkload):
                 self.start()
 
     async def _audit_data(self, within_s: float) -> str:
-        """Audits the transfers since the last audit. Returns the violations or the reason why no audit was possible, or else ""."""
+        """Audits the transfers that were requested since the last audit.
+
+        Returns an empty string if the audit passed. Otherwise returns the violations, or the reason why the audit could not be done.
+        """
         if left := await self._audit.unfinished(within_s):
             self._audits["not reached"] += 1
             return f"quiescence was not reached within {within_s:g} s: {left}"

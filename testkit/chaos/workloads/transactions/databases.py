@@ -48,7 +48,9 @@ class DatabaseAccounts(Accounts):
 
 
 class DatabaseLedger(Ledger):
-    """A ledger in a newly created database. It must be new because a database remembers the one coordinator that it belongs to."""
+    """A ledger in a newly created database. An existing database cannot be reused, because a database stays bound to its first
+    coordinator.
+    """
 
     def __init__(self, name: str, server: str) -> None:
         """Creates a ledger. `server` is the URL of any database on the server."""
@@ -76,7 +78,7 @@ class DatabaseLedger(Ledger):
         force = " WITH (FORCE)" if self._server.get_backend_name() == "postgresql" else ""
         try:
             await self._administer(self._server, f"DROP DATABASE {self._url.database}{force}")
-        except QuorateError as error:  # For example, the database may hold a prepared branch that is worth inspecting.
+        except QuorateError as error:  # The drop can fail if, for example, the database holds a prepared branch, which is worth inspecting.
             structlog.get_logger().warning(
                 "failed to drop a database created by the run", database=self._url.database, reason=error.message
             )

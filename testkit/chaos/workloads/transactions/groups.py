@@ -1,4 +1,4 @@
-"""Accounts and lists that are stored as keys in a group."""
+"""Accounts and lists that are stored as keys in one of the cluster's replication groups."""
 
 import asyncio
 from collections.abc import Collection
@@ -10,7 +10,7 @@ from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANC
 from quorate.transactions.client.keys import GroupKeys, Keys
 
 WRITE_S = 2.0
-"""The timeout of a plain write to an account."""
+"""The timeout of a non-transactional write to an account."""
 LOCK_PROBE_ATTEMPTS, LOCK_PROBE_INTERVAL_S = 10, 0.2
 """An account counts as locked if this many consecutive writes are rejected because of a lock."""
 
@@ -52,7 +52,7 @@ class GroupLists:
         self._prefix = prefix
 
     async def take_step(self, name: str, number: int | None) -> list[int]:
-        """Returns the current contents of a list, and then appends `number` to it unless it is None."""
+        """Appends `number` to a list, unless `number` is None, and returns the list's contents from before the append."""
         key = f"{self._prefix}list/{name}"
         item = await self._keys.get(key)
         text = item.text if item is not None else ""
@@ -95,7 +95,10 @@ class GroupLedger(Ledger):
         return ""
 
     async def _lock_on(self, account: str, balance: str) -> str:
-        """Probes for a lock with a compare-and-swap. A put without a response could still be applied later and undo a transfer."""
+        """Returns a description of the lock on an account, or an empty string if the account is not locked.
+
+        The probe is a compare-and-swap, because a put that timed out could still be applied later and undo a transfer.
+        """
         swap = commands.encode(commands.compare_and_swap(account_key(self._prefix, account), balance, balance))
         for _ in range(LOCK_PROBE_ATTEMPTS):
             refusal = decoding.error_of(await self._client.propose(swap, timeout=WRITE_S))
@@ -106,4 +109,4 @@ class GroupLedger(Ledger):
         return refusal.message
 
     async def close(self) -> None:
-        """Does nothing, because the run owns the client."""
+        """Does nothing, because the workload owns the client and closes it."""

@@ -18,14 +18,18 @@ from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorde
 from quorate.testkit.checkers.verdict import Verdict
 
 LIST_COUNT = 12
-"""The number of active lists per group. It is small enough for transactions to conflict and large enough that most do not."""
+"""The number of active lists per replication group. It is small enough that some transactions conflict and large enough that most
+transactions do not.
+"""
 STEPS_PER_GENERATION = 1_200
-"""The number of transaction steps after which new lists are used. Each append rewrites a whole list, so lists must not grow forever."""
+"""The number of reads and appends after which the workload switches to new lists. Each append rewrites a whole list, so lists must not grow
+forever.
+"""
 STEPS_MAX = 3
 LISTS = [(group, name) for group in GROUPS for name in range(LIST_COUNT)]
 
 Step = tuple[str, str, int | None]
-"""A group, a list, and the number to append, or None for a read."""
+"""One step of a transaction, as (group name, list name, number to append). The number is None for a read."""
 
 
 class ListsWorkload(TransactionsWorkload):
@@ -68,7 +72,7 @@ class ListsWorkload(TransactionsWorkload):
         return outcome
 
     async def _audit_data(self, within_s: float) -> str:
-        """Reads every list, which reveals any acknowledged append that was lost."""
+        """Reads every list, so that the checker can detect any acknowledged append that was lost."""
         application, process = self._applications[0], self._recorder.client()
         await application.wait_ready()
         for age in range(self._step_count // STEPS_PER_GENERATION + 1):

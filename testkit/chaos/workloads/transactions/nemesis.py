@@ -1,4 +1,4 @@
-"""Kills and pauses the processes other than nodes (applications, workers and databases), as determined by the seed."""
+"""Kills and pauses application processes, workers and database servers at times derived from the seed. Cluster nodes are not affected."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -12,13 +12,13 @@ if TYPE_CHECKING:
     from quorate.testkit.databases.servers import Server
 
 FAULT_DURATION_S = (0.2, 3.0)
-"""The range of a fault's duration. It includes values both shorter and longer than a transaction's timeout."""
+"""The minimum and maximum duration of a fault. A fault can be shorter or longer than a transaction's timeout."""
 PAUSE_S = (0.2, 2.0)
-"""The range of the pause between two faults."""
+"""The minimum and maximum time between two faults."""
 
 
 class Nemesis:
-    """Injects one fault at a time, in addition to the faults on the nodes."""
+    """Kills or pauses one application or database server at a time, independently of the faults on the cluster's nodes."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The run's handle for an application process, used to request transactions and to kill, pause and restart the process."""
+"""A handle for an application process. A chaos run uses the handle to request transactions and to kill, pause and restart the process."""
 
 import asyncio
 import json
@@ -72,7 +72,9 @@ class ApplicationProcess:
             raise Unavailable(f"application {self.name} was not ready within {START_S_MAX:g} s")
 
     async def ask(self, function: str, arguments: Sequence[object], *, timeout: float, reply_timeout: float) -> Reply | None:
-        """Sends a request. Returns None if the process is killed before it replies or does not reply within `reply_timeout` seconds."""
+        """Sends a request and returns the reply. Returns None if the process is killed first or does not reply within `reply_timeout`
+        seconds.
+        """
         id = next(self._ids)
         reply: asyncio.Future[Reply | None] = asyncio.get_running_loop().create_future()
         self._pending[id] = reply

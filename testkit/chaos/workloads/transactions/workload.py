@@ -1,6 +1,7 @@
 """The base class of the bank and list workloads, whose clients ask application processes to run transactions.
 
-- Only the applications are killed, never the clients, so every transaction is in the history before it begins.
+- Application processes are killed, but the clients that record the history are not. Every transaction is therefore in the history before it
+  begins.
 - At the end, every transaction must have finished at every participant, and all nodes must have the same state.
 """
 
@@ -36,9 +37,11 @@ if TYPE_CHECKING:
 SECOND_GROUP = "savings"
 GROUPS = [DEFAULT_GROUP, SECOND_GROUP]
 APPLICATION_COUNT = 3
-"""The number of applications that run transactions. One more process is a worker that only finishes abandoned transactions."""
+"""The number of application processes that run transactions. An additional worker process only finishes abandoned transactions."""
 REPLY_GRACE_S = 45.0
-"""The time allowed for an application's reply beyond the transaction's timeout, in which it obtains and applies the decision."""
+"""How long to wait for an application's reply after the transaction's timeout. The application needs this time to obtain and apply the
+commit decision.
+"""
 IDLE_S = 0.05
 """How long a client sleeps when no application is ready."""
 PREFIX = "chaos/"
@@ -48,8 +51,8 @@ MODEL = "transactions"
 class TransactionsWorkload(ClientTasks):
     """A workload whose clients ask application processes to run transactions."""
 
-    acknowledged_min = 200  # Each operation is a transaction across several participants.
-    stop_grace_s = None  # Every request has its own timeout, REPLY_GRACE_S.
+    acknowledged_min = 200  # The minimum is low because each operation is a transaction across several participants.
+    stop_grace_s = None  # No grace period is needed, because every request already times out (see REPLY_GRACE_S).
     settings: ClassVar[Settings] = {"groups": {SECOND_GROUP: {}}}
     scenario = str(Path(__file__).with_name("transactions.yaml"))
     program: ClassVar[str] = "quorate.testkit.chaos.workloads.transactions.application"
@@ -82,13 +85,13 @@ class TransactionsWorkload(ClientTasks):
 
     @abstractmethod
     async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
-        """Runs and records one transaction. Returns False if its operation stays open in the history."""
+        """Runs and records one transaction. Returns False if the outcome is left for a later audit to record."""
 
     @abstractmethod
     async def _audit_data(self, within_s: float) -> str:
         """Audits the data once all transactions have ended, and adds violations to `_problems`.
 
-        Returns the violations or the reason why no audit was possible, or an empty string if the audit passed.
+        Returns an empty string if the audit passed. Otherwise returns the violations, or the reason why the audit could not be done.
         """
 
     # Lifecycle
@@ -170,7 +173,7 @@ class TransactionsWorkload(ClientTasks):
     # Final audit
 
     async def read_back(self, name: str, timeout_s: float) -> None:
-        """Runs the final audit. It covers all nodes, so the calls for the individual nodes share one audit."""
+        """Runs the final audit. This method is called once per node, but all calls share one audit, because the audit covers every node."""
         if self._final is None:
             self._final = asyncio.create_task(self._final_audit())
         await self._final

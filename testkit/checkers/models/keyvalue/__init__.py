@@ -1,1 +1,3 @@
-"""The sequential model of the key-value service. `model` builds on `operations` (validation) and `state` (keys, values and revisions)."""
+"""The sequential model of the key-value service. The `model` module builds on `operations`, which validates input, and on `state`, which
+tracks keys, values and revisions.
+"""

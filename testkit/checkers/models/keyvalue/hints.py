@@ -1,4 +1,4 @@
-"""Finds individual operations that prove that no order can explain the result of a get."""
+"""Finds simple proofs, based on one or two operations, that the result of a `get` is impossible in every order."""
 
 from collections.abc import Iterator, Sequence
 
@@ -10,7 +10,9 @@ from quorate.testkit.checkers.models.model import Hint
 
 
 def explain_get(get: Operation, operations: Sequence[Operation], initial: StoreState) -> Hint | None:
-    """Returns the reason why no order explains the result and the operations that prove it, or None if there is no simple proof."""
+    """Returns a pair: the reason why the result of a `get` is impossible, and the operations that prove it. Returns None if there is no
+    simple proof.
+    """
     assert get.key is not None, get
     key = encoded(get.key)
     if get.result is None:
@@ -35,7 +37,7 @@ def explain_get(get: Operation, operations: Sequence[Operation], initial: StoreS
 
 
 def _lost_put(get: Operation, key: bytes, operations: Sequence[Operation]) -> Hint | None:
-    """Finds an acknowledged put that no operation can have deleted before the get."""
+    """Finds an acknowledged `put` whose key cannot have been deleted before the `get` that found the key absent."""
     deleters = [operation for operation in operations if operation.outcome is not Outcome.FAILED and _may_delete(operation)]
     for put in _changes(key, operations, get):
         between = (each for each in deleters if each.called < (get.returned or 0) and (each.returned is None or each.returned > put.called))
@@ -45,7 +47,7 @@ def _lost_put(get: Operation, key: bytes, operations: Sequence[Operation]) -> Hi
 
 
 def _changes(key: bytes, operations: Sequence[Operation], get: Operation) -> Iterator[Operation]:
-    """Yields the unconditional puts and deletions of the key that returned before the get began."""
+    """Yields the unconditional puts and deletions of a key that returned before `get` was invoked."""
     for operation in operations:
         is_before = operation.outcome is Outcome.OK and operation.returned is not None and operation.returned < get.called
         if is_before and operation.function in ("put", "delete") and operation.key is not None and encoded(operation.key) == key:

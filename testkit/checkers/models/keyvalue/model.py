@@ -2,35 +2,36 @@
 
 | function | key | argument | result |
 |---|---|---|---|
-| put | key | the value | None, or its revision |
+| put | key | the value | None, or the revision of the write |
 | get | key | None | None if absent, otherwise the value or (value, revision, version) |
 | delete | key | None | None, or (number deleted, revision) |
 | cas | key | (expected value or None for absent, new value or None to delete) | succeeded, or (succeeded, revision) |
-| cas_revision | key | (expected revision or 0 for absent, new value or None) | same as cas |
+| cas_revision | key | (expected revision or 0 for absent, new value or None) | succeeded, or (succeeded, revision) |
 | range | None | (start, end, limit) for [start, end); an empty end and limit 0 mean unbounded | (items, total, revision) |
 | prefix | None | (prefix, limit) | (items, total, revision) |
 | delete_range | None | (start, end, limit) | None, or (number deleted, revision) |
 | txn | None | (comparisons, then, otherwise) | (succeeded, results, revision) |
 
 An item of a range is (key, value) or (key, value, revision, version). `total` is the number of keys in the whole range, and `revision` is
-the store's revision. Both may be None. A comparison is (target, key, relation, operand). The target is value, version, mod_revision or
-create_revision, and the relation is =, !=, < or >. The operations of a transaction are (put, key, value), (get, key), (delete, key),
-(range, start, end, limit), (prefix, prefix, limit) and (delete_range, start, end, limit). Their results are as above.
+the store's revision. Either can be None. A comparison is (target, key, relation, operand). The target is `value`, `version`, `mod_revision`
+or `create_revision`, and the relation is =, !=, < or >. The operations of a transaction are (put, key, value), (get, key), (delete, key),
+(range, start, end, limit), (prefix, prefix, limit) and (delete_range, start, end, limit). Their results have the forms given in the table.
 
-Every write has its own revision, which is higher than all earlier ones and is shared by all keys of its transaction. If a response does not
-contain the revision, it must lie between the known revisions before and after it, leaving room for the other writes in that interval. A
-read reveals the revision, as does a swap or comparison that found it equal. The version of a key is the number of puts since its creation.
-These rules are checked wherever the results contain revisions or versions.
+Every write has its own revision, which is higher than all earlier revisions and is shared by all keys that the write modifies. If a
+response omits the revision, the revision must lie between the known revisions of the preceding and following writes, with room for the
+other writes in that interval. A later read reveals the revision, as does a successful equality comparison or swap on the revision. The
+version of a key is the number of puts since the key was created. These rules are checked wherever the results contain revisions or
+versions.
 
 Keys that are not connected by a range or transaction are checked separately. Across such partitions, only pairs of contradictory revisions
-are detected. The model does not cover keys attached to leases, because they expire. The fact `initial` holds the pairs ((key, value), ...)
-that existed before the history began.
+are detected. The model does not cover keys attached to leases, because such keys expire. In the history's metadata, `initial` holds the
+pairs ((key, value), ...) that existed before the history began.
 
 The model does not infer the following:
 
 - The constraints implied when a swap or comparison finds an unknown revision to be unequal, lower or higher.
 - The versions of pre-existing keys, until a read returns them.
-- The results of reads in a transaction that had no net effect because it deleted what it had put.
+- The results of reads in a transaction that had no net effect because it deleted the keys that it had written.
 - The revisions of individual puts in a transaction, apart from the transaction's own revision.
 """
 
@@ -82,9 +83,9 @@ class KeyValueModel(Model):
         mine = partitions.membership(operations)
         pairs = facts.get("initial") or ()
         if not isinstance(pairs, tuple) or not all(isinstance(pair, tuple) and len(pair) == 2 for pair in pairs):
-            raise ValueError(f"the fact `initial` of a kv history must be ((key, value), ...), got {pairs!r:.100}")
+            raise ValueError(f"facts.initial in the header of a kv history must be ((key, value), ...), got {pairs!r:.100}")
         if not all(isinstance(part, str | bytes) for pair in pairs for part in pair):
-            raise ValueError(f"the keys and values in the fact `initial` of a kv history must be strings or bytes, got {pairs!r:.100}")
+            raise ValueError(f"the keys and values in facts.initial of a kv history must be strings or bytes, got {pairs!r:.100}")
         present = [(encoded(key), value) for key, value in pairs if mine(encoded(key))]
         return StoreState.of(present, counts=revisions.are_used(operations))
 
@@ -116,7 +117,9 @@ class KeyValueModel(Model):
                 return f"{words} and received {operation.result!r}"
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Detects a get that returned a value that was never written or was overwritten, or that missed a key that was never deleted."""
+        """Explains a `get` that returned a value that was never written or was already overwritten, or that missed a key that was never
+        deleted.
+        """
         assert isinstance(initial, StoreState), initial
         return hints.explain_get(stuck, operations, initial) if stuck.function == "get" else None
 

@@ -13,7 +13,7 @@ from quorate.testkit.checkers.models.keyvalue.state import encoded
 from quorate.testkit.checkers.models.model import Key
 
 KEYS_NAMED_MAX = 3
-"""The maximum number of keys in the name of a partition."""
+"""The maximum number of keys that are listed in the display name of a partition."""
 
 Range = tuple[bytes, bytes]
 Node = bytes | Range
@@ -39,7 +39,7 @@ def named_keys(operation: Operation) -> tuple[list[bytes], list[Range]]:
 
 
 def values(operation: Operation) -> tuple[object, ...]:
-    """Returns the values that an operation may write."""
+    """Returns the values that an operation could write."""
     match operation.function:
         case "put":
             return (operation.argument,)
@@ -52,7 +52,7 @@ def values(operation: Operation) -> tuple[object, ...]:
 
 
 def partition(operations: Sequence[Operation]) -> Iterator[tuple[Key, Sequence[Operation]]]:
-    """Yields the name of each partition and its operations in their original order."""
+    """Yields a (name, operations) pair for each partition. The operations keep their original order."""
     named = [named_keys(operation) for operation in operations]
     every_key = sorted({key for keys, _ in named for key in keys})
     sets = _DisjointSets()

@@ -1,7 +1,8 @@
 """Finds contradictory revisions across all keys, regardless of how the keys are partitioned.
 
-Revisions number all writes to the store in order. Two writes therefore never share a revision, and a key never has the revision of a write
-to other keys. An operation that began after another one returned never has a lower revision than that operation.
+The store numbers its writes in order, and these numbers are the revisions. Two writes therefore never share a revision, and a key never has
+the revision of a write that modified only other keys. If operation B is invoked after operation A has returned, the revision of B is never
+lower than that of A.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -57,7 +58,7 @@ def contradiction(operations: Sequence[Operation]) -> Hint | None:
 
 
 def _wrong_key(operations: Sequence[Operation], writers: Mapping[int, Operation]) -> Hint | None:
-    """Finds a key that was observed with the revision of a write to other keys."""
+    """Finds a key that was observed with the revision of a write that did not modify that key."""
     for operation in operations:
         for key, revision in _revisions_of_keys(operation):
             writer = writers.get(revision)
@@ -67,7 +68,7 @@ def _wrong_key(operations: Sequence[Operation], writers: Mapping[int, Operation]
 
 
 def _store_revision(operation: Operation) -> tuple[int | None, bool]:
-    """Returns the store's revision as reported in the response, and whether the operation definitely wrote."""
+    """Returns a pair: the store's revision as reported in the response, and whether the operation definitely modified the store."""
     function, result = operation.function, operation.result
     if function == "put":
         return (result if isinstance(result, int) else None), True
@@ -87,7 +88,7 @@ def _store_revision(operation: Operation) -> tuple[int | None, bool]:
 
 
 def _certainly_writes(operation: Operation) -> bool:
-    """Returns True if the executed branch puts a key and does not delete it afterwards."""
+    """Returns True if the executed branch of a transaction writes a key and does not delete that key afterwards."""
     _, then, otherwise = transaction_argument(operation)
     put: set[bytes] = set()
     for kind, *arguments in then if transaction_result(operation.result)[0] else otherwise:
@@ -144,7 +145,9 @@ def _of_items(answer: object) -> Iterator[tuple[object, int]]:
 
 
 def _compares_revisions(operation: Operation) -> bool:
-    """Returns True if a condition depends on more than the values and existence of keys."""
+    """Returns True if the operation has a condition that depends on a revision or version, rather than only on a key's value or
+    existence.
+    """
     if operation.function == "cas_revision":
         return True
     if operation.function != "txn":

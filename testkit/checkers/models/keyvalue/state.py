@@ -1,14 +1,16 @@
 """The state of the key-value model: the keys, their values, and what is known about their revisions.
 
-If no response in a history contains revisions or versions, the state omits them too, so that states that differ only in them are equal.
+If no response in a history contains revisions or versions, the state omits them too. States that would differ only in revisions or versions
+then compare equal.
 
-Otherwise, a write with an unknown revision keeps its position in the order. Every key that it put stores the lower bound of that revision
-as a negative number. Between two known revisions, such writes can move up by the number of unused revisions in that interval (the slack),
-each by at least as much as the write before it. `ceilings` records the slack. When a revision becomes known, it bounds the unknown
-revisions before and after it. An unknown revision with no slack becomes known.
+Otherwise, a write with an unknown revision is assigned the lowest revision that its position in the order allows. Each key that the write
+sets stores this lower bound as a negative number. Between two known revisions, the true revisions of such writes can exceed their lower
+bounds by at most the number of unused revisions in that interval. This number is called the slack, and `ceilings` records it. Each write
+exceeds its lower bound by at least as much as the preceding write does. When a revision becomes known, it constrains the unknown revisions
+before and after it. An unknown revision with no slack becomes known.
 
-Pre-existing keys have the revision None, which may stand for a different revision for each key. The version is None if the creation of the
-key was not observed.
+Pre-existing keys have the revision None, which can stand for a different revision for each key. A key's version is None if the creation of
+the key was not observed.
 """
 
 import operator
@@ -20,15 +22,17 @@ from quorate.testkit.checkers.models.model import Undecided
 
 
 class Contradiction(Exception):
-    """The result is impossible in this state."""
+    """An operation's result is impossible in the current state of the model."""
 
 
 class Impossible(Contradiction):
-    """The result is impossible in this state and in all later states, because the store's revision only increases."""
+    """An operation's result is impossible in the current state and in all later states, because the store's revision only increases."""
 
 
 Revision = int | None
-"""A known revision, the negated lower bound of an unknown revision, or None for a revision from before the history."""
+"""The revision of a key. A positive value is exact, a negative value is the negated lower bound of an unknown revision, and None means that
+the key predates the history.
+"""
 Item = tuple[bytes, object, Revision, int | None, Revision]
 """The key, value, modification revision, version and creation revision of an entry."""
 
@@ -41,7 +45,7 @@ _RELATIONS: dict[str, Callable[[object, object], bool]] = {
 
 
 _TARGET_INDEXES = {"mod_revision": 2, "version": 3, "create_revision": 4}
-"""The index in an Item of each comparison target."""
+"""Maps each comparison target to the index of the corresponding field in an `Item`."""
 
 
 class StoreState(NamedTuple):
@@ -53,7 +57,9 @@ class StoreState(NamedTuple):
     """True if revisions and versions are tracked."""
 
     ceilings: tuple[tuple[int, int], ...] = ()
-    """For each run of unknown revisions, in order: the highest lower bound in the run, and the slack by which the run may move up."""
+    """A pair for each run of consecutive unknown revisions, in order. The pair holds the highest lower bound in the run, and the slack,
+    which is the most by which the true revisions can exceed their lower bounds.
+    """
     start: int = 0
     """A lower bound on the store's revision before the history began."""
 
@@ -86,7 +92,9 @@ class StoreState(NamedTuple):
     def observed_range(
         self, start: bytes, end: bytes, limit: int, answer: tuple[tuple[object, ...], ...], total: int | None
     ) -> "StoreState":
-        """Returns the state after a range read. A response with fewer items than requested is assumed to have reached its size limit."""
+        """Returns the state after a range read. A response with fewer items than requested is assumed to have been truncated by the
+        response size limit.
+        """
         low = bisect_left(self.items, (start,))
         high = bisect_left(self.items, (end,)) if end else len(self.items)
         count = max(0, high - low)
@@ -108,7 +116,9 @@ class StoreState(NamedTuple):
         return self.closed(revision, revision - self.floor)
 
     def closed(self, revision: int, slack: int) -> "StoreState":
-        """Returns the state once the store's revision is known. The writes before it have a slack of `spare` revisions."""
+        """Returns the state in which the store is known to be at `revision`. The preceding unknown revisions can exceed their lower bounds
+        by at most `slack`.
+        """
         if slack < 0:
             raise Impossible
         if self._is_open():
@@ -116,7 +126,7 @@ class StoreState(NamedTuple):
         return self if revision == self.floor else StoreState(self.items, revision, True, self.ceilings, self.start)
 
     def _is_open(self) -> bool:
-        """Returns True if some unknown revision has no ceiling yet."""
+        """Returns True if some unknown revision has no upper bound yet."""
         end = self.ceilings[-1][0] if self.ceilings else None
         for _, _, put, _, made in self.items:
             for one in (put, made):
@@ -125,7 +135,9 @@ class StoreState(NamedTuple):
         return False
 
     def normalized(self) -> "StoreState":
-        """Resolves the revisions that have no slack, and drops the ceilings that no item uses."""
+        """Returns an equivalent state in which unknown revisions that have only one possible value are exact, and unused entries of
+        `ceilings` are removed.
+        """
         if not self.ceilings:
             return self
         items = _renumbered(self.items, lambda least: least if self._slack(least) == 0 else -least)
@@ -138,7 +150,7 @@ class StoreState(NamedTuple):
         return bisect_left(self.ceilings, (least,))
 
     def _slack(self, least: int) -> int | None:
-        """Returns the slack of the unknown revision with the lower bound `least`, or None if it is unbounded."""
+        """Returns how far the unknown revision whose lower bound is `least` can exceed that bound, or None if it has no upper bound."""
         position = self._position(least)
         return self.ceilings[position][1] if position < len(self.ceilings) else None
 
@@ -151,7 +163,10 @@ class StoreState(NamedTuple):
         return (1 if held is None else least), None if slack is None else least + slack
 
     def with_known_revision(self, key: bytes, place: int, revision: int) -> "StoreState":
-        """Returns the state in which field `place` of the key's item is known to be `revision`, which must be within its bounds."""
+        """Returns the state in which one of a key's revisions is known to equal `revision`.
+
+        `place` is the index in `Item` of the modification or creation revision. `revision` must be within the current bounds of that field.
+        """
         found = self.find(key)
         assert found is not None and place in (2, 4), (self, key, place)
         held = found[place]
@@ -163,7 +178,10 @@ class StoreState(NamedTuple):
         return store.with_item((key, value, revision if place == 2 else put, version, revision if place == 4 else made)).normalized()
 
     def _moved(self, least: int, by: int, *, is_known: bool) -> "StoreState":
-        """Moves the unknown revisions from `least` onward up by `by`. If `is_known` is true, the first one becomes exact."""
+        """Returns the state in which the lower bounds of the unknown revisions, starting at `least`, are increased by the amount `by`.
+
+        If `is_known` is True, the first of those revisions becomes exact.
+        """
         position = self._position(least)
         is_open = position == len(self.ceilings)
         end, slack = (self.floor, 0) if is_open else self.ceilings[position]
@@ -208,13 +226,17 @@ class StoreState(NamedTuple):
         return self._span(held)
 
     def equal(self, target: str, key: bytes, operand: object) -> "StoreState":
-        """Returns the state after a response showed that an undetermined equality comparison was true."""
+        """Returns the state after a response showed that the key's `target` field equals `operand`, which the state alone could not
+        determine.
+        """
         assert isinstance(operand, int), operand
         return self if target == "version" or not self.counts else self.with_known_revision(key, _TARGET_INDEXES[target], operand)
 
     @staticmethod
     def decide(holds: bool | None, answer: bool | None, reason: str) -> bool:
-        """Returns whether a condition held, based on the state and the response. Raises Undecided if neither determines it."""
+        """Returns True if a condition held, according to the state (`holds`) or the response (`answer`). Raises Undecided if
+        both are None.
+        """
         if holds is None:
             if answer is None:
                 raise Undecided(reason)
@@ -234,7 +256,9 @@ class StoreState(NamedTuple):
         return StoreState(tuple(item for item in self.items if item[0] != key), self.floor, self.counts, self.ceilings, self.start)
 
     def _contradiction(self, answer: object) -> Contradiction:
-        """Returns the exception for a mismatched response, which is Impossible if the store has already passed its revision."""
+        """Returns the exception for a response that does not match the state. The exception is `Impossible` if the store has already
+        reached the revision in the response.
+        """
         return Impossible() if isinstance(answer, tuple) and answer[1] <= self.floor else Contradiction()
 
     def _with_observed_entry(self, found: Item, value: object, revision: int, version: int) -> "StoreState":
@@ -260,7 +284,7 @@ def _renumbered(items: tuple[Item, ...], change: Callable[[int], int]) -> tuple[
 
 
 class Write:
-    """A write in progress. All of its changes share one revision."""
+    """Applies the changes of one write operation to a `StoreState`. All of the changes share one revision."""
 
     def __init__(self, base: StoreState, revision: object) -> None:
         """Starts a write. `revision` is the revision in the response, or None."""
@@ -289,14 +313,20 @@ class Write:
         return True
 
     def observe(self, read: Callable[[StoreState], StoreState]) -> None:
-        """Applies a read within the write. Once the write has raised the floor, a read that fails here may succeed in another state."""
+        """Applies a read that is part of this write's transaction.
+
+        After the first change, a mismatch is raised as `Contradiction` rather than `Impossible`. The write has raised the store's revision
+        only tentatively, so the read could still succeed in another state.
+        """
         try:
             self.store = read(self.store)
         except Impossible:
             raise Contradiction if self._has_begun else Impossible from None
 
     def _begin(self, key: bytes) -> None:
-        """Notes that `key` is modified. Before the first change, raises the floor to the new revision or its lower bound."""
+        """Records that `key` is modified. On the first change, raises the store's minimum revision (`floor`) to this write's revision or
+        its lower bound.
+        """
         store = self.store
         self._touched.setdefault(key, store.find(key) is not None)
         if self._has_begun or not store.counts:
@@ -308,7 +338,9 @@ class Write:
             self.store = store.closed(self._reported_revision, self._reported_revision - store.floor - 1)
 
     def _revision(self) -> int:
-        """Returns the revision of this write. It is exact if the response or one of the write's own reads contained it."""
+        """Returns the revision of this write if the response or one of the write's own reads revealed it, and otherwise the negated lower
+        bound.
+        """
         floor = self.store.floor
         is_known = self._reported_revision is not None or any(
             (found := self.store.find(key)) is not None and found[2] == floor for key in self._touched

@@ -10,7 +10,7 @@ from quorate.testkit.chaos.record import CLIENTS, PROXY, ResourceSample
 MINUTES = 10
 STEADY = "Memory and open files were stable on n1."
 GREW = "Resource usage grew: n1 (memory)."
-SHORT = "No process of n1 ran for 3 minutes, but late processes used as much as early ones of the same age."
+SHORT = "No process of n1 ran for 3 minutes, but processes late in the run used no more resources than earlier ones of the same age."
 UNKNOWN = "The run was too short to check memory and open files for growth. The check needs 3 minutes, or 6 minutes with restarts."
 
 

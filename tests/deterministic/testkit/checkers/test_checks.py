@@ -30,7 +30,7 @@ def test_a_flag_that_is_neither_true_nor_false_is_refused(model: str, name: str,
     operations = {"bank": did(1, "transfer", None, ("a", "b", 1)), "lock": did(1, "acquire", "x", None, True)}
     history = line(operations.get(model, did(1, "put", "x", "1", 1)), **{name: value})
 
-    with pytest.raises(BadHistory, match=f"history:1: the fact `{name}` must be true or false, got"):
+    with pytest.raises(BadHistory, match=f"history:1: facts.{name} in the history's header must be true or false, got"):
         check(history, model)
 
 

@@ -291,7 +291,7 @@ def test_operations_that_are_none_of_the_models(model: str, operation: Operation
 
 @pytest.mark.parametrize("permits", [None, 0, True, "2"])
 def test_a_semaphore_needs_to_know_how_many_permits_there_are(permits: object) -> None:
-    with pytest.raises(BadHistory, match="the fact `permits` must be an integer of at least 1"):
+    with pytest.raises(BadHistory, match=r"facts\.permits in the history's header must be an integer of at least 1"):
         check(line(did(1, "acquire", "s", None, True), permits=permits), "semaphore")
 
 
