@@ -1,6 +1,6 @@
-"""Runs a command line with Typer, importing only the module of the subcommand that it names.
+"""Runs a command line with Typer, importing only the module of the requested subcommand.
 
-Help, shell completion and unknown commands need every subcommand, so they use the complete application.
+Help, shell completion and the error for an unknown command need all subcommands, so in those cases every module is imported.
 """
 
 import os
@@ -54,12 +54,13 @@ COMMANDS = {
     "primitives.ring": ("ring",),
     "transactions.unfinished": ("transactions",),
 }
-"""The modules of this package in help order, each with the subcommands that its `add_to` registers."""
+"""Maps each module of this package to the subcommands that its `add_to` function registers. The help lists them in this order."""
 PLUGINS = "quorate.commands"
 """The entry-point group for additional subcommands. Each entry is a typer.Typer, or a function that receives the application."""
 SERVICE_COMMANDS = "quorate.service_commands"
-"""The entry-point group that adds a subcommand of `Service.add_commands` without importing any service. Each entry has the name of its
-subcommand.
+"""The entry-point group for the subcommands that services define in `Service.add_commands`.
+
+Each entry point is named after its subcommand, so the subcommand can be found without importing all services.
 """
 PLAIN_COMMANDS = ("put", "get", "del", "cas")
 """The subcommands that scripts call most often. Their parameters do not use Typer's callbacks, prompts or environment variables."""
@@ -88,15 +89,28 @@ def _credential(name: str, text: str, metavar: str = "FILE") -> object:
 def quorate(
     context: typer.Context,
     endpoints: Annotated[
-        str | None, typer.Option("--endpoints", "-e", metavar="HOST:PORT,...", help="Same as the subcommand's option.")
+        str | None,
+        typer.Option(
+            "--endpoints",
+            "-e",
+            metavar="HOST:PORT,...",
+            help="The client addresses of one or more nodes. May also be given after the subcommand.",
+        ),
     ] = None,
-    data: Annotated[str | None, typer.Option("--data", "-d", metavar="DIR", help="Same as the subcommand's option.")] = None,
+    data: Annotated[
+        str | None,
+        typer.Option("--data", "-d", metavar="DIR", help="The directory of the local cluster. May also be given after the subcommand."),
+    ] = None,
     group: Annotated[
-        str | None, typer.Option("--group", "-g", metavar="NAME", help="The group to use. Default: $QUORATE_GROUP, or the default group.")
+        str | None,
+        typer.Option("--group", "-g", metavar="NAME", help="The replication group to use. Default: $QUORATE_GROUP, or the default group."),
     ] = None,
     authority: Annotated[str | None, _credential("authority", "Use TLS and trust this certificate authority.")] = None,
     certificate: Annotated[str | None, _credential("certificate", "Authenticate with this client certificate.")] = None,
-    key: Annotated[str | None, _credential("key", "The certificate's private key, unless it is NAME.key in the same directory.")] = None,
+    key: Annotated[
+        str | None,
+        _credential("key", "The certificate's private key. Not needed if the key is stored next to the certificate as NAME.key."),
+    ] = None,
     token_file: Annotated[str | None, _credential("token_file", "Authenticate with the token in this file.")] = None,
     user: Annotated[str | None, _credential("user", "Authenticate as this user, with a password.", "NAME")] = None,
     password_file: Annotated[str | None, _credential("password_file", "The file that contains the user's password.")] = None,
@@ -106,7 +120,7 @@ def quorate(
 
     To try it, run `quorate up` in one terminal, and `quorate put greeting hello`, `quorate get greeting` and `quorate status` in another.
     """
-    resume_garbage_collection()  # The subcommand runs next.
+    resume_garbage_collection()  # Garbage collection was paused for the imports, which are now done.
     if not isinstance(context.obj, Invocation):
         context.obj = Invocation()
     context.obj.endpoints, context.obj.data, context.obj.named_group = endpoints, data, group
@@ -133,8 +147,9 @@ def root_application() -> typer.Typer:
         pretty_exceptions_enable=False,
         rich_markup_mode="markdown",
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
-        epilog="Exit codes: 0 success, 1 negative result (no such key, not swapped), 2 usage error, 3 unavailable, 4 uncertain "
-        "outcome, 5 refused, 74 I/O error. `verify` and `chaos run` have their own exit codes.",
+        epilog="The exit code is 0 for success, 1 for a negative result (such as a missing key), 2 for a usage error, 3 if the "
+        "cluster is unavailable, 4 if the outcome is uncertain, 5 if the request was refused, and 74 for an I/O error. "
+        "`verify` and `chaos run` have their own exit codes.",
     )
     app.callback()(quorate)
     return app
@@ -172,7 +187,7 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
 
 
 def _run_plain(app: typer.Typer, words: Sequence[str], invocation: Invocation) -> bool:
-    """Runs one of PLAIN_COMMANDS if its arguments need no conversion by Typer. Returns False if nothing was run."""
+    """Runs one of `PLAIN_COMMANDS` directly, if Typer is not needed to convert the arguments. Returns True if the command was run."""
     if not words or words[0] not in PLAIN_COMMANDS or COMPLETION in os.environ:
         return False
     command = typer.main.get_group(app).commands[words[0]]
@@ -192,7 +207,7 @@ def _run_plain(app: typer.Typer, words: Sequence[str], invocation: Invocation) -
 
 
 def application_for(words: Sequence[str]) -> typer.Typer:
-    """Returns the smallest application that treats these arguments as the complete application does."""
+    """Returns a Typer application that contains only the subcommands needed to handle these arguments."""
     if COMPLETION not in os.environ:
         name = next(iter(_without_root_options(words)), "")
         app = root_application()
@@ -224,14 +239,14 @@ def add_plugins() -> None:
     try:
         services = installed_services()
     except QuorateError as error:
-        error_line(f"warning: {error}")  # The other commands still work.
+        error_line(f"warning: {error}")  # A broken service must not disable the other commands.
         return
     for service in services.values():
         service.add_commands(app)
 
 
 def _add_module_of(app: typer.Typer, name: str) -> bool:
-    """Adds the module that provides this subcommand. Returns False if neither COMMANDS nor an entry point with this name provides it."""
+    """Adds the named subcommand to `app`, from `COMMANDS` or from an entry point. Returns False if there is no such subcommand."""
     if module := next((module for module, names in COMMANDS.items() if name in names), None):
         add_module(app, module)
     else:
@@ -244,7 +259,9 @@ def _add_module_of(app: typer.Typer, name: str) -> bool:
 
 
 def _without_root_options(words: Sequence[str]) -> Sequence[str]:
-    """Returns the arguments starting at the subcommand, or at the first of ROOT_SWITCHES."""
+    """Skips the leading global options, and returns the arguments from the subcommand onward. Skipping also stops at any of
+    `ROOT_SWITCHES`.
+    """
     while words and words[0].startswith("-") and words[0] not in ROOT_SWITCHES:
         # `--data=DIR` and `-dDIR` include their value in the same argument, and `--` takes no value.
         stands_alone = "=" in words[0] or words[0] == "--" or (len(words[0]) > 2 and not words[0].startswith("--"))
@@ -253,9 +270,10 @@ def _without_root_options(words: Sequence[str]) -> Sequence[str]:
 
 
 def _warn_of_misplaced_credentials(words: Sequence[str]) -> None:
-    """Prints a hint if a credential flag follows the subcommand, where users tend to append it after an error message mentions it.
+    """Prints a hint if a credential flag was placed after the subcommand instead of before it.
 
-    --key and --user are not checked, because some subcommands have their own options with these names.
+    Users tend to append such a flag when an error message mentions it. --key and --user are not checked, because some subcommands have
+    their own options with these names.
     """
     rest = _without_root_options(words)
     for flag in (word.partition("=")[0] for word in rest):

@@ -36,7 +36,7 @@ from quorate.text import visible
 
 
 class Exit(IntEnum):
-    """The exit codes of `quorate`, which are described in the module docstring."""
+    """The exit codes of `quorate`. The module docstring describes when each code is used."""
 
     OK = 0
     NO = 1
@@ -56,7 +56,7 @@ class UsageError(QuorateError):
 
 
 class Misused(QuorateError):
-    """A usage error in a command that uses exit code 2 for another purpose."""
+    """A usage error in a command whose exit code 2 reports a verdict. The command exits with code 64 instead."""
 
 
 class Unfinished(QuorateError):

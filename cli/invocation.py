@@ -1,7 +1,7 @@
-"""Finds the cluster that a command addresses, connects to it, and runs the command's coroutine.
+"""Finds the target cluster of a command, connects to the cluster, and runs the command's coroutine.
 
-The cluster is selected by --endpoints, then by QUORATE_ENDPOINTS. If neither is set, the command uses the local cluster in --data,
-QUORATE_LOCAL or the default directory.
+The cluster is selected by --endpoints or, failing that, by QUORATE_ENDPOINTS. If neither is set, the command uses the local cluster, whose
+directory comes from --data, from QUORATE_LOCAL or from the default location.
 """
 
 import os
@@ -23,12 +23,13 @@ if TYPE_CHECKING:
     from quorate.cluster.security.tls.credentials import Credentials
 
 TIMEOUT_S = 5.0
-"""The default of --timeout. It is short enough for interactive use, and several times as long as an election."""
+"""The default value of --timeout. It is short enough for interactive use, but several times longer than an election takes."""
 
 T = TypeVar("T")
 Connector = Callable[[str, float, bool, "Credentials"], "AbstractAsyncContextManager[Client]"]
-"""A function that opens a client, given the endpoints, the operation timeout in seconds, whether to use only these endpoints, and the
-credentials.
+"""A function that opens a client.
+
+Its arguments are the endpoints, the operation timeout in seconds, a flag that restricts the client to those endpoints, and the credentials.
 """
 
 
@@ -56,17 +57,19 @@ class Invocation:
     """The credential options from the command line, keyed by the field names of Credentials."""
 
     def narrowed(self, *, endpoints: str | None, data: str | None, timeout: float, json: bool) -> "Invocation":
-        """Applies the options of a subcommand. A cluster specified after the subcommand takes precedence over one specified before it."""
+        """Returns a copy with the subcommand's options applied. A cluster specified after the subcommand overrides one
+        specified before it.
+        """
         endpoints = endpoints or (None if data else self.endpoints)
         return replace(self, endpoints=endpoints, data=data or self.data, timeout=timeout, json=json)
 
     @property
     def group(self) -> str:
-        """The group whose keys, leader and members the command uses, or an empty string if no group was specified."""
+        """The name of the replication group that the command operates on, or an empty string if no group was specified."""
         return (self.named_group or self.environment.get("QUORATE_GROUP") or "").strip()
 
     def report(self, document: output.Json, text: str) -> None:
-        """Prints a result: as a JSON document with --json, and as a line of text otherwise."""
+        """Prints `document` as JSON if --json was given, and prints `text` otherwise."""
         output.line(output.json_text(document) if self.json else text)
 
     def directory(self) -> Path:
@@ -84,7 +87,7 @@ class Invocation:
         return home / "quorate" / "local"
 
     def local_cluster(self) -> "LocalCluster":
-        """Opens the local cluster. Nodes that the command starts keep running after it exits."""
+        """Opens the local cluster. Any nodes started through it keep running after the command exits."""
         from quorate.cluster.local import LocalCluster
 
         return LocalCluster.open(self.directory(), attached=False)
@@ -116,8 +119,8 @@ class Invocation:
     def credentials(self) -> "Credentials":
         """Returns the credentials to connect with.
 
-        The certificate authority and the user are each taken from the first source that has them: the flags, the environment, or the local
-        cluster.
+        The sources, in order of precedence, are the flags, the environment and the local cluster. The certificate authority and the user
+        identity are looked up independently, so they can come from different sources.
         """
         from quorate.cluster.local.directory import Directory
         from quorate.cluster.security.tls.credentials import VARIABLES, Credentials
@@ -137,7 +140,9 @@ class Invocation:
         return credentials
 
     def _warn_of_unknown_variables(self) -> None:
-        """Warns about unknown variables. With a mistyped QUORATE_ENDPOINTS, a command would use the wrong cluster."""
+        """Warns about unknown QUORATE_* environment variables. A misspelled QUORATE_ENDPOINTS would send the command to the
+        wrong cluster.
+        """
         if any(name.startswith("QUORATE_") and name not in ("QUORATE_LOCAL", "QUORATE_GROUP") for name in self.environment):
             from quorate.cluster.config.loading import unknown_variables
 
@@ -145,8 +150,9 @@ class Invocation:
                 output.error_line(f"warning: {sentence}")
 
     def local_address(self, name: str) -> str:
-        """Returns the client address of a node in the local cluster, or an empty string if the command uses another cluster or there is no
-        such node.
+        """Returns the client address of the named node of the local cluster.
+
+        Returns an empty string if there is no such node, or if the command does not use the local cluster.
         """
         if self.named_endpoints():
             return ""
@@ -156,7 +162,9 @@ class Invocation:
         return node.client if node else ""
 
     def record_removed(self, name: str, *, removed: bool) -> None:
-        """Updates the local cluster's record after a node was added or removed. Only a change to the default group affects the record."""
+        """Records in the local cluster's directory that a node was added or removed. Does nothing for a change to a group other than the
+        default.
+        """
         from quorate.cluster.replicated_log import DEFAULT_GROUP
 
         if self.named_endpoints() or self.group not in ("", DEFAULT_GROUP):
@@ -166,7 +174,7 @@ class Invocation:
         Directory(self.directory()).record_removed(name, removed=removed)
 
     def hint(self, error: QuorateError) -> str:
-        """Returns advice on what to do about an unavailable cluster, or an empty string if there is none."""
+        """Returns advice for an error that means the cluster is unavailable. Returns an empty string for any other error."""
         if not isinstance(error, (Unavailable, NotLeader)):
             return ""
         if self.named_endpoints():
@@ -189,10 +197,10 @@ class Invocation:
         return "`quorate status` shows the nodes, and `quorate logs` shows their logs"
 
     def with_client(self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
-        """Connects a client, runs `work` with it, closes the client, and returns the result.
+        """Connects a client, calls `work` with the client, closes the client, and returns the result of `work`.
 
-        `heavy` selects a faster event loop, which takes some time to load. `only_named` restricts the client to the endpoints that the user
-        specified, if any.
+        If `heavy` is true, the call runs on uvloop, which is faster but takes time to import. If `only_named` is true and the user
+        specified endpoints, the client connects only to those endpoints.
         """
         import asyncio
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from quorate.cli.invocation import Invocation
 
 INTERRUPTED = 130
-"""A copy of `Exit.INTERRUPTED`, because `exits` may not have been imported yet when this code is needed."""
+"""A copy of `Exit.INTERRUPTED`. Ctrl-C can arrive before the `exits` module has been imported."""
 
 
 def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | None" = None) -> int:

@@ -53,9 +53,10 @@ def with_value_parsers(command: Command) -> Command:
 
 
 def _without_types_of_flags(get_params: Callable[[typer.Context], list[Any]], context: typer.Context) -> list[Any]:
-    """Returns the parameters with an empty metavar on each flag.
+    """Returns a command's parameters, after clearing the metavar of each boolean flag.
 
-    Otherwise, Typer's help shows `<bool>` next to a flag as if it took a value. `--help` exists only in the list that `get_params` returns.
+    With a metavar, Typer's help shows `<bool>` next to a flag as if the flag took a value. This function wraps `get_params` because the
+    `--help` flag appears only in the list that `get_params` returns.
     """
     parameters = get_params(context)
     for parameter in parameters:
@@ -103,8 +104,9 @@ def _parser_for(function: object, parameter: Any) -> ValueParser | None:
 
 
 def _choice(choices: list[str], text: str) -> str:
-    """Returns the matching choice. An unknown word is returned unchanged, so that Typer or the command can list the choices in
-    its error.
+    """Returns the choice that matches `text`.
+
+    If no choice matches, returns `text` unchanged, so that Typer or the command can report an error that lists the choices.
     """
     try:
         return values.choice(text, dict.fromkeys(choices))

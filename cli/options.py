@@ -35,7 +35,8 @@ DataOption = Annotated[
     ),
 ]
 TimeoutOption = Annotated[
-    float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Give up after this long.", show_default=True)
+    float,
+    typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="How long to wait before giving up.", show_default=True),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON (one document per line for a stream).")]
 ConsistencyOption = Annotated[
@@ -44,8 +45,9 @@ ConsistencyOption = Annotated[
         "--consistency",
         "-c",
         metavar="LEVEL",
-        help="linearizable: sees every completed write. leader: the same, but served from the leader's lease, so it relies on "
-        "clocks. local: the possibly stale state of the node that is queried, which is one of --endpoints if that is given.",
+        help="The read consistency level. `linearizable` sees every completed write. `leader` also does, but uses the leader's "
+        "lease and therefore relies on clocks. `local` reads the possibly stale state of one node, chosen from --endpoints if "
+        "that option is given.",
     ),
 ]
 
@@ -53,10 +55,11 @@ ConsistencyOption = Annotated[
 def common_options(
     *, endpoints: bool = True, data: bool = True, timeout: float | None = TIMEOUT_S, json: bool = True
 ) -> Callable[[Callable[Concatenate[Invocation, P], None]], Callable[..., None]]:
-    """Adds --endpoints, --data, --timeout and --json to a command, which receives their values in its first argument, an Invocation.
+    """Returns a decorator that adds --endpoints, --data, --timeout and --json to a command.
 
-    `timeout` is the default of --timeout. An option is omitted if its argument is False or None. The callback of a group runs only when no
-    subcommand follows.
+    The command receives the option values as an `Invocation` in its first argument. `timeout` is the default value of --timeout. Pass False
+    to omit an option, or None to omit --timeout. If the decorated function is the callback of a command group, it runs only when no
+    subcommand is given.
     """
     declared = {
         "endpoints": (endpoints, EndpointsOption, None),

@@ -28,9 +28,10 @@ class Column(NamedTuple):
 
 
 def write(text: str) -> None:
-    """Writes text without a newline.
+    """Writes text to standard output without adding a newline.
 
-    Raises BrokenPipeError if the reader has closed the pipe, or an OSError that names standard output if the disk is full.
+    Raises `BrokenPipeError` if the reader has closed the pipe. Other failures, such as a full disk, raise an `OSError` whose file name is
+    "standard output".
     """
     with _naming_output():
         sys.stdout.write(text)
@@ -149,12 +150,12 @@ def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], styles: Sequ
 
 
 ProgressCallback = Callable[[float, str], None]
-"""A function that updates a progress bar, given the amount completed and a short description."""
+"""A function that updates a progress bar. Its arguments are the amount of work completed and a short description."""
 
 
 @contextmanager
 def progress(total: float, *, silent: bool) -> Iterator[ProgressCallback]:
-    """Shows a progress bar on standard error if that is a terminal. The bar disappears at the end."""
+    """Shows a temporary progress bar if standard error is a terminal. Yields a function that updates the bar."""
     if silent or not sys.stderr.isatty():
         yield lambda done, words: None
         return

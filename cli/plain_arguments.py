@@ -1,7 +1,7 @@
 """Parses the well-formed arguments of a command without Typer's value conversion, which imports pydantic.
 
-That import takes about a third of the CPU time of `quorate get`, which scripts call in loops. This parser reads the same declarations as
-Typer and never reports an error. It leaves anything that it does not fully understand to Typer.
+Importing pydantic would take about a third of the CPU time of `quorate get`, a command that scripts call in loops. This parser reads the
+same parameter declarations as Typer and never reports an error. Any command line that it does not fully understand is passed to Typer.
 """
 
 import re
@@ -15,7 +15,10 @@ NUMBER_FORMS = {int: r"[0-9]{1,18}", float: r"[0-9]{1,9}(\.[0-9]{1,9})?"}
 
 
 def parse_plain(command: "Command", function: Callable[..., None], words: Sequence[str]) -> dict[str, object] | None:
-    """Parses `words` into keyword arguments for `function`, from which Typer built `command`. Returns None if Typer must parse them."""
+    """Parses `words` into keyword arguments for `function`. Returns None if the words must be parsed by Typer instead.
+
+    `command` is the command that Typer built from `function`.
+    """
     hints = get_type_hints(function, include_extras=True)
     parameters: list[Any] = command.params
     options = {spelling: each for each in parameters if each.param_type_name == "option" for spelling in each.opts}
@@ -39,7 +42,10 @@ def parse_plain(command: "Command", function: Callable[..., None], words: Sequen
 
 
 def _convert(text: str, hint: object) -> object:
-    """Converts `text` for a parameter of type `Annotated[kind, declaration]`. Returns None unless it is a string or a number in range."""
+    """Converts `text` to the type in `hint`, which has the form `Annotated[kind, declaration]`.
+
+    Returns None if the type is neither a string nor a number, or if `text` is not a number in the declared range.
+    """
     kind, declaration = get_args(hint)
     if kind in (str, str | None):
         return text

@@ -23,7 +23,7 @@ QUORATE = Path(sys.executable).with_name("quorate")
 BEFORE_S, AFTER_S = 1.5, 1.5
 """How long the client writes before the kill, and after the first write that the new leader acknowledges."""
 DEADLINE_S = 30.0
-"""The time limit for the failover. It is far longer than any healthy failover, so the demo fails when it is reached."""
+"""The time limit for the failover, after which the demo fails. A healthy failover takes far less time."""
 COMMAND_TIMEOUT_S = 120.0
 
 
@@ -100,7 +100,9 @@ async def crash_under_writes(cluster: LocalCluster) -> None:
 
 
 async def write_continuously(client: Client, written: list[tuple[str, float]]) -> None:
-    """Writes keys one at a time until cancelled, and records those that succeed. The client itself retries whenever that is safe."""
+    """Writes keys one at a time until cancelled, and records each successful write. The client retries a failed write automatically if that
+    is safe.
+    """
     number = 0
     while True:
         number += 1

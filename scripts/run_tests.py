@@ -17,7 +17,9 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = Path("build/test-results")
 CORE_COUNT = len(os.sched_getaffinity(0))
 RERUN_COUNT_MAX = 5
-"""The maximum number of timed-out tests to rerun in one stage. A slow machine does not explain more timeouts, so the stage then fails."""
+"""The maximum number of timed-out tests to rerun in one stage. More timeouts than this suggest a bug rather than a slow machine, so the
+stage fails.
+"""
 NO_TESTS = 5
 """The exit code of pytest when no tests were selected."""
 
@@ -26,8 +28,8 @@ Other arguments are passed to pytest. The duration of each test is written to bu
 A test whose server is not installed is skipped with a reason. With REQUIRE_SERVERS=1, it fails instead.
 
 examples:
-  scripts/test                                   the gate: the deterministic, integration and smoke stages
-  scripts/test --area transactions               the gate for one area
+  scripts/test                                   the default stages: deterministic, integration and smoke
+  scripts/test --area transactions               the default stages for one area
   scripts/test --all --area cluster/storage      the full suite for one area
   scripts/test tests/deterministic -k vote       selected tests of one stage
   scripts/test tests/smoke/test_wheel.py --pdb   one file, in a debugger
@@ -54,12 +56,12 @@ STAGES = (
     Stage("full", Path("tests/full"), max(2, CORE_COUNT // 2), is_in_gate=False),
 )
 CHECKS = {"lowest versions": ["scripts/test-lowest"], "new seeds": ["scripts/simulate", "20"]}
-"""The parts of the full suite that run as separate programs. They do not belong to any area."""
+"""The checks of the full suite that run as separate programs. They are skipped when --area is given."""
 
 
 @dataclass
 class Report:
-    """The result of one stage."""
+    """The result of one test stage, such as the integration tests."""
 
     name: str
     exit_code: int
@@ -85,12 +87,15 @@ def run_pytest(arguments: Sequence[str], results: Path) -> tuple[int, dict[str, 
 
 
 def stops_early(options: Sequence[str]) -> bool:
-    """Returns True if pytest stops at a failure. The remaining tests have then not run, so a successful rerun must not pass the stage."""
+    """Returns True if the options make pytest stop early after a failure.
+
+    In that case some tests have not run, so the stage must fail even if the timed-out tests pass when they are rerun.
+    """
     return any(re.match(r"-[qsv]*x|--exitfirst|--maxfail", option) for option in options)
 
 
 def run_stage(stage: Stage, targets: Sequence[str], options: Sequence[str]) -> Report:
-    """Runs one stage. If its only failures are a few timeouts, those tests are rerun once, one at a time."""
+    """Runs the tests of one stage. If the only failures are a few timeouts, reruns those tests once, sequentially."""
     print(f"\n=== Stage: {stage.name}", flush=True)
     started = time.monotonic()
     is_parallel = stage.worker_count > 1 and "--pdb" not in options
@@ -168,9 +173,11 @@ def main(arguments: Sequence[str]) -> int:
         allow_abbrev=False,
     )
     parser.add_argument(
-        "--all", action="store_true", help="run the full suite, including tests/full, long campaigns, other engines and drivers"
+        "--all",
+        action="store_true",
+        help="run the full suite, which adds tests/full, long randomized tests, and the other engines and database drivers",
     )
-    parser.add_argument("--exhaustive", action="store_true", help="with --all: run every seed of the campaigns, and every engine")
+    parser.add_argument("--exhaustive", action="store_true", help="with --all: run the randomized tests with every seed and every engine")
     parser.add_argument("--area", action="append", default=[], help="run only this folder of each stage; may be repeated")
     chosen, others = parser.parse_known_args(arguments)
     paths, options = split_paths(others)

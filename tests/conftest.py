@@ -42,7 +42,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--engine", help="the engine of the nodes in tests with real processes, or `all`; the default is raft")
     parser.addoption("--all", action="store_true", help="also run the tests marked `full`, and those marked `every_engine` on two engines")
-    parser.addoption("--exhaustive", action="store_true", help="with --all: run every seed of the campaigns, and every engine")
+    parser.addoption("--exhaustive", action="store_true", help="with --all: run the randomized tests with every seed and every engine")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -30,9 +30,11 @@ if TYPE_CHECKING:
 
 STDIO = "-"
 CHUNK_TIMEOUT_S = 10.0
-"""The default timeout for each chunk of a group's state. Even a busy node sends a chunk within milliseconds."""
+"""The default timeout for receiving each chunk of a replication group's state. Even a busy node sends a chunk within milliseconds."""
 NICENESS = 10
-"""The nice increment for verification, which occupies a core for seconds and often runs on the same machine as a node."""
+"""The `nice` increment applied before a backup is verified. Verification occupies a core for seconds, often on a machine that also runs a
+node.
+"""
 SECRETS_NOTICE = "including the hashes of their tokens and passwords. Keep the backup secret."
 NOT_ON_DISK = "this node had not received them"
 COLUMNS = (Column("GROUP"), Column("MACHINE"), Column("INDEX", number=True), Column("TERM", number=True), Column("BYTES", number=True))
@@ -58,7 +60,10 @@ Examples:
 """
 backup_app = typer.Typer(cls=_DefaultToCreateGroup, no_args_is_help=True, help=BACKUP_HELP, rich_markup_mode="markdown")
 FileArgument = Annotated[
-    str, typer.Argument(metavar="FILE", show_default=False, help="The backup file, or `-` for standard output or input.")
+    str,
+    typer.Argument(
+        metavar="FILE", show_default=False, help="The backup file. Use `-` to write to standard output or read from standard input."
+    ),
 ]
 
 
@@ -79,7 +84,10 @@ def create(
     config: Annotated[
         Path | None,
         typer.Option(
-            "--config", metavar="FILE", help="With --data: the node's configuration file, needed if it sets `machine`.", show_default=False
+            "--config",
+            metavar="FILE",
+            help="The configuration file of the stopped node. Required with --data if the file sets `machine`.",
+            show_default=False,
         ),
     ] = None,
     with_users: Annotated[bool, typer.Option("--with-users", help="Fail if the caller is not permitted to read users and roles.")] = False,
@@ -128,7 +136,7 @@ def create(
             contents = write_to(sys.stdout.buffer, _protect_standard_output)
             sys.stdout.buffer.flush()
         except BrokenPipeError:
-            # Other commands ignore a closed pipe, but an incomplete backup is useless.
+            # Other commands ignore a closed pipe. Here it is an error, because an incomplete backup is useless.
             output.discard_output()
             output.error_line(
                 "error: standard output was closed before the backup was complete\n  next: check why the reading program exited"
@@ -154,7 +162,7 @@ def create(
 
 
 def _protect_standard_output() -> None:
-    """Refuses to write secrets to a terminal. If standard output is redirected to a file, makes that file accessible only to its owner."""
+    """Raises `UsageError` if standard output is a terminal. If standard output is a file, restricts access to the file's owner."""
     if sys.stdout.isatty():
         raise UsageError("standard output is a terminal, and the backup contains secrets; specify a file, or pipe the output to a program")
     try:
@@ -176,7 +184,9 @@ def _warn_of_missing(
     contents: "BackupContents",
     no_users_reason: str = "it was created with --without-users, without permission to read them, or by an older release",
 ) -> None:
-    """Warns about groups that the backup lacks. It writes to standard error, so the warning is also visible with --json or a pipe."""
+    """Warns about groups that are missing from the backup. The warnings go to standard error, so they are visible even with --json or a
+    pipe.
+    """
     for group in contents.missing_groups:
         if group == ACCESS_GROUP:
             output.error_line(
@@ -264,10 +274,11 @@ def merge(
     ],
     json: JsonOption = False,
 ) -> None:
-    """Merge the backups of several survivors, taking each group from the file that is furthest ahead in it.
+    """Merge the backups of several surviving nodes, using the most recent copy of each group.
 
-    The highest term wins, then the highest index. The output shows which file each group came from. OUT is created only after it has
-    been written, synced and verified, and never replaces an existing file. Backups of different clusters or engines are refused.
+    The most recent copy is the one with the highest term, and then the highest log index. The output shows which file each group came from.
+    OUT is created only after it has been written, synced and verified, and it never replaces an existing file. Backups of different
+    clusters or engines cannot be merged.
 
     Example:
 
@@ -368,13 +379,13 @@ def restore(
     ] = False,
     json: JsonOption = False,
 ) -> None:
-    """Restore a backup into this node's empty data directory, as a member of a new cluster.
+    """Restore a backup into this node's empty data directory, making the node a member of a new cluster.
 
-    Run this command on every node with the same file, and then start all nodes. The new cluster may reuse the names of the old one, because
-    its new cluster id keeps the old nodes from joining. Nothing is changed if the directory is in use or the file is damaged.
+    Run this command on every node with the same file, and then start all nodes. The new cluster may reuse the names of the old cluster. It
+    gets a new cluster ID, which prevents the old nodes from joining. Nothing is changed if the directory is in use or the file is damaged.
 
-    Check the clocks of the nodes first. Revisions, lease ids and fencing tokens start from a value based on the time at which the new
-    cluster first starts. They therefore exceed those of every earlier cluster, even one that was restored from the same file.
+    Check the clocks of the nodes first. The initial revision, lease ID and fencing token are derived from the time at which the new cluster
+    first starts. These numbers are therefore higher than in any earlier cluster, even one that was restored from the same file.
 
     Do not use a backup to recover a single lost node. Use `quorate member replace` instead.
 

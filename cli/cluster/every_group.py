@@ -1,7 +1,8 @@
-"""Applies a membership change to every group of the cluster, one group at a time.
+"""Applies a membership change to every replication group of the cluster, one group at a time.
 
 The default group is changed last, because it determines which nodes belong to the cluster. A node therefore joins only after all groups
-know its disk, and leaves only after no group needs it. Rerunning an interrupted command skips the groups that are already done.
+have recorded its storage ID, and leaves only after all groups have removed it. Rerunning an interrupted command skips the groups that have
+already been changed.
 """
 
 from collections.abc import Awaitable, Callable
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from quorate.protocols.core import Member
 
 PROGRESS_CHECK_TIMEOUT_S = 3.0
-"""The timeout for checking how far a failed change progressed. It is much longer than an election."""
+"""The timeout of the query that checks whether a failed change was partly applied. It is much longer than an election takes."""
 
 T = TypeVar("T")
 
@@ -25,9 +26,10 @@ T = TypeVar("T")
 async def in_every_group(
     client: "Client", only: str, change: "Callable[[Client], Awaitable[T]]", is_done: "Callable[[Client], Awaitable[bool]]"
 ) -> T:
-    """Applies `change` to each group that still needs it, or only to the group of `client` if `only` is set.
+    """Applies `change` to each group for which `is_done` returns False. If `only` is not empty, changes only the group that `client`
+    addresses.
 
-    If the change fails in a later group, the Unfinished error lists the groups that were changed.
+    If the change fails after some groups have been changed, the resulting `Unfinished` error lists those groups.
     """
     further = [] if only else sorted(set((await client.status()).groups) - {DEFAULT_GROUP})
     if not further:
@@ -38,7 +40,7 @@ async def in_every_group(
     result: T
     for name, group in pending or [
         (DEFAULT_GROUP, groups[-1])
-    ]:  # If all groups are done, the default group provides the result or the error.
+    ]:  # If no group needs the change, send it to the default group anyway, to obtain a result or an error to report.
         try:
             result = await change(group)
         except (QuorateError, HintedError) as error:
@@ -54,7 +56,8 @@ async def in_every_group(
 async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: float) -> "Member":
     """Replaces a member whose disk was lost, and returns the re-added member. `only` is the group that the user specified, if any.
 
-    A replacement consists of two changes in each group. If an attempt is interrupted between them, the next attempt resumes there.
+    In each group, the member is first removed and then added again. If an attempt is interrupted after the removal, the next attempt
+    continues by adding the member.
     """
     found: dict[str, MemberStatus] = {}
 
@@ -84,7 +87,7 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
 
 
 async def _replacement_error(client: "Client", name: str, address: str, error: QuorateError, check_timeout_s: float) -> Exception:
-    """Returns the error for a failed replacement. The first of its two changes, the removal, may have been applied."""
+    """Returns the error to report for a failed replacement, after checking whether the member has already been removed."""
     add = f"`quorate member add {name} --client {address}`"
     reason = error.message.rstrip(".")
     try:

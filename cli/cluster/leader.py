@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import NodeStatus
 
 TRANSFER_TIMEOUT_S = 30.0
-"""The default timeout of a leadership transfer, which has to wait for the target to catch up."""
+"""The default timeout of a leadership transfer. It allows time for the target node to catch up."""
 
 leader_app = typer.Typer(rich_markup_mode="markdown", invoke_without_command=True)
 

@@ -1,6 +1,7 @@
 """`quorate up` and `quorate down`: start and stop a cluster of real nodes on this machine.
 
-When `up` runs in the foreground, its nodes stop when it exits for any reason. With --detach, they run until `down`.
+When `quorate up` runs in the foreground, the nodes stop as soon as the command exits for any reason. With --detach, the nodes run until
+`quorate down` stops them.
 """
 
 import contextlib
@@ -62,14 +63,15 @@ def up(
     ] = None,
     detach: Annotated[bool, typer.Option("--detach", help="Leave the nodes running and return once they are ready.")] = False,
     settings: Annotated[
-        list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="A setting for every node, such as `timing.lease_ms=200`.")
+        list[str] | None,
+        typer.Option("--set", metavar="NAME=VALUE", help="A setting to apply to every node, such as `timing.lease_ms=200`."),
     ] = None,
     groups: Annotated[
         str | None,
         typer.Option(
             "--groups",
             metavar="NAMES|N",
-            help="Groups in addition to the default group, as names (`orders,users`) or as a count (named g1, g2, ...).",
+            help="Additional replication groups, given as names (`orders,users`) or as a count (which creates g1, g2, ...).",
             show_default=False,
         ),
     ] = None,
@@ -83,8 +85,8 @@ def up(
 ) -> None:
     """Start a cluster on this machine and show its live status.
 
-    Ctrl-C stops the cluster. Its data is kept, so running `up` again resumes the same cluster. Healthy nodes are left running, and all
-    others are started.
+    Ctrl-C stops the cluster. The data is kept, so running `quorate up` again resumes the same cluster. If some nodes are already running
+    and healthy, only the remaining nodes are started.
 
     Examples:
 
@@ -118,7 +120,9 @@ def up(
 
 
 def _converted(settings: Mapping[str, object]) -> dict[str, object]:
-    """Converts the settings to the form that the cluster record stores. `_check` reports those that are invalid."""
+    """Converts the settings to the types stored in the local cluster's `ClusterRecord`. Invalid settings are reported later, by
+    `_check`.
+    """
     from quorate.cluster.config.setting_values import Converter
     from quorate.cluster.config.settings import NodeConfig
 
@@ -223,7 +227,7 @@ def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
 
 
 def _wait_ready(cluster: "LocalCluster", started: Sequence[str]) -> None:
-    """Waits until the started nodes are ready, except for those that must first be added to the cluster."""
+    """Waits until the started nodes are ready. Skips nodes that are still waiting to be added to the cluster."""
     if initial := [name for name in started if not cluster.record.nodes[name].join]:
         cluster.wait_ready(*initial)
 
@@ -251,7 +255,7 @@ def _short(path: Path) -> str:
 
 
 def _run(cluster: "LocalCluster", hint: str) -> None:
-    """Starts the cluster, shows its status until a signal arrives, and then stops it."""
+    """Starts the cluster, shows its status until a signal arrives, and then stops the cluster."""
     with _stop_on_signals():
         try:
             _start(cluster)
@@ -318,7 +322,7 @@ def _reap(cluster: "LocalCluster") -> None:
 def down(
     invocation: Invocation,
     wipe: Annotated[bool, typer.Option("--wipe", help="Remove the cluster and all its data.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation of --wipe.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation before --wipe removes the data.")] = False,
 ) -> None:
     """Stop the local cluster and keep its data.
 
@@ -373,7 +377,7 @@ def _readable(directory: "Directory") -> bool:
 
 
 def _terminate_foreground_up(directory: "Directory") -> None:
-    """Terminates the `quorate up` that is running in another terminal, and waits until it has stopped its nodes."""
+    """Terminates the `quorate up` process that is running in another terminal, and waits until that process has stopped the nodes."""
     from quorate.cluster.local.directory import LocalError
 
     holder = directory.up_lock_holder()

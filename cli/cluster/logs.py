@@ -11,7 +11,7 @@ from quorate.cli.options import common_options
 from quorate.clock import sleep_blocking
 
 FOLLOW_INTERVAL_S = 0.1
-"""The polling interval of --follow. It is short enough that users do not notice it."""
+"""The polling interval of --follow. It is short enough that users notice no delay."""
 LINES_MAX = 100_000
 
 
@@ -61,7 +61,9 @@ def logs(
 
 
 def as_json(node: str, text: str) -> str:
-    """Returns a log line as JSON. A line that is not a JSON object, such as a traceback, is wrapped in one with the node name."""
+    """Returns a log line as JSON. Any other text, such as a line of a traceback, is wrapped in a JSON object together with the
+    node name.
+    """
     from json import dumps, loads
 
     try:

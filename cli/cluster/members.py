@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from quorate.protocols.core import Member
 
 CHANGE_TIMEOUT_S = 30.0
-"""The default timeout of a membership change, which has to wait for a majority."""
+"""The default timeout of a membership change. It allows time for a majority to commit the change."""
 COLUMNS = (
     Column("MEMBER"),
     Column("NUMBER", number=True),
@@ -30,7 +30,7 @@ COLUMNS = (
     Column("STORAGE"),
 )
 STORAGE_SHOWN = 8
-"""The number of characters of a storage id that the table shows. They suffice to distinguish disks, and --json prints the full id."""
+"""The number of characters of a storage ID that the table shows. This prefix is enough to tell disks apart. --json prints the full ID."""
 
 MEMBER_HELP = """Show and change the members of the cluster.
 
@@ -44,7 +44,7 @@ If the cluster has several groups, a change is applied to each of them, with the
 `quorate --group NAME member ...`.
 """
 member_app = typer.Typer(no_args_is_help=True, help=MEMBER_HELP, rich_markup_mode="markdown")
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The node's name in its configuration.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the node, as set in its configuration.")]
 
 
 @member_app.command("list")
@@ -157,7 +157,7 @@ def join(
     client: str,
     promote: bool,
 ) -> "Member":
-    """Queries the new node for its identity, and adds it with the next free member number."""
+    """Queries the new node for its identity, and adds the node to the cluster with the next unused numeric member ID."""
 
     async def work(cluster: "Client") -> "Member":
         identity = await cluster.identity(client)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 SIGNALS = {name.name.removeprefix("SIG"): name for name in signal.Signals}
 START_TIMEOUT_S = 30.0
 STATUS_INTERVAL_S = 1.0
-"""How long to wait for a node between checks of its status."""
+"""The interval between status checks while waiting for a node to become ready."""
 OPERATOR_ACTION_MARKER = "`quorate member"
 """The text that appears in a node's status when the node is waiting for an operator to run a command."""
 
@@ -123,7 +123,10 @@ def kill(
     by: Annotated[
         str,
         typer.Option(
-            "--signal", "-s", metavar="SIGNAL", help="KILL crashes the node, TERM stops it gracefully, STOP pauses it, and CONT resumes it."
+            "--signal",
+            "-s",
+            metavar="SIGNAL",
+            help="The signal to send. KILL crashes the node, TERM stops it gracefully, STOP pauses it, and CONT resumes it.",
         ),
     ] = "KILL",
 ) -> None:

@@ -1,7 +1,7 @@
 """Starts the node for `quorate node` without importing Typer or any other subcommand.
 
-`main` uses this module directly for the simple command lines that systemd, Docker and LocalCluster use. Every other command line, including
-every invalid one, is handled by Typer and nodes.py, which then start the node in the same way.
+`main` calls this module directly for the simple command lines that systemd, Docker and `LocalCluster` use. Typer and nodes.py handle all
+other command lines, including invalid ones, and then call this module to start the node.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,7 +28,9 @@ class NodeOptions(NamedTuple):
 
 
 def parse_plain(words: Sequence[str]) -> NodeOptions | None:
-    """Parses the arguments after `quorate node`. Returns None unless they are all well-formed options of NodeOptions."""
+    """Parses the arguments after `quorate node`. Returns None if any argument is malformed or has no corresponding field in
+    `NodeOptions`.
+    """
     options = NodeOptions()
     remaining = iter(words)
     for word in remaining:
@@ -66,7 +68,7 @@ def run_node(options: NodeOptions) -> int:
     """Runs a node until it is stopped, and returns the exit code."""
     if options.until_stdin_closes:
         exit_when_stdin_closes()
-    # structlog imports Rich and Pygments to render tracebacks if they are available. A node logs tracebacks as plain text.
+    # If Rich and Pygments are available, structlog imports them to render tracebacks. A node logs plain tracebacks and needs neither.
     with hiding_module("rich"):
         import structlog  # noqa: F401
     from quorate.cluster.config.address_checks import reachability_problems
@@ -81,8 +83,9 @@ def run_node(options: NodeOptions) -> int:
 
 
 def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:
-    """Converts ["timing.lease_ms=200"] to {"timing": {"lease_ms": 200}}. A value is parsed as TOML if possible, and is a string
-    otherwise.
+    """Parses NAME=VALUE settings into nested dictionaries.
+
+    For example, `["timing.lease_ms=200"]` becomes `{"timing": {"lease_ms": 200}}`. A value that is not valid TOML is kept as a string.
     """
     result: dict[str, object] = {}
     for setting in settings:
@@ -94,7 +97,7 @@ def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:
         for part in parts[:-1]:
             below = section.setdefault(part, {})
             if not isinstance(below, dict):
-                raise UsageError(f"--set {name}: {part} already has a value")
+                raise UsageError(f"cannot set {name}, because an earlier --set gave {part} a value that is not a table")
             section = below
         section[parts[-1]] = _value(text.strip())
     return result

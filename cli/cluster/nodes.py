@@ -55,7 +55,10 @@ def node(
     if print_unit:
         loaded = load_config(options)
         if data or settings:
-            raise UsageError("the unit refers only to the configuration file: move the values of --data and --set into that file")
+            raise UsageError(
+                "--print-unit cannot be combined with --data or --set; move those values into the configuration file, which is all "
+                "that the unit reads"
+            )
         output.line(_unit(config, loaded).rstrip())
     elif check:
         _check(load_config(options))
@@ -71,16 +74,14 @@ def _unit(file: Path | None, loaded: "LoadedConfig") -> str:
         raise UsageError("--print-unit requires --config FILE, because the unit refers to that file")
     loaded.location.check()
     if config.data.is_absolute() and not loaded.location.is_absolute:
-        raise UsageError(
-            f"data: the unit runs as another user, for whom `~` is a different directory; specify the absolute path {config.data}"
-        )
+        raise UsageError(f"data must not use `~`, because the systemd unit runs as another user; specify the absolute path {config.data}")
     if warning := loaded.location.warning():
         output.error_line(f"warning: {warning}")
     return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")
 
 
 def _check(loaded: "LoadedConfig") -> None:
-    """Prints that the settings are valid, or raises an error that lists every problem."""
+    """Validates the settings and prints a confirmation. Raises an error that lists the problems if the settings are invalid."""
     from quorate.cluster.config.address_checks import reachability_problems
     from quorate.cluster.config.loading import unknown_variables
     from quorate.cluster.config.settings import ConfigError

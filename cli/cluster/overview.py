@@ -1,4 +1,4 @@
-"""`quorate status`, and the node table that it shares with `quorate up`."""
+"""Implements `quorate status` and the table of nodes, which `quorate up` also shows."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -41,7 +41,7 @@ TROUBLE_STYLE = "red"
 
 
 def rows(view: View) -> tuple[list[list[str]], list[str]]:
-    """Returns the cells and the style of each table row."""
+    """Returns two lists with one item per table row: the row's cells and the row's style."""
     cells, styles = [], []
     for node in view.nodes:
         group = node.group

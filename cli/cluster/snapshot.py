@@ -17,7 +17,7 @@ def snapshot(
 ) -> None:
     """Make a node take a snapshot now.
 
-    The node then discards the log entries before the snapshot, except for a margin of recent entries.
+    The node then discards the log entries that the snapshot covers, except for the most recent ones.
 
     Examples:
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import NodeIdentity
 
 IDENTITY_TIMEOUT_S = 2.0
-"""The timeout for each member to report its release."""
+"""How long to wait for each member to report which release it runs."""
 COLUMNS = (Column("MEMBER"), Column("RELEASE"), Column("PROTOCOL", number=True), Column("STATE"))
 FINISHED = "The upgrade is finished: no node can be downgraded to the older release."
 SILENT, OLDER, NEWER, DONE = "no answer", "older release", "may go back", "finished"
@@ -37,7 +37,9 @@ upgrade_app = typer.Typer(no_args_is_help=True, help=HELP, rich_markup_mode="mar
 
 
 class Advice(NamedTuple):
-    """The operator's next step, as a machine-readable keyword, the affected members, and a human-readable sentence."""
+    """The operator's next step in an upgrade. It consists of a machine-readable keyword, the affected members and a human-readable
+    explanation.
+    """
 
     step: str
     members: list[str]
@@ -81,7 +83,7 @@ def status(invocation: Invocation) -> None:
 
 
 def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
-    """Returns the next step in upgrading to this command's release. A member that does not respond has the identity None."""
+    """Returns the next step in upgrading the cluster to the release of this CLI. In `members`, an unresponsive member maps to None."""
     from importlib.metadata import version
 
     def named(*states: str) -> list[str]:
@@ -93,7 +95,9 @@ def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
     if names := named(AHEAD):
         return advice("use_newer_command", names, "A newer release is running on NAMES. Run `quorate upgrade status` from that release.")
     if named(DONE) and (names := named(OLDER, TOO_OLD)):
-        return advice("install", names, "The upgrade is finished, so the cluster rejects NAMES. Install this release there and restart.")
+        return advice(
+            "install", names, "The upgrade is finished, so the cluster rejects NAMES. Install this release on those nodes and restart them."
+        )
     if too_old := named(TOO_OLD):
         text = (
             f"Not finished. The release on {', '.join(too_old)} does not allow a rolling upgrade. Stop all nodes and copy their "
@@ -134,7 +138,7 @@ def finish(invocation: Invocation) -> None:
     """
 
     async def work(client: "Client") -> None:
-        # The leader also checks this, unless it runs the older release itself.
+        # The leader performs the same check, but not if the leader itself runs the older release.
         members = await _identities(client)
         if any(_state(identity) in (TOO_OLD, AHEAD) for identity in members.values()):
             raise ChangeRefused(advise(members).text)
@@ -147,7 +151,7 @@ def finish(invocation: Invocation) -> None:
 
 
 async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":
-    """Returns the identity of each member, or None for a member that does not respond. It does not require a leader."""
+    """Returns the identity of each member, or None for a member that does not respond. Works even if the cluster has no leader."""
     import asyncio
 
     async def ask(name: str) -> "NodeIdentity | None":

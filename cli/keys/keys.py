@@ -136,8 +136,8 @@ def delete(
 ) -> None:
     """Delete a key, or all keys with a prefix.
 
-    Up to 10,000 keys are deleted in a single write, and more keys take several writes. If the command is interrupted, it reports how many
-    keys were deleted. Exits with code 1 if there was nothing to delete.
+    Up to 10,000 keys are deleted in a single write. Deleting more keys takes several writes. If the command is interrupted, it reports how
+    many keys were deleted. Exits with code 1 if there was nothing to delete.
 
     Examples:
 
@@ -162,7 +162,7 @@ async def _delete_key(client: "Client", key: bytes) -> "DeleteResult":
 
 
 async def _delete_prefix(client: "Client", prefix: bytes) -> "DeleteResult":
-    """Deletes all keys with the prefix, in one write if they are within the limit and in several writes otherwise."""
+    """Deletes all keys with the prefix. Uses one write for up to `DELETED_KEYS_MAX` keys, and several writes for more."""
     from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX
 
     try:
@@ -191,7 +191,9 @@ def cas(
     key: KeyArgument,
     expected: Annotated[
         str | None,
-        typer.Argument(metavar="EXPECTED", show_default=False, help="The expected current value. Omit it with --absent or --revision."),
+        typer.Argument(
+            metavar="EXPECTED", show_default=False, help="The expected current value. Omit this argument when using --absent or --revision."
+        ),
     ] = None,
     new: Annotated[str | None, typer.Argument(metavar="NEW", show_default=False, help="The value to set.")] = None,
     absent: Annotated[bool, typer.Option("--absent", help="Require that the key does not exist.")] = False,

@@ -1,4 +1,4 @@
-"""`quorate lease`: manages leases, whose keys are deleted unless the lease is kept alive."""
+"""`quorate lease`: manages leases. The keys attached to a lease are deleted when the lease expires."""
 
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from quorate.cluster.kv_api.results import LeaseInfo
 
 KEEP_ALIVES_PER_TTL = 3
-"""The number of keep-alives that are sent per TTL, so that two of them may be lost."""
+"""The number of keep-alives sent per TTL. With three, the lease tolerates the loss of two keep-alives."""
 LISTED_MAX = 1_000
 """The maximum number of leases that `quorate lease list` looks up and shows."""
 
@@ -138,7 +138,7 @@ def list_leases(
     else:
         _show_leases(found, keys=keys)
     if more:
-        output.error_line(f"only the first {len(found)} are shown")
+        output.error_line(f"only the first {len(found)} leases are shown")
 
 
 def _show_leases(found: "list[LeaseInfo]", *, keys: bool) -> None:

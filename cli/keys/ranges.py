@@ -1,7 +1,7 @@
 """`quorate range`: lists any number of keys in order.
 
-A response from a node holds at most 5,000 items or 1 MiB. The command requests one page at a time, all at the revision of the first page.
-It prints each page before requesting the next, so its memory use does not grow with the range.
+A response from a node holds at most 5,000 items or 1 MiB, so the command requests one page at a time. All pages are read at the revision of
+the first page. Each page is printed before the next is requested, so memory use does not grow with the size of the range.
 """
 
 import sys
@@ -130,7 +130,9 @@ async def pages(client: "Client", query: RangeQuery) -> "AsyncGenerator[RangeRes
 
 
 class Listing:
-    """Prints a range as text: only the keys, a table on a terminal, or `key TAB value` lines otherwise."""
+    """Prints a range as text. With --keys, it prints only the keys. Otherwise it prints a table on a terminal, or tab-separated lines in a
+    pipe.
+    """
 
     def __init__(self, query: RangeQuery) -> None:
         self.query = query

@@ -47,7 +47,7 @@ _PIECE = re.compile(
 )
 
 Span = tuple[str, Operation]
-"""The source text of an operation and the parsed operation."""
+"""A pair of an operation's source text and its parsed form."""
 
 
 @dataclass(slots=True)
@@ -129,7 +129,9 @@ def operation(phrase: str) -> Operation:
 
 
 def split_words(phrase: str) -> Iterator[str]:
-    """Yields the words that `shlex.split(phrase, comments=True)` returns. shlex takes quadratic time in the length of a word."""
+    """Yields the same words as `shlex.split(phrase, comments=True)`. `shlex` is not used because its running time is quadratic in word
+    length.
+    """
     parts: list[str] = []
     for piece in _PIECE.finditer(phrase + " "):
         kind = piece.lastgroup
@@ -145,8 +147,9 @@ def split_words(phrase: str) -> Iterator[str]:
 
 
 def _words(phrase: str) -> list[str]:
-    """Returns the words of a phrase, with the first in lowercase. It stops after PHRASE_WORDS_MAX + 1 words, which is enough to reject a
-    phrase.
+    """Splits a condition or operation into words, and converts the first word to lowercase.
+
+    At most `PHRASE_WORDS_MAX + 1` words are returned, which is enough to detect that there are too many.
     """
     words = list(islice(split_words(phrase), PHRASE_WORDS_MAX + 1))
     return [word.lower() for word in words[:1]] + words[1:]

@@ -33,7 +33,8 @@ def txn(
         list[str] | None, typer.Option("--then", metavar="OPERATION", help="An operation to run if the conditions hold. May be repeated.")
     ] = None,
     otherwise: Annotated[
-        list[str] | None, typer.Option("--else", metavar="OPERATION", help="An operation to run otherwise. May be repeated.")
+        list[str] | None,
+        typer.Option("--else", metavar="OPERATION", help="An operation to run if any condition does not hold. May be repeated."),
     ] = None,
 ) -> None:
     """Read and write several keys in one atomic transaction.

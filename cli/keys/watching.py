@@ -25,10 +25,16 @@ def watch(
     from_revision: Annotated[
         int,
         typer.Option(
-            "--from-revision", min=0, metavar="N", help="Start with the changes at this revision. 0 starts from now.", show_default=False
+            "--from-revision",
+            min=0,
+            metavar="N",
+            help="Start with the changes at this revision. With 0, show only new changes.",
+            show_default=False,
         ),
     ] = 0,
-    count: Annotated[int, typer.Option("--count", "-n", min=0, metavar="N", help="Exit after this many changes. 0 runs until Ctrl-C.")] = 0,
+    count: Annotated[
+        int, typer.Option("--count", "-n", min=0, metavar="N", help="Exit after this many changes. With 0, run until Ctrl-C is pressed.")
+    ] = 0,
 ) -> None:
     """Print every change to a key, a prefix, or all keys.
 
@@ -49,7 +55,7 @@ def watch(
         watched = client.watch(None if prefix or not key else wanted, prefix=wanted if prefix else None, from_revision=from_revision)
         async with watched as events:
             what = f"keys with the prefix {key!r}" if prefix else repr(key) if key else "every key"
-            # Changes since `from_revision` may have arrived already, so the watch may have advanced.
+            # Changes since `from_revision` may already have arrived, so `events.revision` can be past the starting revision.
             output.error_line(f"watching {what} from revision {from_revision or events.revision + 1}; press Ctrl-C to stop")
             seen = 0
             async for event in events:

@@ -1,9 +1,10 @@
-"""Terminates a process group at its deadline, even if the process that started it is killed or paused.
+"""Terminates a process group at a deadline, even if the process that started the group is killed or paused.
 
-This is a separate program that imports nothing from quorate, so it starts quickly. Each line of its standard input has the form `GROUP
-TERM_AT KILL_AT`, with times in milliseconds on the boot clock, and replaces the previous line. The program writes the name of each signal
-that it sends to standard output. The end of its input means that the parent process has died. The group is then killed, unless the last
-line named group 0.
+This is a separate program that imports nothing from Quorate, so it starts quickly. Each line of its standard input has the form `GROUP
+TERM_AT KILL_AT` and supersedes the previous line. The times are in milliseconds since boot. The program writes the name of each signal that
+it sends to standard output.
+
+If standard input closes, the parent process has died. The process group is then killed, unless `GROUP` was 0 in the last line.
 """
 
 import os

@@ -52,14 +52,14 @@ def register(
     address: Annotated[
         str, typer.Argument(metavar="HOST:PORT", show_default=False, help="The address at which clients reach this instance.")
     ],
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="The command to run, after --.")],
+    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="The command to run. Put `--` before it.")],
     check: Annotated[
         str | None,
         typer.Option(
             "--check",
             metavar="URL",
             show_default=False,
-            help="A health check. The instance is discoverable only while this URL returns 2xx.",
+            help="The URL of a health check. The instance is discoverable only while this URL returns a 2xx status.",
         ),
     ] = None,
     tag: Annotated[
@@ -68,12 +68,13 @@ def register(
     zone: Annotated[str, typer.Option("--zone", metavar="ZONE", show_default=False, help="The zone in which the instance runs.")] = "",
     weight: Annotated[float, typer.Option("--weight", min=0.01, metavar="N", help="The relative load balancing weight.")] = 1,
 ) -> None:
-    """Run a command, and register it as an instance of a service while it runs.
+    """Run a command, and keep it registered as an instance of a service while it runs.
 
-    Signals are forwarded to the command. It keeps running while the cluster is unreachable, and is registered again afterwards. If this
-    process is killed, the command is killed too, and its registration expires ten seconds later.
+    Signals are forwarded to the command. If the cluster becomes unreachable, the command keeps running and is registered again when the
+    cluster is back. If `quorate` itself is killed, the command is killed too, and the registration expires ten seconds later.
 
-    Exit codes: the command's own; 125 if the cluster is unreachable; 126 if the command cannot be run; 127 if it is not found.
+    Exits with the command's exit code, or with 125 if the cluster is unreachable, 126 if the command cannot be run, or 127 if the command
+    is not found.
 
     Examples:
 
@@ -162,23 +163,28 @@ def dns(
     listen: Annotated[
         str, typer.Option("--listen", metavar="IP:PORT", help="The address to listen on, for both UDP and TCP.")
     ] = "127.0.0.1:5353",
-    domain: Annotated[str, typer.Option("--domain", metavar="NAME", help="The domain to serve. Other names are refused.")] = "internal",
+    domain: Annotated[
+        str, typer.Option("--domain", metavar="NAME", help="The domain to serve. Queries for names outside this domain are refused.")
+    ] = "internal",
     ttl: Annotated[
         list[str] | None,
         typer.Option(
             "--ttl",
             metavar="[SERVICE=]SECONDS",
             show_default=False,
-            help="How long resolvers may cache a response. Default: 5. May be repeated.",
+            help="How long resolvers may cache a response. Repeat the option to set a TTL for each service. Default: 5 seconds.",
         ),
     ] = None,
     stale: Annotated[
-        float, typer.Option("--stale", min=5, metavar="SECONDS", help="How long to keep responding while the cluster is unreachable.")
+        float,
+        typer.Option(
+            "--stale", min=5, metavar="SECONDS", help="How long to keep serving the last known records while the cluster is unreachable."
+        ),
     ] = 30,
 ) -> None:
     """Serve the registered instances over DNS, until Ctrl-C is pressed.
 
-    Names: SERVICE.internal, TAG.SERVICE.internal, _SERVICE._tcp.internal, NODE.node.internal.
+    The server resolves names of the form SERVICE.internal, TAG.SERVICE.internal, _SERVICE._tcp.internal and NODE.node.internal.
 
     Examples:
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from quorate.protocols.gossip import Claim, Event
 
 REFRESH_S = 1.0
-"""The refresh interval, which equals the probe interval of the members."""
+"""The interval at which the display is refreshed. It equals the interval at which gossip members probe each other."""
 COLUMNS = (Column("NAME"), Column("ADDRESS"), Column("STATE"), Column("TAGS"))
 STYLES = {"alive": "", "suspect": "yellow", "dead": "red", "left": "dim"}
 
@@ -34,16 +34,16 @@ def gossip(
             "-j",
             metavar="HOST:PORT",
             show_default=False,
-            help="The address of a member. May be repeated; at least one must respond.",
+            help="The address of a member to query. May be repeated, in which case at least one of the members must respond.",
         ),
     ],
     key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="The file with the members' encryption keys.")] = None,
     json: JsonOption = False,
 ) -> None:
-    """Show the members of a gossip cluster until Ctrl-C is pressed. If the output is piped, print them once.
+    """Show the members of a gossip cluster until Ctrl-C is pressed. If the output is piped, print the list once and exit.
 
-    With --json, print one line for each current member, and then one whenever a member joins, leaves, dies or changes. This command only
-    queries a member and does not join the cluster.
+    With --json, print one line for each current member, and then one line whenever a member joins, leaves, fails or changes. This command
+    only queries a member and does not join the cluster.
 
     Examples:
 

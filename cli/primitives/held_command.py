@@ -1,8 +1,8 @@
 """Runs a command only while a lock is held.
 
-Invariant: no process of the command is still running when another holder may have acquired the lock. The command gets SIGTERM before the
-lease can expire, and SIGKILL when it expires. A guard process (command_guard.py) sends the signals, because this process may be killed or
-paused.
+Invariant: all of the command's processes have exited before another client can acquire the lock. The command gets SIGTERM shortly before
+the lock's lease would expire, and SIGKILL when the lease expires. A separate guard process (command_guard.py) sends the signals, because
+this process might be killed or paused.
 """
 
 import asyncio
@@ -22,11 +22,11 @@ from quorate.primitives.backends.keys.recipe import KeyHandle
 
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 GRACE_SHARE = 1 / 4
-"""The fraction of the TTL that remains when the command gets SIGTERM. By then two renewals have failed."""
+"""The command gets SIGTERM when only this fraction of the lease's TTL remains. By then, two renewals have failed."""
 CHECK_SHARE = 1 / 20
 """The interval between two checks of the lease's remaining time, as a fraction of the TTL."""
 NEVER_MS = 1 << 38
-"""A deadline on the boot clock that is years away. A much larger value would overflow select()."""
+"""A deadline that is years away, in milliseconds since boot. A much larger value would overflow the timeout of `select()`."""
 PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
 
@@ -39,7 +39,10 @@ class CommandResult(NamedTuple):
 
 
 class SignalForwarder:
-    """A context manager that forwards signals to the running command's process group. If no command runs, a signal cancels the task."""
+    """A context manager that forwards signals to the running command's process group.
+
+    While no command is running, a signal cancels the asyncio task that entered the context.
+    """
 
     def __init__(self) -> None:
         self.group = 0
@@ -49,7 +52,7 @@ class SignalForwarder:
     def __enter__(self) -> "SignalForwarder":
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
-        # A signal that nohup has set to be ignored stays ignored in the command too.
+        # Do not install handlers for ignored signals (as under nohup), so that the command ignores them too.
         self._handled = [number for number in FORWARDED_SIGNALS if signal.getsignal(number) != signal.SIG_IGN]
         for number in self._handled:
             self._loop.add_signal_handler(number, self._on_signal, number)
@@ -68,7 +71,7 @@ class SignalForwarder:
 
 
 class Deadlines:
-    """Computes the times at which a command must get SIGTERM and SIGKILL, on the boot clock."""
+    """Computes the times at which a command must get SIGTERM and SIGKILL, in milliseconds since boot."""
 
     def __init__(self, hold: KeyHandle, ttl: float) -> None:
         self._hold = hold
@@ -120,7 +123,10 @@ async def run_held(
 
 
 async def run_bound(words: Sequence[str], *, environment: Mapping[str, str], signals: SignalForwarder) -> int:
-    """Runs a command that needs no lease but dies with this process. Returns its exit code, or raises OSError if it cannot be started."""
+    """Runs a command without a lock, and ensures that the command is killed if this process dies.
+
+    Returns the command's exit code. Raises `OSError` if the command cannot be started.
+    """
     has_terminal = _has_terminal()
     with _guard() as guard:
         assert guard.stdin is not None
@@ -143,7 +149,9 @@ def _signal(group: int, number: int) -> None:
 
 
 def _resume_if_stopped(command: int) -> None:
-    """Resumes a command that Ctrl-Z has stopped. The shell is unaware of the stop, so the terminal would otherwise hang."""
+    """Resumes a command that was suspended with Ctrl-Z. The shell does not know about the suspension, so the terminal would
+    otherwise hang.
+    """
     with suppress(ChildProcessError):  # The command has exited.
         if os.waitid(os.P_PID, command, os.WSTOPPED | os.WNOHANG) is not None:
             _signal(command, signal.SIGCONT)
@@ -177,7 +185,7 @@ def _start(
 
 
 def _has_terminal() -> bool:
-    """Returns whether this process is in the foreground process group of its terminal."""
+    """Returns True if this process is in the foreground process group of its terminal."""
     try:
         return os.tcgetpgrp(0) == os.getpgrp()
     except OSError:
@@ -185,7 +193,7 @@ def _has_terminal() -> bool:
 
 
 def _take_terminal() -> None:
-    """Moves this process group to the foreground. Only the foreground group may read from the terminal and receives Ctrl-C."""
+    """Moves this process group to the foreground, so that it can read from the terminal and receive Ctrl-C."""
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
     with suppress(OSError):
         os.tcsetpgrp(0, os.getpgrp())

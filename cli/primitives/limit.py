@@ -35,7 +35,11 @@ def limit(
     ],
     command: Annotated[
         list[str] | None,
-        typer.Argument(metavar="COMMAND", show_default=False, help="The command to run, after --. If omitted, only wait for the limit."),
+        typer.Argument(
+            metavar="COMMAND",
+            show_default=False,
+            help="The command to run. Put `--` before it. Without a command, exit as soon as the rate limit allows a call.",
+        ),
     ] = None,
     burst: Annotated[
         int | None,
@@ -44,7 +48,7 @@ def limit(
             min=1,
             metavar="N",
             show_default=False,
-            help="The number of calls allowed at once after an idle time. Default: the count of one period.",
+            help="The number of calls allowed at once after an idle period. Default: the number of calls in --rate.",
         ),
     ] = None,
     timeout: Annotated[
@@ -55,16 +59,16 @@ def limit(
             min=0,
             max=86_400,
             metavar="SECONDS",
-            help="How long to wait for the limit; 0 does not wait. Default: forever.",
+            help="How long to wait for the rate limit to allow the call. With 0, do not wait. Default: forever.",
         ),
     ] = None,
 ) -> None:
-    """Run a command as soon as a rate limit allows it. The limit is shared by all callers that use this name on the cluster.
+    """Run a command as soon as a rate limit allows it. All callers that use the same NAME on the cluster share the limit.
 
     The leader counts the calls in memory, so the count restarts from zero when the leader changes.
 
-    Exit codes: the command's own; 124 if the wait timed out; 125 if the cluster is unreachable; 126 if the command cannot be run; 127 if it
-    is not found.
+    Exits with the command's exit code, or with 124 if the wait timed out, 125 if the cluster is unreachable, 126 if the command cannot be
+    run, or 127 if the command is not found.
 
     Examples:
 
@@ -98,7 +102,7 @@ def limit(
 def _exec(command: list[str]) -> None:
     """Replaces this process with the command, so that signals, the terminal and the exit code need no forwarding."""
     sys.stdout.flush()
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would inherit that.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would otherwise inherit that setting.
     try:
         os.execvp(command[0], command)
     except OSError as error:

@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 TTL_S = 10.0
 """The default TTL, which is the same as in the Python API."""
 TTL_S_MIN = 1.0
-"""A shorter TTL would leave a command too little time to exit after SIGTERM."""
+"""The minimum TTL. A shorter TTL would leave a command too little time to exit after SIGTERM."""
 TASK_VARIABLE = "QUORATE_TASK"
-"""The environment variable through which nested `quorate lock` commands inherit a task ID, so that deadlocks between scripts
-are detected.
+"""The environment variable that passes a task ID to nested `quorate lock` commands. The shared ID allows deadlocks between scripts to be
+detected.
 """
 SHOWN_WAITERS_MAX = 3
 """The maximum number of waiters that the table names for each lock."""
@@ -51,7 +51,10 @@ class CommandExit(IntEnum):
     NOT_FOUND = 127
 
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name, which all participants must agree on.")]
+NameArgument = Annotated[
+    str,
+    typer.Argument(metavar="NAME", show_default=False, help="The name of the shared resource. All participants must use the same name."),
+]
 TtlOption = Annotated[
     float,
     typer.Option(
@@ -68,7 +71,7 @@ TtlOption = Annotated[
 def lock(
     invocation: Invocation,
     name: NameArgument,
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="The command to run, after --.")],
+    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="The command to run. Put `--` before it.")],
     timeout: Annotated[
         float | None,
         typer.Option(
@@ -77,7 +80,7 @@ def lock(
             min=0,
             max=86_400,
             metavar="SECONDS",
-            help="How long to wait for the lock; 0 does not wait. Default: forever.",
+            help="How long to wait for the lock. With 0, do not wait. Default: forever.",
         ),
     ] = None,
     ttl: TtlOption = TTL_S,
@@ -85,15 +88,19 @@ def lock(
         int | None,
         typer.Option("--permits", min=1, metavar="N", show_default=False, help="Use a semaphore that lets N commands run at once."),
     ] = None,
-    shared: Annotated[bool, typer.Option("--shared", help="Acquire a shared (read) lock, which excludes only exclusive holders.")] = False,
+    shared: Annotated[
+        bool,
+        typer.Option("--shared", help="Acquire a shared (read) lock. Shared holders can run together, but not with an exclusive holder."),
+    ] = False,
 ) -> None:
     """Run a command while holding a distributed lock. Waiters acquire the lock in order of arrival.
 
     The command receives its fencing token in $QUORATE_FENCE. Signals are forwarded to the command and its children. If the lock can no
-    longer be renewed, they get SIGTERM before it can expire and SIGKILL when it expires, even if this process is killed or paused.
+    longer be renewed, these processes get SIGTERM shortly before the lock expires and SIGKILL when it expires. This happens even if
+    `quorate` itself is killed or paused.
 
-    Exit codes: the command's own; 124 if the wait for the lock timed out; 125 if the cluster is unreachable or the lock was lost; 126 if
-    the command cannot be run; 127 if it is not found.
+    Exits with the command's exit code, or with 124 if the wait for the lock timed out, 125 if the cluster is unreachable or the lock was
+    lost, 126 if the command cannot be run, or 127 if the command is not found.
 
     Examples:
 
@@ -122,19 +129,20 @@ def elect(
     invocation: Invocation,
     name: NameArgument,
     command: Annotated[
-        list[str] | None, typer.Argument(metavar="COMMAND", show_default=False, help="The command to run, after --.")
+        list[str] | None, typer.Argument(metavar="COMMAND", show_default=False, help="The command to run. Put `--` before it.")
     ] = None,
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Print the current leader and each new one instead of running a command.")
+        bool, typer.Option("--watch", "-w", help="Print the current leader and every change of leader, instead of running a command.")
     ] = False,
     ttl: TtlOption = TTL_S,
 ) -> None:
-    """Run a command while this process is the leader of an election. Only one candidate leads at a time.
+    """Run a command while this process is the elected leader. Only one candidate is the leader at a time.
 
-    If leadership is lost, the command is terminated as under `quorate lock`, and it is started again when this process is re-elected. When
-    the command exits on its own, this process exits with the same code, and another candidate can become the leader.
+    If leadership is lost, the command gets SIGTERM and then SIGKILL, as with `quorate lock`. The command is started again when this process
+    is re-elected. When the command exits on its own, this process exits too, and another candidate can become the leader.
 
-    Exit codes: the command's own; 125 if the cluster is unreachable; 126 if the command cannot be run; 127 if it is not found.
+    Exits with the command's exit code, or with 125 if the cluster is unreachable, 126 if the command cannot be run, or 127 if the command
+    is not found.
 
     Examples:
 
@@ -174,7 +182,8 @@ def locks(
         typer.Option("--break", metavar="NAME", help="Force-release this lock, so that the next waiter acquires it.", show_default=False),
     ] = None,
     kind: Annotated[
-        str | None, typer.Option("--kind", metavar="lock|semaphore|election", help="Include only this kind.", show_default=False)
+        str | None,
+        typer.Option("--kind", metavar="lock|semaphore|election", help="Include only primitives of this kind.", show_default=False),
     ] = None,
 ) -> None:
     """List the holders and waiters of all locks, semaphores and elections, and any deadlocks among them.
@@ -199,7 +208,7 @@ def locks(
         if take is not None:
             if len(wait_queues) > 1:
                 raise UsageError(
-                    f"the name exists as {' and '.join(wait_queue.kind for wait_queue in wait_queues)}; choose one with --kind"
+                    f"several kinds of primitive have this name ({', '.join(each.kind for each in wait_queues)}); choose one with --kind"
                 )
             for wait_queue in wait_queues:
                 await force_release(ClientStore(client), wait_queue)
@@ -236,7 +245,10 @@ def _run(
     *,
     repeats: bool = False,
 ) -> NoReturn:
-    """Runs the command once `acquire` returns, and exits with its exit code or a failure code. `repeats` reacquires after a loss."""
+    """Runs the command once `acquire` returns, and exits with the command's exit code or a `CommandExit` code.
+
+    If `repeats` is true and the lock is lost, the lock is acquired again and the command is restarted.
+    """
 
     async def working(client: "Client") -> int:
         import asyncio

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SHOWN_LENGTH = 60
-"""The maximum number of characters of a job or an error that a table shows."""
+"""The maximum number of characters that a table shows of a job's value or error message."""
 
 HELP = """Inspect a work queue, and list, requeue or discard its dead letters.
 
@@ -34,7 +34,13 @@ queue_app = typer.Typer(help=HELP, no_args_is_help=True, rich_markup_mode="markd
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the queue.")]
 NumbersArgument = Annotated[
-    list[int] | None, typer.Argument(metavar="[NUMBER]...", min=0, show_default=False, help="The numbers of dead letters. Default: all.")
+    list[int] | None,
+    typer.Argument(
+        metavar="[NUMBER]...",
+        min=0,
+        show_default=False,
+        help="The dead letters to select, by the numbers that `quorate queue dead` shows. Default: all.",
+    ),
 ]
 
 
@@ -59,7 +65,9 @@ def stats(invocation: Invocation, name: NameArgument) -> None:
 def dead(
     invocation: Invocation,
     name: NameArgument,
-    after: Annotated[int, typer.Option("--after", min=0, metavar="NUMBER", help="List only dead letters with a larger number.")] = 0,
+    after: Annotated[
+        int, typer.Option("--after", min=0, metavar="NUMBER", help="List only dead letters whose number is greater than this.")
+    ] = 0,
     limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="The maximum number of dead letters to list.")] = 100,
 ) -> None:
     """List the dead letters of a queue: the jobs that have used up their attempts.
@@ -84,7 +92,7 @@ def dead(
 @queue_app.command("retry")
 @common_options()
 def retry(invocation: Invocation, name: NameArgument, numbers: NumbersArgument = None) -> None:
-    """Requeue dead letters as new jobs at the back of the queue. The exit code is 1 if a given number does not exist.
+    """Requeue dead letters as new jobs at the back of the queue. Exits with code 1 if any of the given dead letters does not exist.
 
     Example:
 
@@ -97,7 +105,7 @@ def retry(invocation: Invocation, name: NameArgument, numbers: NumbersArgument =
 @queue_app.command("drop")
 @common_options()
 def drop(invocation: Invocation, name: NameArgument, numbers: NumbersArgument = None) -> None:
-    """Discard dead letters permanently. The exit code is 1 if a given number does not exist.
+    """Discard dead letters permanently. Exits with code 1 if any of the given dead letters does not exist.
 
     Example:
 

@@ -19,7 +19,10 @@ def ring(
         list[str] | None, typer.Option("--key", "-k", metavar="KEY", show_default=False, help="A key to look up. May be repeated.")
     ] = None,
     count: Annotated[
-        int, typer.Option("--count", "-n", min=1, metavar="N", help="The number of distinct nodes for each key, for replicas.")
+        int,
+        typer.Option(
+            "--count", "-n", min=1, metavar="N", help="The number of distinct nodes to print for each key, for example to place replicas."
+        ),
     ] = 1,
     ketama: Annotated[bool, typer.Option("--ketama", help="Map keys as libketama clients do.")] = False,
     json: JsonOption = False,
@@ -54,7 +57,7 @@ def _weighted(node: str) -> tuple[str, float]:
     try:
         return name, float(weight)
     except ValueError:
-        raise UsageError(f"{node}: the weight after = must be a number, such as 2") from None
+        raise UsageError(f"the weight in NAME=WEIGHT must be a number, got {node!r}") from None
 
 
 def _show_shares(ring: "HashRing", *, json: bool) -> None:

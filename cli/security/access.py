@@ -62,16 +62,28 @@ user_app, role_app, access_app = (
 UserArgument = Annotated[str, typer.Argument(metavar="USER", show_default=False)]
 RoleArgument = Annotated[str, typer.Argument(metavar="ROLE", show_default=False)]
 VerbsArgument = Annotated[
-    str, typer.Argument(metavar="VERBS", show_default=False, help="A comma-separated list of read, write, operate and administer.")
+    str,
+    typer.Argument(
+        metavar="VERBS",
+        show_default=False,
+        help="A comma-separated list of permissions, chosen from `read`, `write`, `operate` and `administer`.",
+    ),
 ]
 PrefixOption = Annotated[
     str | None, typer.Option("--prefix", metavar="PREFIX", help="Select the keys with this prefix. Use '' for all keys.")
 ]
-KeyOption = Annotated[str | None, typer.Option("--key", metavar="KEY", help="Select this key. With --end, it is the first key of a range.")]
+KeyOption = Annotated[
+    str | None, typer.Option("--key", metavar="KEY", help="Select this key. With --end, select the range that starts at this key.")
+]
 EndOption = Annotated[str | None, typer.Option("--end", metavar="KEY", help="With --key: the exclusive end of the range.")]
 GroupOption = Annotated[
     str | None,
-    typer.Option("--group", "-g", metavar="NAME", help="The group that holds the keys. Default: the group selected before the subcommand."),
+    typer.Option(
+        "--group",
+        "-g",
+        metavar="NAME",
+        help="The replication group that holds the keys. Default: the group given by the global --group option.",
+    ),
 ]
 
 
@@ -82,8 +94,8 @@ def _administer(invocation: Invocation, work: "Callable[[AccessAdministration], 
         try:
             access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=invocation.timeout)
         except Forbidden as refusal:
-            # The first request needs only `operate`, but the later requests need `administer`, so report that permission.
-            # Nodes of older releases word the refusal with "may not".
+            # The first request needs only `operate`, but the later requests need `administer`, so report `administer` as the missing
+            # permission. Nodes of older releases use the wording "may not" in this error.
             raise Forbidden(re.sub(rf"(is not allowed to|may not) {Verb.OPERATE}", rf"\1 {Verb.ADMINISTER}", refusal.message)) from None
         return await work(access)
 
@@ -142,7 +154,7 @@ def _has_roles(name: str, roles: list[str] | None) -> str:
 @user_app.command("remove")
 @common_options()
 def remove_user(invocation: Invocation, name: UserArgument) -> None:
-    """Remove a user, and close its connections and watches.
+    """Remove a user, and close the user's connections and watches.
 
     Examples:
 
@@ -183,7 +195,7 @@ def password(
     name: UserArgument,
     remove: Annotated[bool, typer.Option("--remove", help="Remove the user's password.")] = False,
 ) -> None:
-    """Set the password of a user, from a prompt or from standard input. It must have at least 12 characters.
+    """Set a user's password, which is read from a prompt or from standard input. A password must have at least 12 characters.
 
     Examples:
 
@@ -334,7 +346,9 @@ def _grants(invocation: Invocation, words: str, prefix: str | None, key: str | N
         raise UsageError(f"VERBS must be one or more of {', '.join(Verb)}, got {words!r}") from None
     if Verb.OPERATE in verbs or Verb.ADMINISTER in verbs:
         if Verb.READ in verbs or Verb.WRITE in verbs or (prefix, key, end, group) != (None, None, None, None):
-            raise UsageError("operate and administer apply to the whole cluster and cannot be combined with keys, a group, read or write")
+            raise UsageError(
+                "`operate` and `administer` apply to the whole cluster and cannot be combined with keys, a group, `read` or `write`"
+            )
         return list(map(Grant, verbs))
     return [Grant(verb, group or invocation.group or DEFAULT_GROUP, *_bounds(prefix, key, end)) for verb in verbs]
 
@@ -349,7 +363,9 @@ def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes
             return commands.single(output.bytes_of(only))
         case None, str(first), str(after) if output.bytes_of(first) < output.bytes_of(after):
             return output.bytes_of(first), output.bytes_of(after)
-    raise UsageError("specify the keys with --prefix PREFIX ('' for all), a single key, or a key and a greater --end")
+    raise UsageError(
+        "specify the keys in one of these ways: --prefix PREFIX ('' for all keys), a single key, or a key with an --end that sorts after it"
+    )
 
 
 @role_app.command("remove")

@@ -39,7 +39,9 @@ def create(
     nodes: Annotated[
         list[str] | None,
         typer.Option(
-            "--node", metavar="NAME[=HOST,...]", help="A node, with the host names that browsers and curl verify. May be repeated."
+            "--node",
+            metavar="NAME[=HOST,...]",
+            help="A node to create a certificate for, with the host names that clients such as browsers use to reach it. May be repeated.",
         ),
     ] = None,
     users: Annotated[
@@ -51,9 +53,10 @@ def create(
     ] = None,
     json: JsonOption = False,
 ) -> None:
-    """Create a certificate and a key for each node and user, and a certificate authority if the directory has none.
+    """Create a certificate and a key for each node and user. A certificate authority is also created if the directory has none.
 
-    Existing files are never overwritten. Anyone who has authority.key can issue any certificate, and no node needs that file.
+    Existing files are never overwritten. Keep authority.key secret, because anyone who has it can issue certificates. Nodes do not need
+    that file.
 
     Examples:
 
@@ -105,7 +108,7 @@ def show(
     invocation: Invocation,
     paths: Annotated[list[Path] | None, typer.Argument(metavar="[FILE|DIR]...", show_default=False)] = None,
 ) -> None:
-    """Show when certificates expire, either those that the nodes are using or those in the given files.
+    """Show the expiry dates of the certificates that the nodes are using, or of the certificates in the given files.
 
     Exits with code 1 if a certificate expires within 30 days or a node cannot use its newest certificate files. Otherwise, exits with code
     4 if a node does not respond.
@@ -128,7 +131,7 @@ def show(
         for what, ends in status.ends_unix_s.items()
     ]
     if not expiries:
-        raise UsageError('these nodes have no certificates: their tls.mode is "off"')
+        raise UsageError('these nodes have no certificates, because their tls.mode is "off"')
     _show(
         expiries,
         [f"{node} is not using its newest certificate files: {status.problem}" for node, status in nodes.items() if status.problem],

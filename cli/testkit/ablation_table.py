@@ -1,7 +1,7 @@
-"""`quorate sim --ablations`: removes each safeguard of an engine in turn, and shows the seed and the invariant that detect the removal.
+"""`quorate sim --ablations`: removes an engine's safeguards one at a time, and shows which seed and invariant detect each removal.
 
-A row is reported only if this command ran it. Any change to the simulator changes the run that a seed produces, so the seed in the table
-may no longer detect the removal. Other seeds are then tried in order, and the output reports this.
+Every reported result comes from an actual run. The ablation table lists a known failing seed for each safeguard, but any change to the
+simulator changes the run that a seed produces. If the listed seed no longer fails, other seeds are tried in order, and the output says so.
 """
 
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ COLUMNS = (Column("safeguard"), Column("removed"), Column("source"), Column("see
 
 @dataclass(frozen=True, slots=True)
 class RowResult:
-    """The result of running one row of the ablation table."""
+    """The result of testing an engine with one safeguard removed."""
 
     row: Row
     tried: int
@@ -35,7 +35,7 @@ def rows(engine: str) -> tuple[Row, ...]:
 
 
 def detect(row: Row, seeds_max: int) -> RowResult:
-    """Searches for a seed that detects the ablation, starting with the row's own seed if it has one."""
+    """Searches for a seed that violates an invariant when the safeguard in `row` is removed. Tries `row.seed` first, if it is set."""
     own = [] if row.seed is None else [row.seed]
     seeds = [*own, *(seed for seed in range(seeds_max) if seed != row.seed)][:seeds_max]
     for tried, seed in enumerate(seeds, 1):
@@ -46,7 +46,10 @@ def detect(row: Row, seeds_max: int) -> RowResult:
 
 
 def run_table(engine: str, seeds_max: int | None, *, json: bool) -> None:
-    """Runs all rows and prints the table. The command fails unless every ablation is detected. Ctrl-C prints the rows completed so far."""
+    """Tests every ablation of the engine and prints the results. Exits with code 1 if any ablation is not detected.
+
+    After Ctrl-C, the results collected so far are printed.
+    """
     table, results, interrupted = rows(engine), list[RowResult](), False
     with progress(len(table), silent=json) as show:
         try:

@@ -40,7 +40,10 @@ def bench(
     invocation: Invocation,
     kind: Annotated[str, typer.Argument(metavar="put|get|mixed")] = "put",
     ops: Annotated[
-        int, typer.Option("--ops", "-n", min=0, max=OPERATIONS_MAX, help="Stop after this many operations. 0 runs for --secs instead.")
+        int,
+        typer.Option(
+            "--ops", "-n", min=0, max=OPERATIONS_MAX, help="Stop after this many operations. With 0, run for the duration given by --secs."
+        ),
     ] = 0,
     secs: Annotated[
         float, typer.Option("--secs", "-s", metavar="SECONDS", min=0.1, max=3600, help="The duration of the run, unless --ops is given.")

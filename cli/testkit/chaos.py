@@ -1,7 +1,7 @@
 """`quorate chaos`: injects faults into the local cluster, shows them, and heals them.
 
-Every fault has a time to live, so no fault is left active by accident. If a fault must be ended explicitly, its command stays in the
-foreground and ends the fault when it exits for any reason.
+Every fault has a time to live, so no fault is left active by accident. Some faults cannot expire on their own. For those, the command stays
+in the foreground and ends the fault before exiting, whatever the reason for the exit.
 """
 
 import asyncio
@@ -44,7 +44,10 @@ Examples:
 
 
 class FaultGroup(TyperGroup):
-    """A command group that adds one command for each fault to the commands below. It loads the fault vocabulary only when needed."""
+    """A command group that has a subcommand for each kind of fault, in addition to the subcommands defined in this module.
+
+    The fault definitions are imported only when they are needed.
+    """
 
     def list_commands(self, ctx: "Context") -> list[str]:
         from quorate.testkit.chaos.faults.vocabulary import VERBS
@@ -72,15 +75,16 @@ chaos_report.add_to(chaos_app)
 def heal(
     invocation: Invocation,
     id: Annotated[
-        str | None, typer.Argument(metavar="[ID]", show_default=False, help="The id of one link fault. Default: all faults.")
+        str | None, typer.Argument(metavar="[ID]", show_default=False, help="The ID of the link fault to heal. Default: heal all faults.")
     ] = None,
 ) -> None:
     """Heal all faults, no matter who injected them, and verify that the cluster has recovered.
 
     Links are restored and probed, paused nodes are resumed, dead nodes are restarted, and disk and clock faults are cleared. If a node
-    rejects its damaged disk, that disk is set aside and the member is replaced with an empty one. It is safe to run this command again.
+    refuses to start because its data is damaged, the data is moved aside and the node rejoins with an empty disk. It is safe to run this
+    command more than once.
 
-    With ID, only that link fault is healed. If the fault has already ended, the command succeeds and reports how it ended.
+    If ID is given, only that link fault is healed. If the fault has already ended, the command succeeds and reports how the fault ended.
 
     Exits with code 1 if the cluster is not healthy afterwards.
 

@@ -1,6 +1,7 @@
-"""`quorate chaos VERB ...`: defines one command for each fault in the fault vocabulary.
+"""`quorate chaos VERB ...`: defines one command for each kind of fault.
 
-The vocabulary parses everything after the verb, so that commands, scenarios and error messages use the same syntax.
+The arguments after the verb are parsed by `testkit.chaos.faults.vocabulary`, so that commands, scenario files and error messages use the
+same syntax.
 """
 
 import asyncio
@@ -34,12 +35,12 @@ if TYPE_CHECKING:
 
 TTL = "30s"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
-"""The signals that, like Ctrl-C, make a foreground command end its fault before it exits."""
+"""The signals that are handled like Ctrl-C. A foreground command that receives one ends its fault and then exits."""
 
 
 @cache
 def command(word: str) -> "Command | None":
-    """Returns the command for a fault verb or one of its synonyms, or None if the word is neither."""
+    """Returns the command for a fault name, such as `isolate`, or for a synonym of that name. Returns None if the word is unknown."""
     verb = SYNONYMS.get(folded(word), folded(word))
     if verb not in VERBS:
         return None
@@ -52,7 +53,12 @@ def command(word: str) -> "Command | None":
             str, typer.Option("--for", metavar="TIME", help="The duration of the fault, such as 500ms, 10s or 5m. At most 1h.")
         ] = TTL,
         seed: Annotated[
-            int, typer.Option("--seed", min=0, help="The random seed, which selects the affected frames and the `random` node.")
+            int,
+            typer.Option(
+                "--seed",
+                min=0,
+                help="The random seed. It determines which frames are affected, and which node the target `random` refers to.",
+            ),
         ] = 0,
         hold: Annotated[bool, typer.Option("--hold", help="Wait until the fault ends, and report what it affected.")] = False,
     ) -> None:
@@ -86,7 +92,9 @@ def _help(verb: str) -> str:
 
 
 async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int, *, hold: bool, json: bool) -> None:
-    """Injects a fault and reports it. If this process is killed, a watchdog ends any fault that does not expire by itself."""
+    """Injects a fault and prints the result. If this process is killed, a watchdog process ends any fault that does not expire
+    by itself.
+    """
     from quorate.testkit.chaos.faults.fault_watchdog import FaultWatchdog
     from quorate.testkit.chaos.faults.injector import FaultInjector
 

@@ -1,4 +1,4 @@
-"""`quorate chaos report`: generates the HTML report of a chaos run from its record.
+"""`quorate chaos report`: generates the HTML report of a chaos run from the run's JSON record.
 
 The exit code is 0 if the report was written, regardless of the run's verdict. It is 64 for a usage error or if the report cannot be
 written, and 65 if the record cannot be read.
@@ -16,7 +16,9 @@ from quorate.cli.testkit.verification import VerifyCommand
 
 
 def report(
-    record: Annotated[Path, typer.Argument(metavar="RECORD.json", help="The record that `quorate chaos run` wrote.", show_default=False)],
+    record: Annotated[
+        Path, typer.Argument(metavar="RECORD.json", help="The JSON file in which `quorate chaos run` recorded the run.", show_default=False)
+    ],
     to: Annotated[
         Path | None,
         typer.Option(
@@ -31,11 +33,12 @@ def report(
 ) -> None:
     """Write the report of a chaos run as a self-contained HTML file.
 
-    The report shows the verdict, the replay command, and a timeline of faults, leaders, operations and latencies. It also shows which nodes
-    could reach each other at any moment, the failing key, and the messages between the nodes around the first violation.
+    The report shows the verdict, the command that replays the run, and a timeline of faults, leaders, operations and latencies. It also
+    shows which nodes could reach each other at any moment, the key whose check failed, and the messages between the nodes around the time
+    of the first violation.
 
-    Exit codes: 0 the report was written (regardless of the verdict), 64 the report cannot be written, 65 the file cannot be read or is not
-    a record.
+    The exit code is 0 if the report was written, regardless of the verdict. It is 64 if the report cannot be written, and 65 if the input
+    cannot be read or is not the record of a run.
 
     Examples:
 

@@ -1,7 +1,7 @@
 """`quorate chaos run` runs a scenario and reports a verdict. `quorate chaos scenarios` lists the built-in scenarios.
 
-The exit code reflects the verdict: 0 passed, 1 violated, 2 unknown or inconclusive. An invalid command or scenario exits with code 64, and
-an unavailable cluster with the same codes as in other commands.
+The exit code is 0 if the run passed, 1 if it found a violation, and 2 if the verdict is unknown or inconclusive. An invalid command or
+scenario results in code 64. An unavailable cluster results in the same exit codes as for other commands.
 """
 
 import asyncio
@@ -57,7 +57,7 @@ def run(
             "--workload",
             case_sensitive=False,
             metavar="NAME",
-            help="The client workload, as provided by an installed service. Default: keys.",
+            help="The name of the client workload. Installed services can provide additional workloads. Default: `keys`.",
         ),
     ] = None,
     duration: Annotated[
@@ -76,14 +76,15 @@ def run(
     ] = CHECK_TIMEOUT_S,
     json: JsonOption = False,
 ) -> None:
-    """Inject faults into a cluster under load, heal it, and check the responses that its clients received.
+    """Inject faults into a cluster under load, heal the cluster, and check the responses that its clients received.
 
-    The command starts a cluster behind a fault proxy, or uses a running local cluster. It applies load and injects the faults that the
-    scenario and the seed determine. It then heals the cluster, waits for convergence, reads every key from every node, and runs the
+    The command starts a cluster behind a fault proxy, or uses a running local cluster. It applies load and injects faults according to the
+    scenario and the seed. It then heals the cluster, waits for the nodes to converge, reads every key from every node, and runs the
     checkers. All observations are written to the --out directory.
 
-    Exit codes: 0 passed, 1 violated, 2 unknown or inconclusive (not a pass), 64 invalid command or scenario (nothing was started). On
-    Ctrl-C, SIGTERM or a closed terminal, the cluster is healed before the command exits.
+    The exit code is 0 if the run passed, 1 if it found a violation, and 2 if the verdict is unknown or inconclusive (which is not a pass).
+    If the command or scenario is invalid, nothing is started and the exit code is 64. On Ctrl-C, SIGTERM or a closed terminal, the cluster
+    is healed before the command exits.
 
     Examples:
 
@@ -179,7 +180,8 @@ def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord
     from quorate.cluster.security.tls.credentials import VARIABLES
     from quorate.testkit.chaos.execution import execute
 
-    # Workloads create their own clients, some in other processes. The caller's credentials are meant for another cluster or user.
+    # Remove the caller's credentials, which are meant for another cluster or user. Workloads create their own clients, some in other
+    # processes, and those clients read credentials from the environment.
     for variable in VARIABLES.values():
         os.environ.pop(variable, None)
     if data is not None:
@@ -195,7 +197,7 @@ def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord
     try:
         return execute(options, report_progress, data=data)
     except asyncio.CancelledError:
-        output.error_line("interrupted before anything was injected")
+        output.error_line("interrupted before any fault was injected")
         raise ExitWith(Exit.INTERRUPTED) from None
 
 
@@ -233,7 +235,7 @@ def _ms(time: float | None) -> str:
 def scenarios(json: JsonOption = False) -> None:
     """List the built-in scenarios of `quorate chaos run`.
 
-    Scenarios that are marked as controls must end with the verdict VIOLATED. They show that the checkers can detect violations.
+    Scenarios marked as controls are expected to end with the verdict VIOLATED. They demonstrate that the checkers can detect violations.
 
     Examples:
 

@@ -22,7 +22,9 @@ SEEDS_QUICK = 15
 SEEDS_MAX = 100_000
 SECONDS = 0.7
 ROUNDS = 6
-"""The default number of rounds, which is the minimum for a confidence interval (see testkit/comparison/measurements.py)."""
+"""The default number of times that each live measurement is repeated. Fewer repetitions would not yield a confidence interval (see
+testkit/comparison/measurements.py).
+"""
 TRIALS = 6
 WORKERS_MAX = 256
 LAGS_QUICK = (0, 1_000)
@@ -45,17 +47,23 @@ Seeds = Annotated[
         "-n",
         min=1,
         max=SEEDS_MAX,
-        help=f"The number of simulated crashes for each kind of election. More expensive measurements use fewer. Default: {SEEDS}.",
+        help="The number of seeds, and thus of simulated crashes, for each kind of election. More expensive measurements use fewer "
+        f"seeds. Default: {SEEDS}.",
         show_default=False,
     ),
 ]
 SimulatedOnly = Annotated[bool, typer.Option("--simulated-only", help="Skip the measurements on live nodes.")]
 LiveOnly = Annotated[bool, typer.Option("--live-only", help="Skip the simulator.")]
-Quick = Annotated[bool, typer.Option("--quick", help="Run only the simulator, with few seeds and without the lag of 100,000 writes.")]
+Quick = Annotated[
+    bool,
+    typer.Option("--quick", help="Run only the simulator, use few seeds, and skip the test of a follower that is 100,000 writes behind."),
+]
 Elections = Annotated[
     bool,
     typer.Option(
-        "--elections", help="Compare only leader election, in the simulator: the engines, bully, Chang-Roberts and Hirschberg-Sinclair."
+        "--elections",
+        help="Compare only leader election, in the simulator. Includes the engines and the bully, Chang-Roberts and "
+        "Hirschberg-Sinclair algorithms.",
     ),
 ]
 Transactions = Annotated[
@@ -70,9 +78,7 @@ Seconds = Annotated[
 ]
 Rounds = Annotated[
     int,
-    typer.Option(
-        "--rounds", min=1, max=1_000, help="The number of rounds on live nodes. Each round runs every measurement on every engine."
-    ),
+    typer.Option("--rounds", min=1, max=1_000, help="How many times to repeat each measurement of each engine on live nodes."),
 ]
 Trials = Annotated[
     int, typer.Option("--trials", min=0, max=1_000, help="The number of times that each engine's leader is killed on live nodes.")
@@ -83,7 +89,7 @@ Workload = Annotated[
         "--workload",
         case_sensitive=False,
         metavar="NAME",
-        help="The client workload on live nodes, as provided by an installed service. Default: writes.",
+        help="The client workload to run on live nodes, for example one from an installed service. Default: plain writes.",
         show_default=False,
     ),
 ]
@@ -112,13 +118,15 @@ def compare(
     json: Json = None,
     html: Html = None,
 ) -> None:
-    """Run the engines under the same load and faults, and print a table of results with the claims that they confirm or refute.
+    """Run the engines under the same load and faults, and print a table of results. The output also shows which common claims about the
+    engines the results confirm or refute.
 
-    The simulator counts the messages, bytes, delays and fsyncs of a write, and measures elections after crashes, lagging followers and
-    partitions. The same seeds produce the same table on any machine. Live nodes measure throughput, latency and failover time, and need an
-    otherwise idle machine.
+    The simulator counts the messages, bytes, message delays and fsyncs of a write. It also measures elections after crashes, and the
+    effects of lagging followers and partitions. The same seeds produce the same table on any machine. Throughput, latency and failover time
+    are measured on live nodes, which requires an otherwise idle machine.
 
-    Exit codes: 0 success, 1 some measurements failed (the table says which and why), 2 usage error, 130 interrupted.
+    The exit code is 0 for success, 1 if some measurements failed (the table says which and why), 2 for a usage error, and 130 if the
+    command was interrupted.
 
     Examples:
 
@@ -178,7 +186,7 @@ def compare(
 
 
 def _check(file: Path | None) -> None:
-    """Checks that an output file can be created, so that an error is reported before the measurements, which take minutes."""
+    """Checks that an output file can be created, so that a bad path is reported before minutes are spent on measurements."""
     if file is not None and (file.is_dir() or not file.absolute().parent.is_dir()):
         raise UsageError(f"cannot write {file}: specify a file in an existing directory")
 
@@ -198,7 +206,9 @@ def _elections(engines: tuple[str, ...], seeds: int, workers: int | None) -> "Re
 
 
 def _transactions(plan: "Plan") -> "Results":
-    """Compares the transaction modes. The code is loaded through an entry point, because it belongs to a higher layer."""
+    """Compares the transaction modes. The measurement code is loaded through an entry point, because this layer must not import it
+    directly.
+    """
     from importlib.metadata import entry_points
 
     [measure] = [point.load() for point in entry_points(group="quorate.comparisons", name="transactions")]
@@ -225,7 +235,7 @@ def _live(plan: "Plan | None", results: "Results") -> None:
 
 
 def _skipped_measurements(effort: "Effort", plan: "Plan | None", results: "Results", *, live_only: bool) -> list[tuple[str, str]]:
-    """Returns a description of each measurement that the options exclude, with the reason."""
+    """Returns a (description, reason) pair for each measurement that the options exclude."""
     from quorate.testkit.comparison.results import LAGS, TEXTBOOK, TEXTBOOK_LAG_MAX
 
     missing = []

@@ -1,6 +1,6 @@
 """Summarizes the simulator's results for many seeds, as text and as JSON.
 
-The summary does not depend on the order in which the seeds were run, and therefore not on the number of workers.
+The summary is the same regardless of the order in which the seeds were run and of the number of workers.
 """
 
 from dataclasses import dataclass, field, replace
@@ -14,7 +14,9 @@ from quorate.testkit.fault_names import ENGINE_FAULTS, recorded
 from quorate.text import counted
 
 FAILURES_SHOWN = 20
-"""The maximum number of failures to print, because a broken engine fails on nearly every seed. --json includes all of them."""
+"""The maximum number of failures to print. A limit is needed because a broken engine fails on nearly every seed. --json includes all
+failures.
+"""
 
 LINE_WIDTH = 120
 
@@ -53,7 +55,7 @@ class SeedTotals:
 
 
 def phase_letters() -> dict[str, str]:
-    """Assigns each phase the first letter of its name that no earlier phase uses."""
+    """Returns a unique one-letter abbreviation for each cluster phase. It is the first letter of the phase's name that is not yet taken."""
     taken: dict[str, str] = {}
     for phase in PHASES:
         taken[next(letter for letter in phase.upper() if letter.isalpha() and letter not in taken)] = phase
@@ -61,8 +63,10 @@ def phase_letters() -> dict[str, str]:
 
 
 def coverage_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
-    """Returns a table with a row per fault and a column per role. Each cell shows a letter for each phase reached, and a dot for the
-    others.
+    """Returns the lines of a coverage table, with a row per fault and a column per node role.
+
+    Each cell has one character per cluster phase. The character is the phase's letter if the fault was injected in that phase, and a dot
+    otherwise.
     """
     letters = phase_letters()
     rows = []
@@ -79,8 +83,9 @@ def coverage_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
 
 
 def unreached_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
-    """Summarizes the combinations that were never reached. Some are impossible, such as a transfer request to a node that is not the
-    leader.
+    """Summarizes the combinations of fault, node role and cluster phase that never occurred.
+
+    Some combinations are impossible, such as a leadership transfer request to a node that is not the leader.
     """
     every = [(fault, role, phase) for fault in ENGINE_FAULTS for role in ROLES for phase in PHASES]
     missing = sum(combination not in coverage for combination in every)

@@ -17,9 +17,9 @@ class SeedJob:
 
     engine: str
     case: Case
-    """The template for each run, in which only the seed is replaced."""
+    """The simulation parameters. Every run uses a copy that differs only in its seed."""
     ablation: str | None = None
-    """The name of the safeguard that is removed from the engine, the driver or the disk."""
+    """The name of the safeguard to remove from the engine, the driver or the disk, or None to keep all safeguards."""
 
     def subject(self) -> SystemUnderTest:
         if self.ablation is None:

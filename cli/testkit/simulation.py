@@ -12,7 +12,7 @@ from quorate.cli.options import JsonOption
 
 SEEDS = 100
 STEPS = 10_000
-"""The default number of events in the safety phase. A test checks that it equals the simulator's own default."""
+"""The default number of simulated events during which faults are injected. A test checks that this equals the simulator's own default."""
 STEPS_MAX = 10_000_000
 SEED_MAX = 1 << 62
 NODES_MAX = 9
@@ -49,7 +49,9 @@ Ablation = Annotated[
 Ablations = Annotated[
     bool,
     typer.Option(
-        "--ablations", help="Remove each safeguard in turn, and print the seed and the invariant that detect it.", rich_help_panel=MANY
+        "--ablations",
+        help="Remove the safeguards one at a time, and print the seed and the invariant that detect each removal.",
+        rich_help_panel=MANY,
     ),
 ]
 Seeds = Annotated[
@@ -82,7 +84,12 @@ Workers = Annotated[
 Seed = Annotated[int | None, typer.Option("--seed", "-s", min=0, max=SEED_MAX, help="Run only this seed.", rich_help_panel=ONE)]
 Only = Annotated[
     str | None,
-    typer.Option("--only", metavar="3,5-9|none", help="Inject only the faults with these numbers.", rich_help_panel=ONE),
+    typer.Option(
+        "--only",
+        metavar="3,5-9|none",
+        help="Inject only these faults, identified by their sequence numbers in the run.",
+        rich_help_panel=ONE,
+    ),
 ]
 Trace = Annotated[bool, typer.Option("--trace", help="Print the last lines of the trace.", rich_help_panel=ONE)]
 WholeTrace = Annotated[bool, typer.Option("--whole-trace", help="Print the whole trace.", rich_help_panel=ONE)]
@@ -91,7 +98,11 @@ TraceFile = Annotated[
 ]
 Shrink = Annotated[
     bool,
-    typer.Option("--shrink", help="Shrink a failing run. With many seeds, shrink the first one that fails.", rich_help_panel=ONE),
+    typer.Option(
+        "--shrink",
+        help="Reduce a failing run to a minimal one that still fails. With many seeds, reduce the first seed that fails.",
+        rich_help_panel=ONE,
+    ),
 ]
 
 
@@ -120,7 +131,8 @@ def sim(
     A seed determines everything: the nodes, links, disks, clocks, clients, and the schedule of faults. The same seed produces the same run
     on any machine.
 
-    Exit codes: 0 all invariants held, 1 an invariant was violated, 2 usage error, 4 a worker died, 130 interrupted.
+    The exit code is 0 if all invariants held, 1 if an invariant was violated, 2 for a usage error, 4 if a worker process died, and 130 if
+    the command was interrupted.
 
     Examples:
 
@@ -180,7 +192,7 @@ def checked_engine(engine: str) -> str:
 
 
 def checked_ablation(engine: str, name: str | None) -> str | None:
-    """Returns `name` after checking that it is in the engine's ablation table."""
+    """Returns `name` after checking that it identifies one of the engine's removable safeguards."""
     if name is None:
         return None
     from quorate.testkit.engine_simulator.ablations import rows_of

@@ -43,7 +43,9 @@ class ReportOptions:
 
 
 def fresh_seed() -> int:
-    """Returns a seed that has not been run before. It is the Unix time in milliseconds, so that even long runs do not overlap."""
+    """Returns the Unix time in milliseconds as a first seed. Time advances faster than seeds are used, so successive runs use different
+    seeds.
+    """
     return unix_ms()
 
 
@@ -53,7 +55,7 @@ def cores() -> int:
 
 @contextmanager
 def outcomes(job: SeedJob, seeds: Iterable[int], workers: int) -> Iterator[Iterator[SeedOutcome]]:
-    """Provides an iterator over the outcomes of the seeds as they complete. With one worker, the seeds run in this process."""
+    """Provides an iterator that yields the outcome of each seed as it completes. With one worker, the seeds run in this process."""
     if workers == 1:
         yield run_in_process(job, seeds)
     else:
@@ -147,7 +149,7 @@ def report_seed(job: SeedJob, seed: int, report_options: ReportOptions) -> Resul
 
 
 def run_one(job: SeedJob, report_options: ReportOptions) -> None:
-    """Runs and reports the job's own seed. The exit code shows whether it passed."""
+    """Runs the seed in `job.case` and prints the result. Exits with code 1 if an invariant was violated."""
     if report_seed(job, job.case.seed, report_options).violation is not None:
         raise ExitWith(Exit.NO)
 

@@ -1,4 +1,4 @@
-"""Prints a verdict on the terminal: the result, a short proof, the counts, and a note of what was omitted."""
+"""Prints a checker's verdict on the terminal, with a short proof, statistics, and a note about any omitted details."""
 
 import sys
 from collections.abc import Mapping, Sequence
@@ -66,7 +66,7 @@ def _finding(finding: "Finding", named: Mapping[int, str]) -> None:
 
 
 def _order(finding: "Finding") -> None:
-    """Prints the end of the longest valid order, and the candidates for the next operation."""
+    """Prints the last steps of the longest valid ordering of the operations, followed by the operations that cannot come next."""
     first = max(len(finding.order) - OPERATIONS_MAX, 0)
     _hidden(first, "earlier step")
     states = dict(enumerate(finding.states))

@@ -1,9 +1,10 @@
 """`quorate verify`: checks whether a consistent service could have produced a recorded history.
 
-The exit code reflects the verdict, so that scripts can rely on it: 0 valid, 1 invalid, 2 unknown. A usage error exits with code 64, and a
-file that cannot be read or checked with code 65. With several files, the worst result determines the exit code. An invalid history ranks
-first, because it proves a violation regardless of the other files. A file that could not be checked ranks second, and an unknown verdict
-third.
+The exit code is 0 if the history is valid, 1 if it is invalid, and 2 if the verdict is unknown. A usage error results in code 64, and a
+file that cannot be read or checked results in code 65.
+
+With several files, the worst result determines the exit code. An invalid history is the worst result, because it proves a violation
+regardless of the other files. Next is a file that could not be checked, followed by an unknown verdict.
 """
 
 import re
@@ -32,7 +33,9 @@ STDIN = "-"
 TIME_LIMIT_S = 60.0
 MEMORY_LIMIT = "2G"
 STATE_BYTES = 200
-"""The estimated memory for each state that the search keeps. Registers were measured at 127 bytes, and more complex states need more."""
+"""The estimated memory used by each state that the linearizability search stores. A register's state was measured at 127 bytes, and more
+complex states need more.
+"""
 WORST_FIRST = (1, Exit.UNREADABLE, 2, 0)
 """The per-file exit codes from worst to best: invalid, not checked, unknown, valid."""
 
@@ -70,7 +73,7 @@ def verify(
             "-l",
             case_sensitive=False,
             metavar="LEVEL",
-            help="The isolation level to check, for list-append.",
+            help="The isolation level to check. Applies only to the `list-append` model.",
             show_default=False,
         ),
     ] = None,
@@ -82,7 +85,10 @@ def verify(
         float, typer.Option("--time-limit", min=0.001, metavar="SECONDS", help="The time limit for each file.")
     ] = TIME_LIMIT_S,
     memory_limit: Annotated[
-        str, typer.Option("--memory-limit", metavar="SIZE", help="The memory limit of the search, such as 512M or 2GB, in powers of 1,024.")
+        str,
+        typer.Option(
+            "--memory-limit", metavar="SIZE", help="The memory limit of the checker, such as 512M or 2GB. Units are powers of 1,024."
+        ),
     ] = MEMORY_LIMIT,
     json: JsonOption = False,
 ) -> None:
@@ -90,8 +96,9 @@ def verify(
 
     FILE contains either JSON lines as Quorate records them, or a Jepsen history (EDN operations or the older log format).
 
-    Exit codes: 0 valid, 1 invalid (the operations that prove it are shown), 2 unknown because a limit was reached, 64 usage error, 65 a
-    file cannot be read or is not a history for that model. With several files, the worst result applies, in the order 1, 65, 2, 0.
+    The exit code is 0 if the history is valid, 1 if it is invalid (the operations that prove this are shown), and 2 if a limit was reached
+    before a verdict. It is 64 for a usage error, and 65 if a file cannot be read or is not a history for the model. With several files, the
+    worst result determines the exit code. From worst to best, the order is 1, 65, 2, 0.
 
     Examples:
 
@@ -126,7 +133,9 @@ def verify(
 
 
 def _check_names(model: str | None, level: str | None) -> None:
-    """Validates the model and the level before any file is read. Raises Misused with the valid names."""
+    """Validates the model and level names before any file is read. For an unknown name, raises a `Misused` error that lists the valid
+    names.
+    """
     from quorate.testkit.checkers.checks import CHECKS, find_checker
 
     if model is not None:
@@ -147,7 +156,7 @@ def _bytes_of(size: str) -> int:
 
 
 def _options(level: str | None, time_limit: float, memory_limit: str) -> list[str]:
-    """Returns the options that affect the verdict and differ from their defaults, for the replay command."""
+    """Returns the options to include in the command that reproduces this check. Options with default values are omitted."""
     words = ["--level", level] if level else []
     words += ["--time-limit", f"{time_limit:g}"] if time_limit != TIME_LIMIT_S else []
     return words + (["--memory-limit", memory_limit] if memory_limit != MEMORY_LIMIT else [])
@@ -166,7 +175,7 @@ def _check_file(file: str, model: str | None, level: str | None, budget: "Budget
     history = read_stream(sys.stdin.buffer, _name(file)) if file == STDIN else read(file)
     chosen = model or history.facts.get("model")
     if not isinstance(chosen, str):
-        raise BadRequest(f"{_name(file)} does not name its model; specify one with --model: {', '.join(CHECKS)}")
+        raise BadRequest(f"{_name(file)} does not name its model; specify one with --model ({', '.join(CHECKS)})")
     verdict = check(history, chosen, budget, level=level)
     return CheckedHistory(history, verdict, shlex.join(["quorate", "verify", file, "--model", chosen, *options]))
 
@@ -199,8 +208,9 @@ def _show(checked: "CheckedHistory", *, json: bool) -> None:
 
 
 def _print(act: Callable[[], None]) -> None:
-    """Runs a function that prints, and handles output errors. The exit code must reflect the verdict even if the output is closed or the
-    disk is full.
+    """Calls a function that prints output, and catches any write error.
+
+    The exit code must reflect the verdict even if standard output is closed or the disk is full.
     """
     try:
         act()

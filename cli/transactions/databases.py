@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from quorate.transactions.outbox.administration import OutboxStatus
 
 LETTERS_MAX = 500
-"""The maximum number of dead letters that one command can name."""
+"""The maximum number of dead letter IDs that one command accepts."""
 
 DatabasesOption = Annotated[
     list[str],
@@ -33,8 +33,8 @@ DatabasesOption = Annotated[
         "--database",
         metavar="NAME=env:VARIABLE",
         show_default=False,
-        help="The name under which applications declare the database, and the source of its URL: `env:VARIABLE` or `file:PATH`. "
-        "Repeatable.",
+        help="A database, given as the name that applications use for it and the source of its URL (`env:VARIABLE` or `file:PATH`). "
+        "May be repeated.",
     ),
 ]
 
@@ -50,10 +50,16 @@ def doctor(
     invocation: Invocation,
     databases: DatabasesOption,
     finish_orphans: Annotated[
-        bool, typer.Option("--finish-orphans", help="Commit the orphans of committed transactions, and roll back the others.")
+        bool,
+        typer.Option(
+            "--finish-orphans", help="Commit orphaned branches whose transaction was committed, and roll back all other orphaned branches."
+        ),
     ] = False,
     mode: Annotated[
-        _Mode, typer.Option("--mode", metavar="MODE", help="The mode in which applications declare these databases: xa, at or local.")
+        _Mode,
+        typer.Option(
+            "--mode", metavar="MODE", help="The transaction mode that applications use for these databases: `xa`, `at` or `local`."
+        ),
     ] = _Mode.XA,
 ) -> None:
     """Check that databases are ready for transactions.
@@ -94,10 +100,10 @@ def doctor(
 @surviving_hangup()
 @common_options(json=False)
 def work(invocation: Invocation, databases: DatabasesOption) -> None:
-    """Commit or roll back unfinished branches in databases until interrupted with Ctrl-C.
+    """Commit or roll back unfinished transaction branches in the given databases, until Ctrl-C is pressed.
 
-    Nodes do not store database passwords, so another process must apply their decisions. An application with a Coordinator does this
-    automatically. Use this command when no application that declares the databases is running.
+    Nodes do not store database passwords, so another process must apply the commit and rollback decisions to the databases. An application
+    that runs a `Coordinator` does this automatically. Use this command when no such application is running for these databases.
 
     Examples:
 
@@ -160,7 +166,7 @@ def explain(
         raise UsageError(
             "--database must not contain a password, because other users can read the command line; pass env:VARIABLE or file:PATH"
         )
-    logging.getLogger("sqlglot").setLevel(logging.ERROR)  # Its warnings echo the statement, including control characters.
+    logging.getLogger("sqlglot").setLevel(logging.ERROR)  # The warnings of sqlglot echo the statement, including any control characters.
     try:
         found = asyncio.run(explain_statement(address, statement))
     except BadRequest as refusal:
@@ -181,11 +187,21 @@ def outbox(
     databases: DatabasesOption,
     retry: Annotated[
         list[str] | None,
-        typer.Option("--retry", metavar="ID", show_default=False, help="Retry this dead letter, or `all` of them. Repeatable."),
+        typer.Option(
+            "--retry",
+            metavar="ID",
+            show_default=False,
+            help="Retry the dead letter with this ID. Use `all` to retry every dead letter. May be repeated.",
+        ),
     ] = None,
     drop: Annotated[
         list[str] | None,
-        typer.Option("--drop", metavar="ID", show_default=False, help="Delete this dead letter, or `all` of them. Repeatable."),
+        typer.Option(
+            "--drop",
+            metavar="ID",
+            show_default=False,
+            help="Delete the dead letter with this ID. Use `all` to delete every dead letter. May be repeated.",
+        ),
     ] = None,
 ) -> None:
     """Show the status of outboxes: unpublished messages, the relays that have claimed them, and dead letters with their last error.
@@ -208,7 +224,7 @@ def outbox(
         raise UsageError("--retry and --drop cannot be used together")
     chosen = retry or drop or []
     if len(chosen) > LETTERS_MAX:
-        raise UsageError(f"at most {LETTERS_MAX} dead letters can be named, got {len(chosen)}; use `all` to select every one")
+        raise UsageError(f"at most {LETTERS_MAX} dead letters can be specified, got {len(chosen)}; use `all` to select every one")
 
     async def work_on(name: str, address: str) -> "tuple[int, OutboxStatus]":
         connections = Connections(name, address)

@@ -1,4 +1,4 @@
-"""Formats the output of `quorate transactions`: the list, the timeline of one transaction, the locks and the outboxes.
+"""Formats the output of `quorate transactions`: the list of transactions, the timeline of one transaction, the locks and the outboxes.
 
 Names, reasons and errors come from other programs, so their control characters are escaped before they reach the terminal.
 """
@@ -67,7 +67,9 @@ def _branches(each: UnfinishedTransaction, now_ms: int) -> Iterator[list[str]]:
 
 
 class Lock(NamedTuple):
-    """An XA branch that is prepared or about to be, or an AT branch with the rows that it has locked."""
+    """A transaction branch that holds database locks. It is either an XA branch that is prepared or about to be prepared, or an
+    AT branch.
+    """
 
     database: str
     branch: str
@@ -75,7 +77,7 @@ class Lock(NamedTuple):
     state: str
     began_ms: int
     rows: str = ""
-    """The locked rows. This is empty for an XA branch, whose locks only the database knows."""
+    """The rows that an AT branch has locked. Empty for an XA branch, because only the database knows which rows are locked."""
 
 
 def locks_of(found: StatusReport, rows: Mapping[tuple[str, str], str]) -> list[Lock]:
@@ -113,7 +115,9 @@ def show_locks(locks: list[Lock], now_ms: int) -> None:
 
 
 def _duration(from_ms: int, to_ms: int) -> str:
-    """Formats the time between two timestamps. It is never negative, although they may come from different clocks."""
+    """Formats the time between two timestamps. A negative difference is shown as zero, because the timestamps can come from different
+    clocks.
+    """
     return format_duration(max(0, to_ms - from_ms))
 
 

@@ -1,4 +1,4 @@
-"""`quorate transactions messages`: shows and manages topics, consumer groups, held messages and dead letters."""
+"""`quorate transactions messages`: shows and manages topics, consumer groups, dead letters, and messages whose transaction is undecided."""
 
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from quorate.transactions.topics.records import FailedMessage
 
 PERIOD_YEARS_MAX = 3_000
-"""The longest accepted period. It allows `999999d`, which users write to mean "forever"."""
+"""The longest duration that --for and --since accept. It is large enough for `999999d`, which users write to mean "forever"."""
 T = TypeVar("T")
 
 SHOWN_LENGTH = 60
-"""The maximum length of a body in a table."""
+"""The maximum number of characters of a message body that a table shows."""
 
 HELP = """Show and manage transactional messages: topics and their consumer groups.
 
@@ -108,13 +108,14 @@ def drop(invocation: Invocation, topic: TopicArgument, group: GroupArgument, num
 def resolve(
     invocation: Invocation,
     transaction: Annotated[
-        str, typer.Argument(metavar="TRANSACTION", show_default=False, help="The id that `quorate transactions messages` shows.")
+        str,
+        typer.Argument(metavar="TRANSACTION", show_default=False, help="The transaction ID, as shown by `quorate transactions messages`."),
     ],
     outcome: Annotated[str, typer.Argument(metavar="OUTCOME", case_sensitive=False, show_default=False, help="`publish` or `drop`.")],
 ) -> None:
-    """Publish or drop messages that are waiting for a permanently lost database.
+    """Publish or drop the messages of a transaction whose outcome is unknown because its database is permanently lost.
 
-    Find out first whether their transaction committed.
+    Before you run this command, find out whether the transaction committed.
 
     Example:
 
@@ -137,7 +138,10 @@ def replay(
         typer.Option("--from", metavar="NUMBER", min=0, help="Start at this sequence number, even if that skips unconsumed messages."),
     ] = None,
     since: Annotated[
-        str | None, typer.Option("--since", metavar="TIME", help='Replay the messages of this recent period, such as "30m", "2h" or "1d".')
+        str | None,
+        typer.Option(
+            "--since", metavar="TIME", help='Replay the messages published within this duration before now, such as "30m", "2h" or "1d".'
+        ),
     ] = None,
 ) -> None:
     """Redeliver retained messages to a group.
@@ -147,7 +151,7 @@ def replay(
     - `quorate transactions messages replay orders billing --since 2h`
     """
     if (start is None) == (since is None):
-        raise UsageError("pass exactly one of --from NUMBER and --since TIME")
+        raise UsageError("specify either --from NUMBER or --since TIME, but not both")
     since_ms = None if since is None else unix_ms() - _parsed_ms("--since", since)
     first = _with_topics(invocation, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms))
     invocation.report({"topic": topic, "group": group, "next": first}, f"the group continues at message {first}")
@@ -191,7 +195,9 @@ def forget(
         str, typer.Argument(metavar="[GROUP]", show_default=False, help="The group to remove. [default: remove the topic]")
     ] = "",
 ) -> None:
-    """Remove an unused group with its dead letters, or remove a topic that has no groups with its messages.
+    """Remove an unused consumer group and its dead letters. Without GROUP, remove the topic and its messages.
+
+    A topic can be removed only if it has no consumer groups.
 
     Example:
 
@@ -268,7 +274,7 @@ def _as_json(found: "TopicsStatus") -> dict[str, output.Json]:
 
 
 def _body_repr(letter: "FailedMessage") -> str:
-    """Returns the repr of the decoded body, or of the stored bytes if they cannot be decoded."""
+    """Returns the `repr` of the decoded message body. If the body cannot be decoded, returns the `repr` of the stored bytes."""
     from quorate.transactions.topics.client.topics import UndecodableBody, decode_body
 
     try:

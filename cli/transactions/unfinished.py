@@ -61,7 +61,7 @@ def transactions(
 @transactions_app.command("show")
 @common_options()
 def show(invocation: Invocation, gid: GidArgument) -> None:
-    """Show one transaction: its timeline, its pending branches, their next attempt and their last error.
+    """Show the timeline of one transaction, and the next attempt and last error of each pending branch.
 
     The exit code is 1 if the coordinator has no record of the transaction.
 
@@ -200,7 +200,9 @@ def rollback(
 def resolve(
     invocation: Invocation,
     gid: GidArgument,
-    branch: Annotated[str, typer.Argument(metavar="BRANCH", show_default=False, help="The branch id that `show` prints.")],
+    branch: Annotated[
+        str, typer.Argument(metavar="BRANCH", show_default=False, help="The branch ID, as shown by `quorate transactions show`.")
+    ],
     outcome: Annotated[str, typer.Argument(metavar="committed|rolled-back", show_default=False, help="The actual outcome of the branch.")],
     reason: Annotated[
         str,

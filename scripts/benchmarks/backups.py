@@ -1,12 +1,12 @@
-"""Measures how much throughput a backup costs a fully loaded cluster, and how long a restore takes.
+"""Measures how much a backup reduces the throughput of a fully loaded cluster, and how long a restore takes.
 
     python -m scripts.benchmarks.backups [--keys 1000000] [--rounds 2]
 
 The load alternates every second between two identical three-node clusters, so that a slowdown of the machine affects both. One cluster is
-backed up with `quorate backup FILE`, including its verification. That command is suspended while the other cluster is under load. The
-clusters swap roles in each round.
+backed up with `quorate backup FILE`, which also verifies the backup. That command is suspended while the other cluster is under load. The
+clusters swap roles for each backup.
 
-The restore time covers running `quorate restore` for all nodes in parallel, starting the nodes, and the first write.
+The restore time covers running `quorate restore` for all nodes in parallel, starting the nodes, and completing the first write.
 """
 
 import argparse
@@ -67,7 +67,7 @@ async def fill(client: Client, key_count: int) -> None:
 
 
 async def turn(client: Client, key_count: int) -> float:
-    """Runs the load for one turn and returns the number of writes per second."""
+    """Writes random keys for `TURN_S` seconds and returns the number of writes per second."""
     puts = iter(lambda: client.put(key(randrange(key_count)), VALUE), None)
     return (await closed_loop.measure(puts, IN_FLIGHT, TURN_S, drain=True)).rate()
 
@@ -131,7 +131,8 @@ def main() -> None:
         file = Path(folder, "backup")
         with LocalCluster.create(Path(folder, "one")) as one, LocalCluster.create(Path(folder, "two")) as two:
             for cluster in (one, two):
-                cluster.configure_all({"log": {"snapshot_mib": 4096}})  # A snapshot would overlap the other cluster's turn.
+                # Avoid snapshots, which would still be running while the other cluster is measured.
+                cluster.configure_all({"log": {"snapshot_mib": 4096}})
                 cluster.start()
                 cluster.wait_ready()
             uvloop.run(back_up([one, two], file, options))

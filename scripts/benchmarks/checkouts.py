@@ -1,4 +1,4 @@
-"""Runs any checkout with the current interpreter and libraries, so that two checkouts differ only in their code."""
+"""Runs any checkout of Quorate with the current interpreter and libraries, so that only Quorate's code differs between measurements."""
 
 import argparse
 import os
@@ -14,7 +14,9 @@ class Checkout:
     """The `quorate` command of a checkout, and the environment in which a process imports that checkout's code."""
 
     def __init__(self, root: Path, scratch: Path) -> None:
-        """Writes the checkout's entry points under `scratch`, because the installed ones may refer to modules that the checkout lacks."""
+        """Writes the checkout's entry-point metadata under `scratch`. The installed entry points might refer to modules that the checkout
+        lacks.
+        """
         project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["project"]
         metadata = Path(tempfile.mkdtemp(dir=scratch), "quorate.dist-info")
         metadata.mkdir()

@@ -1,7 +1,7 @@
 """The base class for the three-member clusters under test, and the functions that take one measurement.
 
-One cluster may back several systems. For example, the etcd cluster is driven by its Go client ("etcd") and by a Python client
-("etcd-python").
+A `System` is a combination of a cluster and a client, so several systems can share one cluster. For example, the etcd cluster is measured
+with its Go client ("etcd") and with a Python client ("etcd-python").
 """
 
 import json
@@ -21,7 +21,7 @@ FILL_TIMEOUT_S = 120.0
 RESPONSE_TIMEOUT_S = 5.0
 MEMBERS = 3
 WRITERS_IN_FAILOVER = 16
-# A closed loop stops immediately. The slack covers connection setup, sorting a million latencies, and a busy machine.
+# Extra time allowed for a load generator to respond. It covers connection setup, sorting a million latencies, and a busy machine.
 SLACK_S = 60.0
 BEFORE_KILL_S = 0.5
 RECOVERY_WINDOW_S = 1.0  # The cluster counts as recovered if a write succeeded this close to the end of the load.
@@ -145,13 +145,13 @@ def samples(page: str, names: Iterable[str], label: str = "") -> float:
 
 
 def fill(system: System) -> None:
-    """Writes every key once, so that reads find a value and the first cell is not slower than the others."""
+    """Writes every key once, so that reads find a value and the first measurement is not slower than later ones."""
     for _ in system.client.request("fill", timeout_s=FILL_TIMEOUT_S):
         pass
 
 
 def cell(system: System, op: str, in_flight: int, durations: Durations) -> Row:
-    """Measures one cell of the results table: a closed loop with `in_flight` concurrent requests, after a warm-up."""
+    """Measures one operation at one concurrency level. After a warm-up, it runs a closed loop with `in_flight` concurrent requests."""
     cluster = system.cluster
     roles = cluster.roles()
     pids = {role: cluster.members[number].pid for role, number in roles.items()} | {"client": system.client.pid}
@@ -226,5 +226,5 @@ def longest_gap_ms(successes: list[float], killed_at: float, ended_at: float) ->
     before the kill.
     """
     if not successes or successes[0] > killed_at:
-        raise BenchError("no write succeeded before the kill of the leader")
+        raise BenchError("no write succeeded before the leader was killed")
     return round(closed_loop.longest_gap_ms(successes, killed_at - BEFORE_KILL_S, max(ended_at, successes[-1])), 1)

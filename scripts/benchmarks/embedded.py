@@ -1,4 +1,7 @@
-"""Measures the cost of an embedded node on each event loop. `python -m scripts.benchmarks.embedded` takes about 30 seconds."""
+"""Measures the startup time, idle CPU usage and write throughput of an embedded node, on asyncio and on uvloop.
+
+Run it with `python -m scripts.benchmarks.embedded`. It takes about 30 seconds.
+"""
 
 import asyncio
 import os
@@ -15,7 +18,7 @@ from quorate.testkit import closed_loop
 
 STARTS = 20
 WRITES = {1: 3_000, 64: 60_000}
-"""The number of writes to perform, by the number of requests in flight."""
+"""Maps each concurrency level to the number of writes to perform at that level."""
 IDLE_S = 10
 VALUE = "x" * 100
 

@@ -1,4 +1,7 @@
-"""Benchmarks that need a large state or a long run: memory per key, restart time, and snapshots and elections under load."""
+"""Benchmarks that need a large data set or a long run.
+
+They measure memory per key, restart time, latency during snapshots, and the number of elections under load.
+"""
 
 import json
 import signal
@@ -64,7 +67,9 @@ def _restart(cluster: Quorate, number: int, end: signal.Signals) -> float:
 
 
 def soak(system: System, cluster: Quorate, seconds: float, durations: Durations, progress: Progress) -> Row:
-    """Runs at full load for `seconds`. Every new term counts as a spurious election."""
+    """Applies full write load for `seconds` and counts elections. No faults are injected, so every new term indicates a
+    spurious election.
+    """
     fill(system)
     before = cluster.terms()
     deadline = time.monotonic() + seconds

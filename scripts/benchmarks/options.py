@@ -16,7 +16,7 @@ QUORATE_OPS = ("held-handover", "task-handover")
 """Operations that are measured on Quorate only."""
 LOCK_OPS = ("lock", "handover", *QUORATE_OPS)
 LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
-"""The peer clients whose locks are measured."""
+"""The clients of other systems that are included in the lock benchmarks."""
 IN_FLIGHT_MAX = 4096
 KILL_AT_S = 4.0
 FAILOVER_S = 16.0
@@ -25,12 +25,12 @@ DESCRIPTION = """\
 Benchmark Quorate on this machine, alone or against etcd, ZooKeeper and Redis.
 
 Each cluster has three members with default settings, and all data is on one file system. In every round, the systems take turns
-on each cell (one operation at one concurrency), so that a slowdown of the machine affects all of them. Compare ratios within one
+on each operation and concurrency level, so that a slowdown of the machine affects all of them. Compare ratios within one
 run, never absolute figures from different runs.
 
 The load consists of closed loops with N requests in flight, over 10,000 random keys with 100-byte values. One process drives
-Quorate with ordinary `await client.put(...)` calls. The peers are driven by their native Go and Java clients ("etcd", "zookeeper")
-and by Python clients from PyPI ("etcd-python", ...). At the end, every write that Quorate acknowledged is read back. The system
+Quorate with ordinary `await client.put(...)` calls. The other systems use their native Go and Java clients ("etcd", "zookeeper")
+and Python clients from PyPI ("etcd-python", ...). At the end, every write that Quorate acknowledged is read back. The system
 "quorate" uses Raft, and --engines adds clusters with other engines."""
 EXAMPLES = """\
 examples:
@@ -111,7 +111,7 @@ def parse(words: list[str]) -> Options:
         prog="scripts/bench", description=DESCRIPTION, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--against", type=_names(PEERS), default=[], metavar="LIST", help=f"peers to compare with: {','.join(PEERS)}")
+    add("--against", type=_names(PEERS), default=[], metavar="LIST", help=f"other systems to compare with: {','.join(PEERS)}")
     add(
         "--engines",
         type=_names(ENGINES),
@@ -120,7 +120,13 @@ def parse(words: list[str]) -> Options:
         help=f"Quorate engines to measure in addition to raft: {','.join(ENGINES)}",
     )
     add("--baseline", type=checkout_path, metavar="DIR", help="another checkout to compare with; its nodes and client are measured too")
-    add("--clients", type=_names(KINDS), default=list(KINDS), metavar="LIST", help="peer clients to use: native,python (default: both)")
+    add(
+        "--clients",
+        type=_names(KINDS),
+        default=list(KINDS),
+        metavar="LIST",
+        help="which clients to use for the other systems: native,python (default: both)",
+    )
     add(
         "--ops",
         type=_names((*OPS, *LOCK_OPS)),
@@ -129,8 +135,13 @@ def parse(words: list[str]) -> Options:
         "none with --state or --soak)",
     )
     add("--in-flight", type=_counts, default=[1, 16, 64, 256], metavar="LIST", help="requests in flight (default: 1,16,64,256)")
-    add("--secs", type=_positive, metavar="N", help="seconds to measure each cell, after a 2 s warm-up (default: 10; with --quick: 2)")
-    add("--rounds", type=_count, metavar="N", help="number of interleaved rounds (default: 5; with --quick: 2)")
+    add(
+        "--secs",
+        type=_positive,
+        metavar="N",
+        help="seconds to measure each operation at each concurrency, after a 2 s warm-up (default: 10; with --quick: 2)",
+    )
+    add("--rounds", type=_count, metavar="N", help="number of times to repeat each measurement (default: 5; with --quick: 2)")
     add("--trials", type=_count, metavar="N", help="number of failovers per system (default: the number of rounds)")
     add("--quick", action="store_true", help="use short measurements and few rounds; not accurate enough to publish")
     add("--state", action="store_true", help="measure memory per key, restart time and snapshots with a million small keys")
@@ -146,12 +157,12 @@ def parse(words: list[str]) -> Options:
         action="store_true",
         help="compare only the in-process rate limiters, circuit breakers and hashing with libraries from PyPI",
     )
-    add("--locks", action="store_true", help="measure writes and all lock operations; skips peer clients that have no locks")
+    add("--locks", action="store_true", help="measure writes and all lock operations; skips clients that do not support locks")
     add("--json", type=Path, metavar="FILE", help="write the results to this file, one JSON row per line")
     add("--data", type=Path, metavar="DIR", help="an existing directory for the data of all systems (default: a temporary one)")
     add("--spread-reads", action="store_true", help="send Quorate's reads to all nodes in turn instead of to the leader")
-    add("--only-peers", action="store_true", help="do not measure Quorate")
-    add("--install-peers", action="store_true", help="install the peers from Debian packages and exit")
+    add("--only-peers", action="store_true", help="measure only the systems given with --against, and not Quorate")
+    add("--install-peers", action="store_true", help="install etcd, ZooKeeper and Redis from Debian packages and exit")
     given = parser.parse_args(words)
     if given.only_peers and (not given.against or given.state or given.soak):
         parser.error("--only-peers requires --against and cannot be combined with --state or --soak")

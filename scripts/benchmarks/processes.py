@@ -26,7 +26,7 @@ def _die_with_parent() -> None:
 
 
 class Children:
-    """All processes that this run started."""
+    """Starts, tracks and terminates the child processes of a benchmark run."""
 
     def __init__(self) -> None:
         self._running: list[subprocess.Popen[bytes]] = []
@@ -34,7 +34,9 @@ class Children:
     def spawn(
         self, command: Sequence[str | Path], log: Path, *, piped: bool = False, env: dict[str, str] | None = None
     ) -> subprocess.Popen[bytes]:
-        """Starts `command` and appends its output to `log`. With `piped`, standard input and output are pipes instead."""
+        """Starts `command` and appends its output to `log`. If `piped` is true, standard input and output are pipes, and only standard
+        error is logged.
+        """
         with log.open("ab") as out:
             child = subprocess.Popen(
                 [str(word) for word in command],
@@ -77,7 +79,7 @@ class Children:
 
 
 class LoadGenerator:
-    """A long-lived load generator process. It reads one request per line, and ends each response with a JSON row."""
+    """A long-lived load generator process. It reads one request per line, and the last line of each response is a JSON object."""
 
     def __init__(self, child: subprocess.Popen[bytes], name: str, log: Path) -> None:
         self.child = child
@@ -87,7 +89,7 @@ class LoadGenerator:
         self._unread = b""
 
     def request(self, *words: object, timeout_s: float) -> Iterator[str]:
-        """Sends one request and yields each line of the response. The last line is the JSON row."""
+        """Sends one request and yields each line of the response. The last line is a JSON object with the results."""
         assert self.child.stdin is not None
         deadline = time.monotonic() + timeout_s
         try:

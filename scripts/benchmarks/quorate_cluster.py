@@ -15,7 +15,7 @@ from quorate.testkit.comparison.engines import REFERENCE
 
 CLIENT = (sys.executable, Path(__file__).parent / "load" / "quorate_load.py")
 BASELINE = "baseline"
-"""The name of the system that runs the checkout given with --baseline."""
+"""The name under which the results of the --baseline checkout are reported."""
 SYNC_COUNTER = "quorate_log_sync_count_total"
 
 
@@ -26,7 +26,7 @@ def system_name(engine: str) -> str:
 
 class Quorate(Cluster):
     def __init__(self, children: Children, data: Path, engine: str = REFERENCE, groups: Sequence[str] = (), root: Path = ROOT) -> None:
-        """Configures nodes that host `groups` in addition to the default group and run the checkout at `root`."""
+        """Configures three nodes that run the checkout at `root`. The nodes host `groups` in addition to the default group."""
         super().__init__(children, data)
         self.name = data.name
         self.checkout = Checkout(root, data)

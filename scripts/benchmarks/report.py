@@ -1,6 +1,7 @@
-"""Prints the final report: the machine, a table for each operation, ratios, CPU usage and performance checks.
+"""Prints the final report: a description of the machine, a table for each operation, ratios, CPU usage and performance checks.
 
-Each figure is the median over all rounds, with the minimum and maximum. Ratios are computed within each round, and their median is shown.
+Each measurement is repeated in several rounds. The report shows the median over all rounds, with the minimum and maximum. Ratios are
+computed within each round, and the median ratio is shown.
 """
 
 from collections.abc import Iterable
@@ -28,7 +29,9 @@ def spread(values: list[float], digits: int = 1) -> str:
 
 
 def format_roles(values: list[dict[str, float]], roles: Iterable[str], digits: int) -> str:
-    """Formats the median of each role over all rounds, as in "leader / follower / follower"."""
+    """Formats the median value for each of `roles`, separated by slashes. An example is the CPU usage of the leader and of each
+    follower.
+    """
     if not values:
         return NOTHING
     return " / ".join(f"{median(value.get(role, 0.0) for value in values):,.{digits}f}" for role in roles)
@@ -137,7 +140,9 @@ class Report:
         self._console.print(table)
 
     def _engines(self, results: Results, op: str, title: str) -> None:
-        """Prints each engine's figures as a fraction of Raft's. Unlike in the peer table, Raft is the denominator."""
+        """Prints each engine's results divided by Raft's results. Note that the table printed by `_ratios` has Raft in the numerator
+        instead.
+        """
         engines = [system for system in results.systems(op) if system.startswith("quorate-")]
         if not engines:
             return

@@ -14,7 +14,9 @@ class Results:
         return [row for row in self._rows if all(row.get(name) == value for name, value in fields.items())]
 
     def systems(self, op: str) -> list[str]:
-        """Returns the systems that have results for `op`. Quorate comes first, and the others follow in start order."""
+        """Returns the names of the systems that have results for `op`. Quorate comes first, and the rest follow in the order they were
+        started.
+        """
         found = list(dict.fromkeys(str(row["system"]) for row in self._rows if row["op"] == op))
         return sorted(found, key=lambda system: system != "quorate")
 
@@ -25,7 +27,7 @@ class Results:
         return [float(str(row[field])) for row in rows if field in row]
 
     def by_role(self, field: str, rows: list[Row]) -> list[dict[str, float]]:
-        """Returns the values of a field that has one figure per role."""
+        """Returns the value of `field` from each row, for a field that maps roles (such as leader or client) to numbers."""
         return [figures for row in rows if isinstance(figures := row.get(field), dict)]
 
     def median(self, field: str, **fields: object) -> float | None:
@@ -33,17 +35,17 @@ class Results:
         return median(values) if values else None
 
     def ratios(self, field: str, op: str, peer: str, in_flight: int) -> list[float]:
-        """Returns the ratio quorate / peer for each round."""
+        """Returns Quorate's value of `field` divided by the value for the system `peer`, once for each repetition of the measurement."""
         return self.quotients(field, op, ("quorate", peer), in_flight)
 
     def quotients(self, field: str, op: str, systems: tuple[str, str], in_flight: int) -> list[float]:
-        """Returns the first system's figure divided by the second's, for each round that has both."""
+        """Returns the first system's value of `field` divided by the second system's, for each repetition in which both were measured."""
         above, below = (
             {row["round"]: float(str(row[field])) for row in self.rows(op=op, system=system, in_flight=in_flight)} for system in systems
         )
         return [above[round_] / below[round_] for round_ in above if below.get(round_)]
 
     def ratio(self, field: str, op: str, peer: str, in_flight: int) -> float | None:
-        """Returns the median of the per-round ratios."""
+        """Returns the median of the values from `ratios`, or None if there are none."""
         ratios = self.ratios(field, op, peer, in_flight)
         return median(ratios) if ratios else None

@@ -1,4 +1,4 @@
-"""Runs a benchmark: starts the requested systems, measures them in interleaved rounds, verifies the writes, reports and cleans up."""
+"""Runs a benchmark: starts the requested systems, measures them alternately, verifies the writes, prints the report and cleans up."""
 
 import atexit
 import itertools
@@ -91,7 +91,10 @@ class Run:
         return system
 
     def measure(self) -> None:
-        """Runs all rounds. The systems take turns within each cell, and a different system goes first in each round."""
+        """Runs all measurements, repeating them `options.rounds` times.
+
+        Each measurement is taken on every system before the next measurement starts. A different system goes first in each repetition.
+        """
         options = self._options
         cells = [(op, n) for op in options.ops if op != "failover" for n in options.in_flight]
         trials = options.trials if "failover" in options.ops else 0
@@ -110,7 +113,9 @@ class Run:
                     self._take(system, {"round": round_}, partial(failover, system, options.durations, round_))
 
     def _take(self, system: System, facts: Row, measure: Callable[[], Row]) -> None:
-        """Takes one measurement. A peer or engine that fails is skipped from then on, but a failure of Quorate's Raft aborts the run."""
+        """Takes one measurement. If it fails on Quorate with Raft, the run is aborted. Any other system that fails is skipped
+        from then on.
+        """
         if system.name in self.broken:
             return
         try:
@@ -123,14 +128,15 @@ class Run:
             _show_logs(self._data, f"client-{system.name}.log", f"{system.cluster.data.name}/log")
 
     def _facts(self, system: System, op: str, round_: int) -> Row:
-        """Returns the additional fields that are needed to compare a row with others."""
+        """Returns the fields that record the conditions of a measurement, so that its result can be matched with comparable results."""
         ours = isinstance(system.cluster, Quorate)
         spread: Row = {"spread_reads": self._options.spread_reads} if ours and op == "read" else {}
         return {"round": round_} | spread
 
     def verify(self) -> bool:
-        """Reads back every key with an acknowledged write, on each Quorate engine that has not failed. Returns True if no write
-        was lost.
+        """Reads back every key that has an acknowledged write, and returns True if no write was lost.
+
+        Only Quorate clusters are checked, and clusters on which a measurement failed are skipped.
         """
         intact = True
         for system in self._systems:
@@ -142,7 +148,7 @@ class Run:
         return intact
 
     def estimate_s(self) -> float:
-        """Returns the estimated duration of all rounds."""
+        """Returns the estimated duration of all measurements, in seconds."""
         options, durations = self._options, self._options.durations
         cells = sum(op != "failover" for op in options.ops) * len(options.in_flight) * options.rounds
         failovers = options.trials * sum(system.fails_over for system in self._systems) * ("failover" in options.ops)
@@ -150,7 +156,7 @@ class Run:
         return cells * len(self._systems) * each + failovers * (durations.failover + AROUND_FAILOVER_S)
 
     def run_endurance(self) -> None:
-        """Runs --state and --soak, each on a new cluster and with no other cluster running."""
+        """Runs the --state and --soak benchmarks. Each benchmark gets a new cluster, and no other cluster runs at the same time."""
         options = self._options
         for wanted, name in ((options.state, "state"), (options.soak_s > 0, "soak")):
             if not wanted:

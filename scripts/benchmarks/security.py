@@ -1,8 +1,8 @@
 """Measures the cost of TLS and role-based access control. `python -P scripts/benchmarks/security.py [ROUNDS]` takes about a minute.
 
-The load alternates between two three-node clusters. One is unsecured. The other uses TLS and a user whose role has 50 key ranges. Then one
-process connects many clients to the secured leader at once, while another process pings it. The slowest ping response is an upper bound on
-how long the leader's event loop can delay a heartbeat.
+The load alternates between two three-node clusters. One cluster is unsecured. The other uses TLS and a user whose role covers 50 key
+ranges. Afterwards, one process connects many clients to the secured leader at once, while another process pings the leader. The slowest
+ping response is an upper bound on how long the leader's event loop can delay a heartbeat.
 """
 
 import asyncio

@@ -2,9 +2,9 @@
 
     python -m scripts.benchmarks.starts [--baseline CHECKOUT] [--rounds 15]
 
-Each figure is the median of user plus system time, which depends less on the machine's load than elapsed time does. All programs run in
-turn in every round. A first round, which is not counted, caches the bytecode. A node is the only member of a new cluster, and is killed as
-soon as it is ready. `--baseline` also measures another checkout, with the same interpreter and libraries.
+Each result is the median of user plus system time, which depends less on the machine's load than elapsed time does. Every program runs once
+in each round. An extra first round fills the bytecode cache and is not counted. The measured node is the only member of a new cluster, and
+is killed as soon as it is ready. `--baseline` also measures another checkout, with the same interpreter and libraries.
 """
 
 import argparse
@@ -27,7 +27,7 @@ from scripts.benchmarks.processes import BenchError
 
 REFERENCE = 'python -c "import asyncio"'
 POLL_S = 0.05
-"""The polling interval. It is long enough for the probes to be a negligible part of a node's CPU time."""
+"""The interval between readiness checks. It is long enough that answering them takes a negligible part of the node's CPU time."""
 READY_TIMEOUT_S = 60.0
 
 
@@ -85,7 +85,7 @@ def is_ready_by_http(cluster: LocalCluster) -> bool:
 
 
 def measure(serving: LocalCluster, stopped: LocalCluster, checkout: Checkout, directory: Path) -> Iterator[tuple[str, float]]:
-    """Runs each program of the checkout once, and yields its name and its CPU time in seconds."""
+    """Runs each measured program once from the given checkout, and yields the program's name and CPU time in seconds."""
     commands = {
         REFERENCE: [sys.executable, "-c", "import asyncio"],
         "quorate --version": [*checkout.quorate, "--version"],

@@ -1,4 +1,4 @@
-"""Checks the results of a run against Quorate's expected performance, mostly relative to its peers."""
+"""Checks the results of a run against Quorate's performance targets. Most targets are relative to etcd or ZooKeeper."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ CPU_US_MAX = {"client": 25.0, "leader": 30.0, "follower1": 12.0}
 FAILOVER_MS_MAX = 300.0
 STRONG_ENGINES = ("zab", "multipaxos", "kraft")
 ENGINE_RATIO_MIN = 0.8
-"""The minimum write throughput of an engine, as a fraction of Raft's."""
+"""The minimum expected write throughput of an engine, as a fraction of Raft's throughput."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ class Target:
     text: str
     measured: str
     met: bool | None
-    """True if the target was met, or None if this run did not measure it."""
+    """True if the target was met, False if it was missed, or None if this run did not measure it."""
 
 
 def judge(results: Results) -> Iterator[Target]:
@@ -61,7 +61,7 @@ def _writes(results: Results) -> Iterator[Target]:
 
 
 def _engines(results: Results) -> Iterator[Target]:
-    """Yields targets only for the engines that were measured, so a run without --engines has none."""
+    """Yields the throughput targets of the engines selected with --engines."""
     for engine in STRONG_ENGINES:
         for in_flight in (64, 256):
             ratios = results.quotients("ops_per_s", "write", (f"quorate-{engine}", "quorate"), in_flight)
@@ -71,12 +71,13 @@ def _engines(results: Results) -> Iterator[Target]:
 
 
 def _locks(results: Results) -> Iterator[Target]:
-    """Yields targets only if locks were measured."""
+    """Yields the performance targets for locks, if locks were measured."""
     for peer, least in (("etcd", 2.5), ("zookeeper-python", 5.0)):
         if ratio := results.ratio("ops_per_s", "lock", peer, 64):
             yield _compare(f"locks at 64: at least {least} x {peer}", ratio, ge, least)
     put = results.median("p50_ms", op="write", system="quorate", in_flight=1)
-    # Only held-handover ensures that the next contender is already waiting. With empty blocks it may still be joining the queue.
+    # Only `held-handover` ensures that the next contender is already waiting. If the lock is released at once, the contender might not be
+    # queued yet.
     for in_flight in results.in_flight("held-handover"):
         handed = results.median("p50_ms", op="held-handover", system="quorate", in_flight=in_flight)
         if put and handed and in_flight > 1:

@@ -1,13 +1,13 @@
 """scripts/bench --transactions: measures distributed transactions on two PostgreSQL databases, and the overhead of their coordinator.
 
-The systems take turns in each round. The first four run one UPDATE by primary key in each of two databases:
+The following variants are measured in turn, several times each. The first four run one UPDATE by primary key in each of two databases:
 
     quorate    two XA branches, with the decision replicated on a three-node cluster
     memory     the same branches with an in-memory coordinator, which shows the maximum throughput of the databases
     one-put    the same branches plus one plain put, which is the minimum cost of a replicated decision and the baseline for XA
     local      two independent, concurrent local commits, which show the cost of atomicity
 
-Three systems use only the cluster:
+Three variants use only the cluster:
 
     keys       a transaction that writes one key in each of two groups
     decisions  transactions that are only registered and decided
@@ -63,7 +63,9 @@ TARGETS = (
     ("decisions", "puts", 64, 1 / 3),
     ("keys", "puts", 64, 0.1),
 )
-"""Each target: a system, its baseline, the number of transactions in flight, and the minimum ratio of their rates."""
+"""The performance targets. Each tuple has a system, its baseline, the number of transactions in flight, and the minimum
+throughput ratio.
+"""
 GROUPS = "one", "two"
 FAILOVER_IN_FLIGHT = 16
 KILL_AFTER_S, AFTER_KILL_S = 2.0, 5.0
@@ -82,7 +84,7 @@ class MemoryLog(CoordinatorLog):
 
 
 class OnePutLog(MemoryLog):
-    """A coordinator log that skips registration and waits for one plain put before each decision."""
+    """A coordinator log that does not register transactions, and performs one replicated `put` for each decision."""
 
     async def decide(self, gid: str, *, commit: bool, timeout: float, **more: object) -> tuple[Outcome, str]:
         await self._client.group(DEFAULT_GROUP).put("bench/decision", gid)
@@ -107,7 +109,9 @@ class MemoryCoordinator(Coordinator):
 
 
 class LocalSessions(UncoordinatedTransfers):
-    """Runs two local transactions in ORM sessions, as XA branches do, so that the two systems differ only in how they commit."""
+    """Runs two local transactions in ORM sessions. XA branches also use ORM sessions, so the two benchmarks differ only in how
+    they commit.
+    """
 
     @asynccontextmanager
     async def session(self, database: Database) -> AsyncIterator[AsyncSession]:
@@ -116,7 +120,7 @@ class LocalSessions(UncoordinatedTransfers):
 
 
 class Load:
-    """Provides one unit of work for each system."""
+    """Provides the operation to measure for each of the variants in `SYSTEMS`."""
 
     def __init__(self, client: Client, urls: Sequence[str]) -> None:
         self._client = client
@@ -126,9 +130,9 @@ class Load:
         self._xa, self._automatic = TwoPhaseTransfers(self._tx, *urls), AtTransfers(self._tx, *urls)
         engines = self._xa.bank.engine, self._xa.shop.engine
         self._plain = create_async_engine(urls[0], pool_size=CONNECTIONS_MAX, max_overflow=0)
-        """An engine without the event listeners that a Coordinator installs."""
+        """A SQLAlchemy engine without the event listeners that a `Coordinator` installs."""
         self.added = 0
-        """The total amount that the single-row systems have added to the balances."""
+        """The total amount that the `update`, `images` and `at` benchmarks have added to the balances."""
         self._groups = [self._tx.keys(group) for group in GROUPS]
         self._rng = Random(7)
         self.works: dict[str, Callable[[], Awaitable[object]]] = {
@@ -222,7 +226,7 @@ async def failover(load: Load, cluster: Quorate, client: Client) -> Row:
 
 async def _measure(options: Options, data: Path, children: Children, emit: Callable[[Row], None], progress: Callable[[str], None]) -> bool:
     for folder in (data, data.parent):
-        folder.chmod(0o755)  # PostgreSQL does not run as root, and needs access to its data directory below these.
+        folder.chmod(0o755)  # PostgreSQL runs as another user, who must be able to reach the data directory inside these directories.
     cluster = Quorate(children, data / "quorate", groups=GROUPS)
     cluster.start()
     async with AsyncExitStack() as running:
@@ -263,7 +267,7 @@ def _spread(figures: Sequence[float]) -> tuple[str, str]:
 
 
 def report(rows: Sequence[Row]) -> None:
-    """Prints the medians over all rounds. Ratios are computed within each round."""
+    """Prints the median results. Ratios are computed separately for each repetition, and the median ratio is shown."""
     console = Console()
     results = Results(list(rows))
 

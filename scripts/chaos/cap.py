@@ -39,7 +39,7 @@ async def cap(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     others = [name for name in lab.cluster.names if name != old_leader]
     async with Client(lab.cluster.endpoints) as anywhere:
         await RecordedClient(anywhere, lab.recorder).put(lab.keys + KEY, "old")
-    # The clients connect before the partition, because each must already know its node.
+    # The clients connect before the partition starts, because each client must already have discovered its node.
     async with side(lab, *others) as majority, side(lab, old_leader) as minority, GossipReplicas(lab.cluster.names) as replicas:
         fault = await lab.injector.begin(parse(f"isolate {old_leader}"), ttl_s=60)
         replicas.cut_off(old_leader)

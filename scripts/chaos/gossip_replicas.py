@@ -14,7 +14,7 @@ from quorate.primitives.gossip.sockets import Sockets
 from quorate.testkit.engine_simulator.faults.shapes import isolate
 
 CONVERGED_S = 60.0
-"""The timeout for convergence, which normally takes far less time."""
+"""How long to wait for the replicas to converge. Convergence normally takes far less time."""
 
 
 class PartitionedSockets(Sockets):

@@ -36,7 +36,7 @@ from quorate.testkit.checkers.verdict import Budget, Verdict
 from quorate.testkit.closed_loop import Driver, Requests, longest_gap_ms
 
 KEYS = 8
-"""The number of keys. Half of the calls go to the first key, and the rest are spread over all keys."""
+"""The number of keys. Half of the calls go to the first key, and the remaining calls are spread over all keys."""
 TIMEOUT_S = 2.0
 """The client timeout. It is longer than an election, so that a call that waits for a new leader still succeeds."""
 CHECK_S = 60.0
@@ -52,7 +52,7 @@ class Laboratory:
     seed: int
     recorder: Recorder = field(init=False)
     keys: str = field(init=False)
-    """The prefix of all keys in the recording. It is unique, so that no read returns a value that was written outside the recording."""
+    """The prefix of all keys in the recorded history. It is unique, so every value that is read was written during this recording."""
     driver: Driver = field(init=False)
     """The load driver, which records the start and end time of each call."""
 
@@ -72,8 +72,9 @@ class Laboratory:
         return await asyncio.to_thread(self.cluster.wait_leader, other_than=other_than)
 
     async def wait_converged(self) -> None:
-        """Waits until all nodes report the same leader. After a partition heals, an isolated leader may briefly keep acting as
-        the leader.
+        """Waits until all nodes report the same leader.
+
+        After a partition heals, the formerly isolated leader can briefly continue to act as the leader.
         """
         deadline_s = time.monotonic() + READY_S
         while True:
@@ -87,7 +88,7 @@ class Laboratory:
 
     @asynccontextmanager
     async def load(self, clients: int = 8) -> AsyncIterator[None]:
-        """Runs `clients` clients that read and write during the block, each with one call in flight."""
+        """Runs `clients` concurrent read/write loops for the duration of the `async with` block. Each loop has one call in flight."""
         async with Client(self.cluster.endpoints, timeout=TIMEOUT_S) as client:
             loops = [self.driver.repeat(self._calls(RecordedClient(client, self.recorder), number)) for number in range(clients)]
             async with self.driver.running(loops):
@@ -103,13 +104,19 @@ class Laboratory:
         return sum(1 for _ in self.driver.spans()) + self.driver.errors.total()
 
     def gap_ms(self, since_s: float) -> float:
-        """Returns the longest interval without a response, starting at the last response before `since_s` (a `time.perf_counter` value)."""
+        """Returns the longest interval without a response since `since_s`, which is a `time.perf_counter` value.
+
+        The first interval starts at the last response before `since_s`.
+        """
         answers = [ended for _, ended in self.driver.spans()]
         before = max((at for at in answers if at <= since_s), default=since_s)
         return longest_gap_ms([before, *answers], since_s, max([since_s, *answers]))
 
     async def phase(self, fault: str, seconds: float) -> tuple[tuple[str, ...], Mapping[str, int]]:
-        """Measures the load under `fault`, or without a fault if it is empty. Returns a row for PHASE_HEADING and the fault's counters."""
+        """Measures the load for `seconds` while `fault` is active. An empty `fault` means that no fault is injected.
+
+        Returns a pair: a table row that matches `PHASE_HEADING`, and counts of what the fault affected.
+        """
         errors_before = self.driver.errors.total()
         self.driver.begin_measuring()
         active = await self.injector.begin(parse(fault), seed=self.seed) if fault else None
@@ -146,9 +153,10 @@ async def laboratory(options: argparse.Namespace) -> AsyncIterator[Laboratory]:
 def run(
     about: str, program: Callable[[Laboratory, argparse.Namespace], Awaitable[Verdict]], *, engine: str = "raft", **more: float
 ) -> None:
-    """Parses the arguments, runs `program`, prints the verdict and exits with its code: 0 valid, 1 invalid, 2 unknown.
+    """Parses the arguments, runs `program` and prints the verdict.
 
-    `more` declares additional options with their defaults.
+    Exits with code 0 if the history is valid, 1 if it is invalid, and 2 if the verdict is unknown. Each keyword argument in `more` adds a
+    command-line option with that default value.
     """
     parser = demo.argument_parser(about, **more)
     parser.add_argument(

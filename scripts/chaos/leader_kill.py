@@ -19,7 +19,7 @@ from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.demo import table
 
 CALM_S = 1.0
-"""The duration of the load before and after each kill, so that there are responses on both sides of the gap."""
+"""How long the load runs before and after each kill, so that responses are recorded both before and after the outage."""
 
 
 async def leader_kill(lab: Laboratory, options: argparse.Namespace) -> Verdict:

@@ -43,7 +43,11 @@ SCENARIOS = [name for name in scenario_files.names() if not scenario_files.named
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The result of one run. `away` is the longest unavailability in election timeouts, or None if the run had no isolated fault."""
+    """The result of one run.
+
+    `away` is the longest unavailability, measured in election timeouts. It is None if no fault qualified for that measurement, for example
+    because all faults overlapped.
+    """
 
     engine: str
     scenario: str

@@ -76,7 +76,7 @@ async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
 
 
 async def run_round(lab: Laboratory, rng: Random) -> str:
-    """Runs one round under load and returns a description of its fault."""
+    """Injects one random fault under load, ends the fault, and returns its description."""
     async with lab.load():
         await asyncio.sleep(CALM_S)
         fault = await lab.injector.begin(parse(rng.choice(FAULTS)), seed=rng.getrandbits(32))
@@ -89,7 +89,10 @@ async def run_round(lab: Laboratory, rng: Random) -> str:
 
 
 def unexpected_exits(lab: Laboratory) -> str:
-    """Describes each node that stopped unexpectedly, with the end of its log. No fault here damages a disk, so no exit is expected."""
+    """Describes each node that stopped unexpectedly, including the end of its log.
+
+    None of this script's faults damages a disk, so no node should exit on its own.
+    """
     lab.cluster.endings.check_all(lab.cluster.record.nodes)
     return "\n".join(
         "\n".join((f"{ending.node} stopped unexpectedly: {ending.what}. Last log lines:", *ending.log))
@@ -98,14 +101,14 @@ def unexpected_exits(lab: Laboratory) -> str:
 
 
 async def compact(lab: Laboratory) -> None:
-    """Deletes the round's keys and compacts their old versions, so that any remaining memory growth indicates a leak."""
+    """Deletes the keys written in the current recording and compacts the history, so that any remaining memory growth indicates a leak."""
     async with connect(lab.cluster.endpoints) as client:
         await client.delete_prefix(lab.keys)
         await client.compact((await client.stats()).revision)
 
 
 def largest_mib(lab: Laboratory) -> int:
-    """Returns the resident memory of the largest running node."""
+    """Returns the highest resident memory usage among the running nodes, in MiB."""
     return round(max((each.memory_mib for name, each in sample_resources(lab.cluster).items() if name in lab.cluster.names), default=0))
 
 

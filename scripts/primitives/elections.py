@@ -34,7 +34,11 @@ class Resource:
 
 
 def show(name: str) -> None:
-    """Prints one algorithm's leaders before the partition and three seconds into it, and the result of the old leader's late write."""
+    """Runs one election algorithm through a partition and prints a table row.
+
+    The row shows the leader before the partition, the leaders three seconds after it starts, and the result of a late write by the old
+    leader.
+    """
     nodes = election_cluster(name, SEED, nodes=NODES)
     old = settled_leader(nodes, SEED)
     [(_, old_epoch)] = nodes.leading()

@@ -43,7 +43,9 @@ class FencedCell(Cell):
 
 
 async def work(endpoints: str, stops: bool) -> None:
-    """Runs one of the two worker processes. The token that it prints represents its write."""
+    """Runs one of the two worker processes. The worker prints its fencing token, and the parent process performs the write with
+    that token.
+    """
     async with connect(endpoints) as client:
         try:
             async with Lock("cells", on=client, ttl=TTL_S if stops else LONG_TTL_S) as grant:
@@ -52,7 +54,7 @@ async def work(endpoints: str, stops: bool) -> None:
                     os.kill(os.getpid(), signal.SIGSTOP)
                 print(token, flush=True)
                 if stops:
-                    await asyncio.Event().wait()  # A block that has lost its lock is cancelled at its first await.
+                    await asyncio.Event().wait()  # If the lock is lost, the body of `async with` is cancelled at its next await.
                 print("finished", flush=True)
         except LockLost as lost:
             print(f"LockLost: {lost}", flush=True)

@@ -46,7 +46,7 @@ class Member:
         self.address = ""
         self.sees_all = asyncio.Event()
         self.deaths: dict[str, float] = {}
-        """The time at which this member declared each peer dead, by peer name."""
+        """Maps each peer's name to the time at which this member declared the peer dead."""
         self.has_seen_a_death = asyncio.Event()
         self.suspicions = 0
         self.process: Process | None = None

@@ -35,7 +35,7 @@ STYLE = """
 
 
 class Moment(NamedTuple):
-    """The status that each surviving node has for the killed node, `ms` milliseconds after the kill."""
+    """Each surviving node's view of the killed node's status, `ms` milliseconds after the kill."""
 
     ms: int
     statuses: Sequence[Status]

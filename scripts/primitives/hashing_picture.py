@@ -14,10 +14,10 @@ from quorate.testkit.reports.svg import element, text
 PAGE = Path(__file__).parents[2] / "docs/images/hashing.svg"
 NODES = ("a", "b", "c")
 WEIGHT = 0.1
-"""This weight gives each node 16 points, which are few enough to distinguish. A node of weight 1 has 160."""
+"""This weight gives each node 16 points on the ring, few enough to tell apart in the picture. A node of weight 1 has 160 points."""
 KEYS = [f"user/{number}" for number in range(60)]
 OUTER, INNER, KEY = 130, 112, 95
-"""The distances of the ring's edges and of the keys from the centre."""
+"""The radii of the ring's outer edge, its inner edge, and the circle on which the keys are drawn."""
 WIDTH, HEIGHT = 820, 330
 
 

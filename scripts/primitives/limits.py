@@ -29,7 +29,7 @@ class Measured(NamedTuple):
     """The guaranteed maximum number of allowed requests in any second, as long as the cluster is reachable."""
     most: int
     per_s: float
-    """The average rate before the pause."""
+    """The average number of allowed requests per second, measured before the processes pause."""
     entries_per_use: float
     cut_off_count: int
     """The number of times that a process was disconnected from the cluster."""

@@ -20,7 +20,7 @@ from quorate.testkit.demo import temporary_cluster
 
 TTL_S = 2.0
 AROUND_S = 1.0
-"""The duration of the load before the leader is killed and after it is replaced."""
+"""How long the load runs before the leader is killed, and again after a new leader is elected."""
 
 HOLD = f"""
 import asyncio, sys
@@ -36,7 +36,7 @@ asyncio.run(main())
 
 
 async def kill_holder(endpoints: str) -> float:
-    """Kills the lock holder and returns the seconds until the next grant."""
+    """Kills the lock holder and returns the number of seconds until a waiting client acquires the lock."""
     holder = await asyncio.create_subprocess_exec(sys.executable, "-c", HOLD, endpoints, stdout=asyncio.subprocess.PIPE)
     try:
         assert holder.stdout is not None
@@ -57,7 +57,9 @@ async def kill_holder(endpoints: str) -> float:
 
 
 async def kill_leader(cluster: LocalCluster) -> tuple[float, float]:
-    """Kills the leader and returns the longest intervals, in seconds, without a grant and without an acknowledged write."""
+    """Kills the leader and returns two durations in seconds: the longest gap between lock acquisitions and the longest gap
+    between writes.
+    """
     grants, writes = Driver(), Driver()
 
     async def take(client: Client) -> None:

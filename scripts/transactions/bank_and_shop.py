@@ -17,7 +17,7 @@ from quorate.testkit.databases.servers import PostgreSQL, Server, running
 
 BALANCE = 1_000
 VOTE_S = 0.5
-"""How long `shop` takes to vote."""
+"""How long the `shop` database takes to prepare a transaction, and thus to vote."""
 TABLE = f"""
     CREATE TABLE account(id INT PRIMARY KEY, balance INT NOT NULL CHECK (balance >= 0), held INT NOT NULL DEFAULT 0 CHECK (held >= 0));
     INSERT INTO account VALUES (1, {BALANCE})
@@ -42,7 +42,9 @@ async def naive_payment(bank: str, shop: str, cents: int, *, service_s: float = 
 
 
 class BankAndShop:
-    """The databases and the cluster. `bank` and `shop` are URLs for asyncpg, and `url` returns a URL for SQLAlchemy."""
+    """The two databases and the cluster. The `bank` and `shop` attributes are URLs for asyncpg, and the `url` method returns a URL for
+    SQLAlchemy.
+    """
 
     def __init__(self, server: Server, cluster: LocalCluster) -> None:
         self.cluster = cluster
@@ -102,7 +104,9 @@ class BankAndShop:
         return await self.query("SELECT balance FROM account", "bank"), await self.query("SELECT balance FROM account", "shop")
 
     async def wait_for_row(self, timeout_s: float) -> str:
-        """Updates the bank's row as another customer, and returns how long that took."""
+        """Updates the account row in `bank` from a separate connection, as another customer would. Returns the time taken, formatted for
+        display.
+        """
         connection = await asyncpg.connect(self.bank)
         began_s = time.perf_counter()
         try:
@@ -115,7 +119,10 @@ class BankAndShop:
 
 
 def run(about: str | None, program: Callable[[BankAndShop, float], Awaitable[None]], *, seconds: float) -> None:
-    """Runs a script. `seconds` is the default duration of its wait or fault, which the command line can override."""
+    """Sets up the databases and the cluster, and runs `program`.
+
+    `seconds` is the default value of --seconds, which sets the duration of the script's wait or fault.
+    """
     options = demo.argument_parser(about, seconds=float(seconds)).parse_args()
 
     async def main() -> None:

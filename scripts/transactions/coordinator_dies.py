@@ -32,7 +32,7 @@ def declare(coordinator: Coordinator, *urls: str) -> list[Database]:
 
 
 async def pay(endpoints: str, *urls: str) -> None:
-    """Makes the payment, in the process that will be killed. Without endpoints, it uses the naive coordinator."""
+    """Makes the payment. This function runs in the process that will be killed. If `endpoints` is empty, it uses the naive coordinator."""
     if not endpoints:
         await naive_payment(*urls, 100)
         return

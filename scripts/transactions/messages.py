@@ -7,9 +7,9 @@
 
     writes      single-key writes
     sent        messages outside transactions
-    decided     the broker alone: a half message is stored, and then its transaction is decided
+    decided     only the broker's work: storing an undecided (half) message and then deciding its transaction
     alone       complete transactions that contain only a message
-    half        complete transactions with a message and an in-memory database whose commit decides
+    half        complete transactions with a message and an in-memory database, whose commit determines the outcome
     consumed    the sent messages, received and acknowledged by one consumer
 
 Usage: python scripts/transactions/messages.py [IN_FLIGHT] [SECONDS] [ROUNDS]

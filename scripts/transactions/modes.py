@@ -49,14 +49,14 @@ class Payments(ABC):
     """Stores the two balances and makes payments in one mode."""
 
     pause_s = 0.002
-    """The delay between two updates by the other customer."""
+    """The delay between the updates of a second customer, who contends with the payment for the bank's balance."""
 
     @abstractmethod
     async def reset(self) -> None: ...
 
     @abstractmethod
     async def visit(self) -> None:
-        """Updates the bank's balance as the other customer."""
+        """Updates the bank's balance on behalf of a second customer, who contends with the payment."""
 
     @abstractmethod
     async def total(self) -> int: ...
@@ -67,7 +67,7 @@ class Payments(ABC):
 
 
 class InDatabases(Payments):
-    """Keeps the balances in two databases, and updates them with one of the comparison's `Transfers` classes."""
+    """Keeps the balances in two databases, and updates them through a `Transfers` object."""
 
     def __init__(self, transfers: Transfers) -> None:
         self._transfers = transfers
@@ -85,7 +85,7 @@ class InDatabases(Payments):
         await self._execute(self._transfers.bank, "UPDATE account SET balance = balance RETURNING id")
 
     async def total(self) -> int:
-        """Returns the total, including reserved money, which still belongs to the bank's customer."""
+        """Returns the sum of both balances. Reserved money is included, because it still belongs to the bank's customer."""
         databases = self._transfers.bank, self._transfers.shop
         return sum(await asyncio.gather(*(self._execute(database, "SELECT balance + held FROM account") for database in databases)))
 
@@ -97,7 +97,7 @@ class InDatabases(Payments):
 
 
 class ByMessage(InDatabases):
-    """Sends a message in one local transaction. Its consumer awaits the service and then updates the shop's row."""
+    """Debits the bank and sends a message in one local transaction. The message's consumer awaits the service and then credits the shop."""
 
     async def pay(self, service: Service, arriving: int) -> None:
         transfers, topic = self._transfers, f"payments of {arriving} at {time.monotonic()}"
@@ -157,7 +157,11 @@ class InGroups(Payments):
 
 
 async def observe(payments: Payments, service: Service, arriving: int = CENTS) -> tuple[float, float]:
-    """Makes one payment. Returns the other customer's longest wait and the time for which readers saw a wrong total, both in ms."""
+    """Makes one payment and returns two durations in milliseconds.
+
+    The first is the longest wait of a concurrent customer. The second is the total time during which readers saw a wrong sum of the
+    balances.
+    """
     visits, readings = Driver(), Driver()
     wrong: list[bool] = []
 
@@ -185,7 +189,9 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
         await asyncio.sleep(SERVICE_S)
 
     def service_while_cut_off() -> Service:
-        """Returns a service that pauses a majority of the nodes on its first call only, even if the payment is retried."""
+        """Returns a simulated service call that pauses a majority of the nodes. If the payment is retried, the nodes are not
+        paused again.
+        """
         to_stop = list(setup.cluster.names[:2])
 
         async def cut_off() -> None:

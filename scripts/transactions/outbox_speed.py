@@ -56,7 +56,7 @@ class Consumer:
 
 @asynccontextmanager
 async def program(url: str, consumer: Consumer | None = None) -> AsyncIterator[Outbox]:
-    """Yields a running outbox, which has a relay only if a consumer is given."""
+    """Yields a running outbox. A relay publishes its messages only if `consumer` is given."""
     shop = Connections("shop", url)
     outbox = Outbox(shop, consumer and consumer.publish, RelaySettings(attempts=20, lease_s=60, backoff_s_max=60))
     await outbox.start()

@@ -1,11 +1,12 @@
-"""Shared code of the Python load generators: the request protocol on standard input, and the measurement of one cell.
+"""The code shared by the Python load generators. It reads requests from standard input and performs one measurement for each.
 
 Each line is one request: `fill`, `write|read|lock|handover IN_FLIGHT WARM_S SECONDS`, or a request that a specific generator adds. The
-generator prints @start and @end around the measured period, and then one JSON row. `lock` acquires and releases uncontended locks.
-`handover` measures the time from the release of a contended lock until the next contender acquires it.
+generator prints @start and @end around the measured period, and then the results as one line of JSON. `lock` acquires and releases
+uncontended locks. `handover` measures the time from the release of a contended lock until the next contender acquires it.
 
-A generator runs in an environment that holds only a peer's client, or with another checkout's Quorate. It therefore imports the load driver
-and the quantile function through the symbolic links closed_loop.py and quantiles.py in this folder, and never from the package.
+A generator runs either in an environment that contains only another system's client, or with another checkout of Quorate. It therefore
+cannot import the load driver and the quantile function from this checkout's package. It imports them through the symbolic links
+closed_loop.py and quantiles.py in this folder.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ VALUE = b"v" * 100
 CONNECTIONS_MAX = 8
 LOCKS_PER_LOOP = 100
 HELD_S = 0.005
-"""The hold time in held-handover: long enough for the previous holder to rejoin the queue before the lock is released."""
+"""How long the `held-handover` benchmark holds the lock. This is long enough for the previous holder to rejoin the wait queue."""
 # Each loop cycles through a precomputed random key sequence of this length, so that choosing a key adds no cost to the measurement.
 WALK_LENGTH = 4_096
 
@@ -44,7 +45,7 @@ def respond(**fields: object) -> None:
 
 
 class Cell(Driver):
-    """One measurement. Notifies the harness when the measured period begins and ends."""
+    """A load driver for one measurement. It prints @start and @end to notify the harness when the measured period begins and ends."""
 
     def begin_measuring(self) -> None:
         print("@start", flush=True)
@@ -84,7 +85,10 @@ async def take_own_locks(cell: Cell, lock: Lock, loop_number: int) -> None:
 
 
 async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float) -> None:
-    """Times each acquisition from `released[0]`, the moment at which the previous holder began to release the lock."""
+    """Acquires and releases a contended lock in a loop, and records the handover times.
+
+    Each handover is timed from `released[0]`, the moment at which the previous holder began to release the lock.
+    """
     cell.recorded.append(spans := [])
     while not cell.stopping.is_set():
         async with lock("one"):
@@ -95,7 +99,7 @@ async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float
 
 
 async def lock_loops(op: str, locks: list[Lock], in_flight: int, warm_s: float, measured_s: float) -> None:
-    """Measures and reports the `lock` load or a handover load, spread over `locks` (one per connection)."""
+    """Runs the lock or handover benchmark named by `op` and prints the results. `locks` has one lock factory for each connection."""
     cell, released = Cell(), [perf_counter()]
     held_s = HELD_S if op == "held-handover" else 0.0
     chosen = zip(range(in_flight), itertools.cycle(locks))
@@ -119,7 +123,7 @@ Connect = Callable[[int], Coroutine[None, None, Client]]
 async def _measure(connect: Connect, connections_max: int, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
     clients = [await connect(i) for i in range(min(in_flight, connections_max))]
     requests = itertools.cycle(client.write if op == "write" else client.read for client in clients)
-    cell = Cell(Exception)  # Any exception from a peer's client counts as a failed request.
+    cell = Cell(Exception)  # Any exception from the client library counts as a failed request.
     await cell.measure((cell.repeat(map(next(requests), itertools.cycle(walk()))) for _ in range(in_flight)), measured_s, warm_s=warm_s)
     cell.report()
     for client in clients:

@@ -1,7 +1,7 @@
-"""Tracks the values that each key may hold after a set of writes. The value read back at the end must be one of them.
+"""Tracks the values that each key could hold after a set of writes, so that the values read back at the end can be checked.
 
-The rule follows from the linearizability of a register: a write can be the last one unless an acknowledged write began after it ended. A
-write without a definite outcome may still take effect at any later time, so its value remains possible forever.
+The rule follows from linearizability. A write can be the last write to its key unless another acknowledged write began after it ended. A
+write with an unknown outcome might still take effect at any later time, so its value remains possible forever.
 """
 
 from collections.abc import Iterable
@@ -9,9 +9,9 @@ from math import inf
 from typing import NamedTuple
 
 REFUSED = -inf
-"""The end time of a write that definitely did not take effect."""
+"""The sentinel end time for a write that definitely did not take effect."""
 UNCERTAIN = inf
-"""The end time of a write that may have taken effect, or may still do so."""
+"""The sentinel end time for a write that might have taken effect, or might still do so."""
 
 
 class Write(NamedTuple):
@@ -24,7 +24,7 @@ class Write(NamedTuple):
 
 
 class Ledger:
-    """The possible values of each key."""
+    """Tracks the values that each key could hold, given the recorded writes."""
 
     def __init__(self) -> None:
         self._possible: dict[int, set[bytes]] = {}
@@ -40,7 +40,7 @@ class Ledger:
         return sum(map(len, self._uncertain.values()))
 
     def settle(self, writes: Iterable[Write]) -> None:
-        """Records a batch of finished writes. Each of them must have begun after all previously recorded writes ended."""
+        """Records a batch of finished writes. Every write in the batch must have begun after all previously recorded writes ended."""
         writes = list(writes)
         latest: dict[int, float] = {}
         for write in writes:

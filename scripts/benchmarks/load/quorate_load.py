@@ -45,7 +45,7 @@ SETTLE_S = 1.0
 
 
 class Writer:
-    """One write loop. Its n-th write goes to the n-th key of its sequence, with a value that consists of the writer's name and n."""
+    """One write loop. Its n-th write goes to the n-th key in `keys`, and the value consists of the writer's name and n."""
 
     def __init__(self, name: bytes, keys: list[int]) -> None:
         self._head = name.ljust(len(VALUE) - NUMBER_BYTES, b".")
@@ -58,7 +58,7 @@ class Writer:
         return self._head + number.to_bytes(NUMBER_BYTES, "big")
 
     def run(self, cell: Cell, client: Client, count: int | None = None) -> Loop:
-        """Returns the loop, which ends after `count` writes or with the cell."""
+        """Returns a coroutine that runs the write loop. The loop ends after `count` writes, or when the measurement `cell` stops."""
         put, head, chosen = client.put, self._head, itertools.islice(itertools.cycle(self._walk), count)
         puts = (put(KEYS[index], head + number.to_bytes(NUMBER_BYTES, "big")) for number, index in enumerate(chosen))
         return cell.repeat(puts, self._acknowledged, self._on_error)
@@ -77,12 +77,12 @@ class Writer:
 
 
 def read_loop(cell: Cell, client: Client) -> Loop:
-    """Returns one loop of linearizable reads."""
+    """Returns a coroutine that performs linearizable reads in a loop."""
     return cell.repeat(map(client.get, itertools.cycle([KEYS[number] for number in walk()])))
 
 
 class Load:
-    """Handles the requests of the harness, and tracks the values that they wrote."""
+    """Handles the requests of the benchmark harness, and tracks the values written so far."""
 
     def __init__(self, endpoints: list[str], *, spread_reads: bool) -> None:
         self._endpoints = endpoints
@@ -153,8 +153,9 @@ class Load:
         respond(raw_bytes=count * (len(b"small-%08d" % 0) + len(SMALL_VALUE)))
 
     async def snapshot(self, in_flight: int) -> None:
-        """Measures latency without a snapshot, and then while each node takes one, the leader last. Half of the loops write and
-        half read.
+        """Measures latency first without a snapshot, and then while each node in turn takes a snapshot.
+
+        The leader takes its snapshot last. Half of the load loops write, and the other half read.
         """
         cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(in_flight // 2)]

@@ -1,7 +1,8 @@
 """Load generator for Redis that uses redis-py's asyncio client with hiredis. Usage: redis_load.py ENDPOINT.
 
 See generator.py for the requests. As with the other systems, there are at most eight connections. redis-py sends one command at a time on
-each. With more requests in flight, the loops wait for a free connection, and that wait is part of the measured latency.
+each connection. With more than eight requests in flight, the loops wait for a free connection, and that wait is part of the measured
+latency.
 """
 
 import sys

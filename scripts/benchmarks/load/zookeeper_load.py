@@ -1,7 +1,7 @@
 """Load generator for ZooKeeper that uses the Python client kazoo. Usage: zookeeper_load.py SERVERS. See generator.py for the requests.
 
 kazoo is based on threads, and its asynchronous calls are the fastest way to use it. Each response starts the next request on kazoo's
-callback thread. A read is a sync followed by a get on the same session, which preserves their order.
+callback thread. A read consists of a `sync` request followed by a `get` request. Both use the same session, so they are executed in order.
 """
 
 import itertools
@@ -54,7 +54,7 @@ class Loop:
 
 
 def measure_threads(cell: Cell, warm_s: float, measured_s: float) -> None:
-    """The equivalent of `Cell.measure` for loops that run in threads."""
+    """Times the warm-up and the measured period for loops that run in threads, and then tells the loops to stop."""
     time.sleep(warm_s)
     cell.begin_measuring()
     time.sleep(measured_s)

@@ -1,5 +1,6 @@
 """scripts/bench --local: compares the in-process primitives with equivalent libraries from PyPI.
 
-Each subject has a module that lists its comparisons in COMPARISONS. They run in a separate virtual environment that contains the libraries.
-Results are calls per CPU second. Ratios are computed within each round, and their median is reported.
+Each kind of primitive has a module that lists its comparisons in `COMPARISONS`. The comparisons run in a separate virtual environment that
+contains the libraries. Results are given in calls per CPU second. The measurements are repeated in several rounds. Ratios are computed
+within each round, and the median ratio is reported.
 """

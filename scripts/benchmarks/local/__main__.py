@@ -1,4 +1,7 @@
-"""Prints one JSON row per line. Run `python -m benchmarks.local ROUNDS` in the environment that contains the libraries."""
+"""Runs all comparisons and prints each result as a line of JSON.
+
+Run `python -m benchmarks.local ROUNDS` in the virtual environment that contains the libraries being compared.
+"""
 
 import json
 import sys

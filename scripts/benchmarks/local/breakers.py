@@ -1,4 +1,4 @@
-"""Compares circuit breakers by calling a coroutine function that succeeds immediately through each library's decorator."""
+"""Compares the overhead of circuit breakers. Each library's decorator wraps a coroutine function that returns immediately."""
 
 from collections.abc import Awaitable, Callable
 

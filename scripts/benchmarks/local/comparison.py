@@ -1,11 +1,14 @@
-"""Runs the same workload with several libraries in one process, in time slices so short that a slowdown affects all of them."""
+"""Runs the same workload with several libraries in one process.
+
+The libraries alternate in short time slices, so that a slowdown of the machine affects all of them equally.
+"""
 
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 SLICE_S = 0.08
-"""The CPU time that each library gets in each round."""
+"""The CPU time, in seconds, for which one library runs before the next library is measured."""
 
 Workload = Callable[[int], Awaitable[None]]
 """A function that performs the operation the given number of times."""

@@ -1,4 +1,4 @@
-"""Compares the lookup of a key's node among 100 nodes. Like Quorate, both libraries give each node 160 points on the ring."""
+"""Compares how fast consistent hashing libraries find the node for a key, with 100 nodes. Every hash ring has 160 points per node."""
 
 from collections.abc import Callable
 from itertools import cycle, islice
@@ -35,7 +35,7 @@ DICTIONARY = dict.fromkeys(KEYS, "10.0.0.1:11211")
 
 
 def hash_and_dictionary(key: str) -> str:
-    """Does the minimum work of any table lookup: one hash and one dictionary access."""
+    """Computes one hash and reads one dictionary entry. This is a lower bound on the cost of any table-based lookup."""
     xxh64_intdigest(key.encode())
     return DICTIONARY[key]
 

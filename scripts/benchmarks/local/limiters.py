@@ -1,4 +1,8 @@
-"""Compares rate limiters on non-blocking decisions, both allowed and rejected, and on `async with` when no caller has to wait."""
+"""Compares the overhead of rate limiters.
+
+The workloads are non-blocking calls that are allowed, non-blocking calls that are rejected, and `async with` blocks that never have to
+wait.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -16,7 +20,7 @@ from benchmarks.local.comparison import Comparison, Workload
 from quorate import RateLimiter
 
 MANY = 100_000_000
-"""A limit per minute that no caller can reach."""
+"""A number of calls per minute that is too high for the benchmark to reach."""
 FEW = 10
 KEY = "user/42"
 

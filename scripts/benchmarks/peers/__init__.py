@@ -1,5 +1,6 @@
-"""Prepares the peer systems: Debian's servers, load generators built from benchmarks/load, and an environment for the Python clients.
+"""Prepares the systems that Quorate is compared with, which the benchmark calls peers.
 
+The servers come from Debian, the load generators are built from benchmarks/load, and the Python clients get their own virtual environment.
 Build results are cached, and are rebuilt when their source changes. Nothing is installed in the project's own environment.
 """
 
@@ -26,7 +27,7 @@ PACKAGES = {
 }
 # The versions are pinned so that later runs compare with the same clients.
 PYTHON_CLIENTS = ("aetcd==1.0.0", "grpcio==1.85.1", "protobuf==7.36.2", "kazoo==2.11.0", "redis==8.1.0", "hiredis>=3", "uvloop>=0.19")
-LOCAL_LIBRARIES = (  # For scripts/bench --local. The last two are required by Quorate's side of the comparison.
+LOCAL_LIBRARIES = (  # The libraries for scripts/bench --local. Quorate itself needs the last two.
     "aiobreaker==1.2.0",
     "aiolimiter==1.3.0",
     "circuitbreaker==2.1.3",
@@ -58,7 +59,9 @@ class Peer:
 
     make: Callable[[Children, Path], Cluster]
     clients: list[tuple[str, Command, bool]]
-    """Each client's system name, its command (without the endpoints), and whether it is used to measure failover."""
+    """One tuple per client: the name shown in the results, the command (without the endpoints), and whether the client measures
+    failover.
+    """
 
 
 def cache() -> Path:
@@ -68,7 +71,7 @@ def cache() -> Path:
 
 
 def install() -> None:
-    """Installs the packages for all peers with apt-get. Raises BenchError if that fails."""
+    """Installs the Debian packages for etcd, ZooKeeper and Redis with apt-get. Raises `BenchError` if the installation fails."""
     packages = sorted({package for each in PACKAGES.values() for package in each})
     command = ["apt-get", "install", "-y", "--no-install-recommends", *packages]
     if os.geteuid() != 0:
@@ -85,9 +88,10 @@ def install() -> None:
 
 
 def prepare(names: list[str], kinds: list[str]) -> tuple[list[Peer], list[str]]:
-    """Checks the peers' prerequisites and builds their clients. Returns the peers, and notes about any clients that are skipped.
+    """Checks the prerequisites of the named systems and builds their clients.
 
-    Raises BenchError, with the packages to install, if a peer cannot be measured.
+    Returns a pair: a list of `Peer` objects, and notes about any skipped clients. If a system cannot be measured, raises a `BenchError`
+    that lists the packages to install.
     """
     notes: list[str] = []
     peers: list[Peer] = []
@@ -137,7 +141,9 @@ def _native(name: str) -> Command | None:
 
 
 def _built(name: str, source: Path, build: Callable[[Path, Path], None]) -> Path:
-    """Returns the directory with the output of `build` for `source`. Runs the build unless this version of the source is cached."""
+    """Returns the directory that contains the result of building `source`. Calls `build` only if this version of the source is
+    not cached.
+    """
     folder = cache() / f"{name}-{hashlib.sha256(source.read_bytes()).hexdigest()[:12]}"
     if not (folder / "done").exists():
         shutil.rmtree(folder, ignore_errors=True)

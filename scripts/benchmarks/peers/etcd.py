@@ -34,7 +34,7 @@ class Etcd(Cluster):
         return self.children.spawn(command, self.log)
 
     def _leaders(self) -> list[tuple[str, str]]:
-        """Returns each member's ID and the ID of the leader that it reports. The leader ID is "0" if it is unknown."""
+        """Returns a (member ID, leader ID) pair for each member. The leader ID is "0" if the member does not know the leader."""
         known = []
         for endpoint in self._clients:
             try:

@@ -273,4 +273,5 @@ def test_the_default_number_of_steps_is_the_simulators() -> None:
 
 
 def test_help_says_what_the_exit_codes_mean(quorate: Command) -> None:
-    assert "0 all invariants held, 1 an invariant was violated, 2 usage error" in " ".join(quorate("sim", "--help").out.split())
+    shown = " ".join(quorate("sim", "--help").out.split())
+    assert "0 if all invariants held, 1 if an invariant was violated, 2 for a usage error" in shown

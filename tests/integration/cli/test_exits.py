@@ -170,7 +170,7 @@ def test_settings_are_nested_and_typed_as_in_a_file() -> None:
 def test_a_setting_that_is_none_is_refused(setting: str) -> None:
     with pytest.raises(UsageError, match="--set must have the form NAME=VALUE"):
         parse_settings([setting])
-    with pytest.raises(UsageError, match="timing already has a value"):
+    with pytest.raises(UsageError, match="an earlier --set gave timing a value"):
         parse_settings(["timing=1", "timing.lease_ms=2"])
 
 

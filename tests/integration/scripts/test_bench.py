@@ -127,7 +127,7 @@ def test_writes_that_never_come_back_are_a_gap_up_to_the_end() -> None:
 
 
 def test_a_load_that_wrote_nothing_before_the_kill_measures_nothing() -> None:
-    with pytest.raises(processes.BenchError, match="before the kill"):
+    with pytest.raises(processes.BenchError, match="before the leader was killed"):
         cluster.longest_gap_ms([10.1, 11.0], killed_at=10.0, ended_at=20.0)
 
 

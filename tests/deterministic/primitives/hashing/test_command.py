@@ -25,4 +25,4 @@ def test_without_a_key_the_shares_are_shown(quorate):
     ran = quorate("ring", "a", "b=3")
 
     assert ["NODE", "a", "b"] == [line.split()[0] for line in ran.out.splitlines()]
-    assert (2, "error: a=b: the weight after = must be a number, such as 2\n") == quorate("ring", "a=b")[::2]
+    assert (2, "error: the weight in NAME=WEIGHT must be a number, got 'a=b'\n") == quorate("ring", "a=b")[::2]
