@@ -1,87 +1,102 @@
 """Fast Paxos: acceptors receive values directly from any proposer, and all nodes learn the chosen value after two message delays.
 
 Source: Lamport, "Fast Paxos" (2006), to which the section numbers refer. This engine is Multi-Paxos (protocols/multipaxos) with a second
-kind of round. It reuses the elections, phase 1, classic rounds, window, leases, membership, leadership transfer, reads and turn handling of
-Multi-Paxos. This package contains only the differences.
+kind of round. This package contains only the differences. Elections, phase 1, classic rounds, the window of open slots, leases, membership,
+leadership transfer, reads and batching all come from Multi-Paxos.
 
-Rounds: as in Multi-Paxos, a ballot has one owner, the coordinator. A round is (ballot, stage). The stages of a ballot are its fast rounds
-in order, and its classic round ranks above all of them. The stage of a vote is stored at the start of its data (see FAST in core).
+As in Multi-Paxos, each ballot has one owner, which is called the coordinator. A ballot can have many fast rounds. They are numbered in
+order, and the number of a round within its ballot is called its stage. The ballot's classic round ranks above all of its fast rounds. A
+vote stores its stage at the start of its data (see `FAST` in core/values.py). A value is identified by its proposal ID, `Entry.origin`.
 
-Phases of a ballot
+A ballot has the following phases:
 
-    phase 1        As in Multi-Paxos, but whole reports are kept, and rule O4 (picking.py) determines what may have been chosen.
-    takeover       Every reported slot gets its value, or a no-op, in the classic round.
-    classic        The leader assigns slots. Other nodes refuse proposals, and forward only values that lost in a fast round.
-    fast           After Any(first slot), the acceptors assign slots. This requires a live fast quorum of three quarters (votes.py).
-    collision      In coordinated recovery, the votes of a classic quorum serve as the phase 1b messages of the classic round, which the
-                   coordinator starts immediately (2.2). In uncoordinated recovery, the acceptors see all votes, pick a value by the
-                   same rule and vote for it in the recovery stage, which has an odd number (2.3).
-    closing        A fast round ends when votes were lost, acceptors are out of step, a value won no slot, a membership change is
-                   waiting, no fast quorum is alive, or the stage has run out of slots. Close requests all votes, and those of a classic
-                   quorum decide every slot up to the last one with a vote. Classic rounds follow, and then another fast round, after a
-                   backoff if votes were lost or most slots collided.
+1. Prepare. Phase 1 runs as in Multi-Paxos, but the coordinator keeps every reported vote. Rule O4 (picking.py) then determines which values
+   might have been chosen.
+2. Takeover. In the classic round, the coordinator proposes the picked value, or a no-op, for every reported slot.
+3. Classic rounds. The leader assigns slots. Other nodes refuse new proposals, and forward only values that won no slot in a fast round.
+4. Fast round. After the coordinator's `Any` message, the acceptors assign slots themselves. This requires a fast quorum, which is three
+   quarters of the acceptors, to be alive (votes.py).
+5. Collision recovery. In coordinated recovery, the votes of a classic quorum serve as phase 1b messages, and the coordinator starts the
+   classic round immediately (2.2). In uncoordinated recovery, each acceptor sees all votes and picks a value by the same rule. It votes for
+   that value in a recovery round, which has an odd stage (2.3).
+6. Closing. The coordinator ends a fast round when votes were lost, the acceptors assign different slots, a value won no slot, a membership
+   change is waiting, no fast quorum is alive, or the round has run out of slots. Its `Close` message requests all votes. The votes of a
+   classic quorum then decide every slot up to the last one with a vote. Classic rounds follow until the next fast round, which is delayed
+   by a backoff if votes were lost or most slots collided.
 
-Slot assignment: each acceptor gives an arriving value its next free slot. As long as values arrive everywhere in the same order, all
-acceptors assign the same slots. A value then travels from the proposer to the acceptors and on to all nodes, which takes two delays from
-any node. Multi-Paxos takes three to four, except at the leader. A value that does not fit in the window waits at the acceptor as if it were
-still in transit, and gets a slot when more values have been chosen.
+Slot assignment: each acceptor puts an arriving value in its next free slot. As long as values arrive everywhere in the same order, all
+acceptors assign the same slots. A value then travels from the proposer to the acceptors and on to all nodes, which takes two message delays
+from any node. Multi-Paxos needs three or four delays for a write at any node other than the leader. If all slots in the window are taken, a
+value waits at the acceptor as if it were still in transit, and gets a slot when more values have been chosen.
 
-Collisions: the values of two concurrent proposers may arrive in either order, so both collide in both slots. This becomes visible when the
-votes are announced. Coordinated recovery costs two more delays (Accept, Accepted) until the leader knows the chosen values, and a third
-(Chosen) until the other nodes do. Uncoordinated recovery costs one more round of votes for the first slot, and usually another for the
-second. With three nodes, the two proposers form a classic quorum, so the first collision is detected one delay earlier. A losing value that
-gets no slot is proposed again. An acceptor that missed a value is one slot behind, so every later slot collides. This lasts until a classic
-vote or a learned value moves it past the other acceptors' slots, or until the stage is closed and the next one announces a common first
-slot.
+Collisions: the values of two concurrent proposers can arrive in either order, so they collide in two slots. The collision becomes visible
+when the votes are announced. Coordinated recovery costs two more message delays (`Accept`, `Accepted`) until the leader knows the chosen
+values, and a third (`Chosen`) until the other nodes do. Uncoordinated recovery costs one more round of votes for the first slot, and
+usually another for the second. With three nodes, the two proposers form a classic quorum, so the first collision is detected one delay
+earlier. A value that wins no slot is proposed again. An acceptor that missed a value is one slot behind, so every later slot collides. The
+collisions continue until a classic vote or a learned value moves that acceptor past the other acceptors' slots, or until the next fast
+round gives all acceptors the same first slot.
 
 Under load, when nodes propose continuously, most slots collide. The coordinator then falls back to classic rounds, in which other nodes
-redirect clients to the leader. Writing at all nodes therefore gives no more throughput than a single leader does, and less than sending all
-writes to the leader. `quorate compare` measures this alongside the other engines. Fast rounds pay off when there are few concurrent
+redirect clients to the leader. Writing at all nodes therefore gives no more throughput than a single-leader engine, and less than sending
+all writes to the leader. `quorate compare` measures this alongside the other engines. Fast rounds pay off when there are few concurrent
 writers.
 
-Messages (messages.py), in addition to those of Multi-Paxos. All carry the sender's ballot and the stage that they refer to.
-    message             from -> to             when                               carries
-    Any                 leader -> all          a fast round starts or has ended;  the slots first .. through that accept any value;
-                                               repeated with heartbeats           an empty range means that the round has ended
-    Values              proposer -> acceptors  once per turn; only to the leader  values; first, through, so that it can substitute
-                                               in classic rounds                  for Any
-    Voted               acceptor -> all        once per turn, after fsync of the  the origins voted for, one per slot from first on
-                                               votes; repeated with heartbeats
-    Close               leader -> acceptors    to end a fast round; repeated      first slot to report
-                                               with heartbeats and for each part
-    Closed              acceptor -> leader     after fsync of the end of its      votes, with values, for first .. through; last slot
-                                               voting in that round               with a vote
-    FastHeartbeatReply  any -> leader          instead of HeartbeatReply          round, last, known; tail: its highest fast vote
+Messages (messages.py). All carry the sender's `ballot` and the `stage` of the fast round that they refer to.
+These messages are used in addition to those of Multi-Paxos.
+    Any (leader -> all nodes)
+        Starts a fast round, in which acceptors may vote for any value in the slots `first` to `through`. An empty range means that the fast
+        round has ended. The message is repeated with each heartbeat.
+    Values (proposer -> acceptors)
+        Carries the proposer's `values`, once per batch of inputs. It also repeats `first` and `through`, so that it can replace a lost
+        `Any` message. During classic rounds, it is sent only to the leader.
+    Voted (acceptor -> all nodes)
+        Announces votes once they are durable, and is repeated with each heartbeat. `origins` has one proposal ID for each slot from `first`
+        on.
+    Close (leader -> acceptors)
+        Ends a fast round, and requests the votes from slot `first` on. It is repeated with each heartbeat, and for each further part of a
+        long report.
+    Closed (acceptor -> leader)
+        Sent once the acceptor has durably stopped voting in the round. It carries the `votes`, with their values, for the slots `first` to
+        `through`. `last` is the acceptor's highest slot with a vote.
+    FastHeartbeatReply (any node -> leader)
+        Replaces `HeartbeatReply`. In addition to `round`, `last` and `known`, it carries `tail`, which is the highest slot in which the
+        sender has cast a fast vote.
 
-Persistent state: the same as in Multi-Paxos, plus the stage in the promise (FastPromised) and in each vote. A restarted acceptor does not
-vote in any stage in which it may have voted before.
+The persistent state is that of Multi-Paxos, plus the stage in the hard state (`FastPromised`) and in each vote. A restarted acceptor does
+not vote in any fast round in which it might have voted before.
 
-One slot per value: a value may receive votes in several slots, from different acceptors or in different rounds, but it must win only one.
-These rules ensure that:
+One slot per value: a value can receive votes in several slots, from different acceptors or in different rounds, but it must win only one
+slot. The following rules ensure this:
 
-- An acceptor votes for an origin once per stage, and only within fast_window slots above its commit index.
-- A value is sent again only in a later stage, and only by a proposer that knows that it won no slot below that stage's first slot. No
-  earlier vote can choose it in a higher slot (proposer.py).
-- A node that picks values uses one quorum for all slots and counts only the highest round of each origin. When it has a free choice, it
-  picks only a value with so many votes that no fast quorum can choose that value elsewhere (picking.py).
-- Slots are compacted only when the fast_window slots above them are all chosen. Until then, a node may need to know their origins.
+- An acceptor votes for a value once per fast round, and only within `fast_window` slots above its commit index.
+- A proposer sends a value again only in a later round, and only if it knows that the value won no slot below that round's first slot. No
+  earlier vote can choose the value in a higher slot (proposer.py).
+- A node that picks values uses one quorum for all slots, and counts only each value's votes from its highest round. When the node has a
+  free choice, it picks a value only if that value has so many votes that no fast quorum can choose it elsewhere (picking.py).
+- A slot is compacted only when the `fast_window` slots above it are all chosen. Until then, a node might need to know which value won it.
 
-An origin is therefore committed at most once, and the node that accepted a request never reports it as superseded. It proposes the value
-again instead. A node that crashes, or that installs a snapshot over its pending values, reports no outcome, so the result is uncertain.
-Sessions make the client's retry safe.
+A proposal is therefore committed at most once. The node that accepted a request never reports it as superseded, and proposes the value
+again instead. A node that crashes, or that installs a snapshot while values are pending, reports no outcome for those values, so their
+result is uncertain. Client sessions make the retry safe.
 
-Reads: in a fast round, other nodes may learn a chosen value before the leader does. The lease is therefore not used. A read waits until the
-leader sees a decision for every slot in which an acceptor of the confirming quorum had voted when it replied.
+Reads: in a fast round, other nodes can learn a chosen value before the leader does. The lease is therefore not used. Instead, the acceptors
+that confirm a read report the highest slot in which they have voted, and the read waits until the leader knows the values chosen up to that
+slot.
 
-Membership changes happen in classic rounds. A request for one ends the current fast round, and the next fast round starts after the change
-has taken effect.
+Membership changes happen in classic rounds. A request for a change ends the current fast round, and the next fast round starts after the
+change has taken effect.
 
-Invariants (checked by the simulator): an acceptor votes once per slot and round, once per origin and stage, and never below its promise;
-votes are safe with both fast and classic quorums; there is no fast vote without Any; a value chosen in a fast round is on the disks of a
-fast quorum; each origin wins at most one slot. Each rule that maintains them is one method in rules.py.
+The simulator checks the following invariants. Each rule that maintains them is one method in rules.py.
 
-Modules: engine and state; voting (acceptor and learner), which uses stage, votes and picking; proposer; coordinator; and proposing and
-leading, which override components of Multi-Paxos.
+- An acceptor votes once per slot and round, once per value and fast round, and never below its promise.
+- Votes are safe with both fast and classic quorums.
+- No acceptor casts a fast vote unless an `Any` message has started the round.
+- A value that was chosen in a fast round is on the disks of a fast quorum.
+- Each proposal wins at most one slot.
+
+The main modules are engine.py, state.py, proposer.py, coordinator.py and voting.py (acceptor and learner). voting.py uses stage.py,
+votes.py and picking.py. proposing.py and leading.py override components of Multi-Paxos.
 """
 
 from quorate.protocols.core.interface import core_factory

@@ -16,87 +16,109 @@ class FastRules(Rules):
     # Quorums
 
     def fast_quorum(self, count: int) -> int:
-        """Any two fast quorums and any classic quorum have an acceptor in common (2.2, Fast Quorum Requirement)."""
+        """Returns the size of a fast quorum. Any two fast quorums and any classic quorum must share an acceptor (2.2, Fast Quorum
+        Requirement).
+        """
         return fast_quorum_size(count)
 
     def recovery_quorum(self, count: int) -> int:
-        """Recovering from a collision or ending a fast round requires the votes of a classic quorum (2.2, 2.3)."""
+        """Returns the number of acceptors whose votes are needed to resolve a collision or end a fast round: a classic quorum
+        (2.2, 2.3).
+        """
         return classic_quorum_size(count)
 
     # Voting in a fast round
 
     def stage_to_persist(self, stage: int) -> int:
-        """The fact that an acceptor has stopped voting in a fast round is durable before any node relies on it (2.2)."""
+        """Returns the fast round number to store, so that an acceptor has durably stopped voting in a round before any node relies on that
+        (2.2).
+        """
         return stage
 
     def may_enter(self, stage: int, promised: int) -> bool:
-        """An acceptor does not re-enter a fast round after a restart, because it may have cast votes that never reached its disk.
+        """Returns True if the acceptor may start voting in the fast round numbered `stage`.
 
-        It does not enter a round that it has closed either (2.2: at most one vote per round, and none below a promise).
+        An acceptor does not re-enter a round after a restart, because it might have cast votes that never reached its disk. It does not
+        enter a round that it has closed either (2.2: at most one vote per round, and none below a promise).
         """
         return stage > promised
 
     def next_slot(self, following: int, known: int) -> int:
-        """An acceptor uses the slot after its last vote, so it votes once per slot and round (2.2)."""
+        """Returns the slot for the acceptor's next fast vote. The slot is above its last vote, so it votes once per slot and
+        round (2.2).
+        """
         return max(following, known + 1)
 
     def is_voted_for(self, *, voted: bool) -> bool:
-        """An acceptor votes for an origin in only one slot per fast round, however often the value arrives ("One slot per value")."""
+        """Returns True if an arriving value must be skipped because the acceptor has voted for it in this round ("One slot per value")."""
         return voted
 
     def voted_after_sync(self) -> bool:
-        """A vote counts when it is durable ("Paxos Made Simple", 2.5; "Fast Paxos", 2.2)."""
+        """Returns True, because an acceptor must announce a vote only when the vote is durable ("Paxos Made Simple", 2.5; "Fast Paxos",
+        2.2).
+        """
         return True
 
     # Starting and ending a fast round
 
     def may_begin(self, opened: int, end: int) -> bool:
-        """Any is sent only for slots in which any value is safe, so every reported slot must have a proposal in this ballot (2.2, phase
-        2a).
+        """Returns True if a fast round may start, which requires every slot reported in phase 1 to have a proposal in this ballot.
+
+        The `Any` message may cover only slots in which every value is safe (2.2, phase 2a).
         """
         return opened >= end
 
     def closes_at(self, reported: int, opened: int) -> int:
-        """All slots up to the last reported one are decided before another round starts above them."""
+        """Returns the last slot that must be decided before the next round starts. This is the highest slot with a proposal or a reported
+        vote.
+        """
         return max(reported, opened)
 
     # Recovery
 
     def may_be_chosen(self, counts: Mapping[Value, int], reported: int, count: int) -> Value | None:
-        """Rule O4: returns the value that a fast quorum may have voted for, given its votes among `reported` of `count` acceptors.
+        """Returns the value that a fast quorum might have chosen, or None if there is no such value (rule O4).
 
-        There cannot be two such values, because quorums intersect.
+        `counts` holds the votes of the `reported` acceptors that responded, out of `count` in total. At most one value qualifies, because
+        quorums intersect.
         """
         unknown = count - reported
         able = [value for value, votes in counts.items() if votes + unknown >= self.fast_quorum(count)]
         return able[0] if able else None
 
     def is_elsewhere_impossible(self, voters: int, count: int) -> bool:
-        """A value that may still be chosen in another slot is not picked for this one ("One slot per value")."""
+        """Returns True if a value has so many votes that no fast quorum can choose it in another slot ("One slot per value")."""
         return voters > count - self.fast_quorum(count)
 
     def wins_one_slot(self, void: bool) -> bool:
-        """An origin that already has a slot, or that has a vote in a higher round elsewhere, is not proposed for this slot."""
+        """Returns True if a value must not be proposed for a slot, because it has won another slot or has a higher-round vote elsewhere."""
         return void
 
     # Proposing
 
     def may_propose_again(self, commit: int, first: int) -> bool:
-        """A proposer resends a value in a later round only if it knows that the value won no slot below that round's first slot."""
+        """Returns True if a proposer may resend its unchosen values in the round that starts at slot `first`. All lower slots must be
+        chosen.
+        """
         return commit >= first - 1
 
     # Reads
 
     def read_floor(self, commit: int, tail: int) -> int:
-        """A read waits for every slot that a fast round may have chosen without the leader's knowledge."""
+        """Returns the slot that a read must wait for. This covers every slot that a fast round might have chosen without the leader's
+        knowledge.
+        """
         return max(commit, tail)
 
     def lease_holds_in_fast_rounds(self) -> bool:
-        """The lease does not apply in fast rounds, because values are chosen without the leader."""
+        """Returns False, because a fast round can choose values without the leader, so the leader must not serve reads from its lease."""
         return False
 
     # Snapshots
 
     def may_drop(self, index: int, commit: int, fast_window: int) -> bool:
-        """Slots are compacted only after all slots in which their values may also have votes are chosen ("One slot per value")."""
+        """Returns True if the slots up to `index` may be compacted.
+
+        Their values might also have votes in the next `fast_window` slots, so those slots must be chosen first ("One slot per value").
+        """
         return index + fast_window <= commit + 1

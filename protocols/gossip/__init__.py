@@ -4,29 +4,41 @@ Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifegua
 and Flow Control for Anti-Entropy Protocols" (2008), which describes Scuttlebutt; Shapiro et al., "Conflict-Free Replicated Data Types"
 (2011). Constants and formulas follow HashiCorp's memberlist unless a comment says otherwise.
 
-Messages (messages.py, store.py). Each response carries the sequence number of its request.
-    message      from -> to           when                                          carries
-    Ping         node -> member       every second; also by stream if no Ack comes  name of the target; root: the sender's state hash
-    Ack          member -> requester  immediately                                   root: the sender's state hash
-    PingRequest  node -> 3 helpers    no Ack within half a second                   name and address of the silent member
-    Nack         helper -> requester  the helper received no Ack either             -
-    Claim        any -> 3 others      the state of a member has changed             name, boot, address, tags, incarnation, status;
-                                                                                    by: its author; replaces: the overridden boot ID
-    Cell         any -> 3 others      the store has changed                         see store.py
-    Heartbeat    any -> 3 others      every second, if the phi option is set        name, boot; number: the count of heartbeats sent
-    Sync         node -> any other    on joining, on a hash mismatch, every 30 s    all claims; digest and hashes of the store;
-                                                                                    is_answer
-    Delta        either -> the other  after a Sync                                  the cells that the receiver is missing; reached:
-                                                                                    its digest after merging them
-    Look         anyone -> member     to list the members without joining           -; the response is a Sync with only claims
+Messages (messages.py, store.py). Each probe has a sequence `number`, which the response echoes.
+A `Claim` is a statement about the state of one member, and a `Cell` is one item in the store.
+    Ping (node -> member)
+        Probes the member called `name`. A node sends one ping per second, and repeats it over a stream if no `Ack` arrives. `root` is a
+        hash of the sender's state.
+    Ack (member -> requester)
+        Responds to a probe immediately. `root` is a hash of the probed member's state.
+    PingRequest (node -> three other members)
+        Sent if no `Ack` arrives within half a second. It asks the receivers to probe the member with the given `name` and `address`.
+    Nack (member -> requester)
+        Reports that an indirect probe also received no `Ack`.
+    Claim (any node -> three other members)
+        Sent when the state of a member changes. It carries the member's `name`, `boot` ID, `address`, `tags`, `incarnation` and `status`.
+        `by` is the node that made the statement, and `replaces` is the boot ID of a process that it overrides.
+    Cell (any node -> three other members)
+        Sent when an item in the store changes. See store.py.
+    Heartbeat (any node -> three other members)
+        Sent every second if the `phi` option is set. It carries the member's `name` and `boot` ID, and the `number` of heartbeats that the
+        member has sent.
+    Sync (node -> any member)
+        Sent when a node joins, when two state hashes differ, and every 30 s. It carries the whole member list (`claims`), and the `digest`
+        and `hashes` of the store. `is_answer` is True in the reply.
+    Delta (either side of a `Sync` -> the other side)
+        Carries the `cells` that the receiver is missing. `reached` is the digest that the receiver will have after merging them.
+    Look (any process -> member)
+        Requests the member list without joining the group. The response is a `Sync` that contains only the member list.
 
-Claims and Cells are piggybacked on the next outgoing packet, and each is retransmitted a limited number of times. A Sync is sent over a
-stream and repairs any update that was missed.
+`Claim` and `Cell` messages are piggybacked on the next outgoing packet, and each is retransmitted a limited number of times. A Sync is sent
+over a stream and repairs any update that was missed.
 
-Of two Claims about a member, the greater one wins: alive(i) < suspect(i) < dead(i) < left(i) < alive(i + 1). Only the member itself can
-claim to be alive, so a suspected member that is still running refutes the suspicion with a higher incarnation. A member is declared dead
-only after it has had time to do so, and that time shrinks as more members confirm the suspicion. A node that misses responses which others
-receive first doubts its own health and extends its timeouts (suspicion.py).
+When two `Claim` messages about a member conflict, the greater one wins. For incarnation i, the order is alive(i) < suspect(i) < dead(i) <
+left(i) < alive(i + 1). Only the member itself can claim to be alive, so a suspected member that is still running refutes the suspicion with
+a higher incarnation. A member is declared dead only after it has had time to refute the suspicion, and that time shrinks as more members
+confirm the suspicion. A node that misses expected responses assumes that it might be the faulty one, and extends its timeouts
+(suspicion.py).
 """
 
 from quorate.protocols.gossip.membership import Event, GossipOptions, NameTaken, PeerChanged, PeerDied, PeerJoined, PeerLeft

@@ -11,41 +11,48 @@ from quorate.protocols.shared.rules import ChangeRules
 
 
 class Rules(ChangeRules):
-    """The rules of log shipping. MySQL's name for a rule is given where it has one."""
+    """The rules of log shipping. The corresponding MySQL setting is named where there is one."""
 
     log_type: type[Log] = Log
-    """The log class. `Log.clip` implements the rule for truncation while writes are in flight."""
+    """The class of the in-memory log. Its method `clip` keeps truncation safe while writes are in flight."""
 
     # Generations
 
     def generation_to_persist(self, generation: int) -> int:
-        """A node remembers across restarts which primary it follows, or that it is the primary itself."""
+        """Returns the generation to store in the hard state, so that a restarted node remembers which node is the primary."""
         return generation
 
     def leads(self, *, durable: bool) -> bool:
-        """A node acts as the primary only once its generation is durable, so that it never starts the same generation twice."""
+        """Returns True if a promoted node may act as the primary. Its generation must be durable, so that it never starts a generation
+        twice.
+        """
         return durable
 
     def is_stale(self, heard: int, known: int) -> bool:
-        """A message from an older generation is ignored, and its sender is notified of the newer one."""
+        """Returns True if a message is from an older generation. The message is then ignored, and its sender is told the newer
+        generation.
+        """
         return heard < known
 
     def steps_down(self, heard: int, known: int) -> bool:
-        """Any node that learns of a newer generation follows it, including the primary. A partitioned primary does not learn of it."""
+        """Returns True if a message is from a newer generation, which every node must adopt, including the primary.
+
+        A partitioned primary receives no such message, so it keeps running.
+        """
         return heard > known
 
     # Shipping
 
     def ships_after_sync(self) -> bool:
-        """The primary ships only entries that are on its own disk (sync_binlog=1), so no replica is ever ahead of it."""
+        """Returns True, because the primary must ship only durable entries (sync_binlog=1), so that no replica is ever ahead of it."""
         return True
 
     def acks_after_sync(self) -> bool:
-        """A replica acknowledges entries when they are durable, not when they arrive (sync_relay_log=1)."""
+        """Returns True, because a replica must acknowledge entries only when they are durable, not when they arrive (sync_relay_log=1)."""
         return True
 
     def previous_matches(self, log: Log, index: int, term: int) -> bool:
-        """A replica appends entries only if it has the entry that precedes them in the primary's log."""
+        """Returns True if the log contains the entry at (`index`, `term`). A replica appends only after such a matching entry."""
         return log.term_at(index) == term
 
     def first_new(self, log: Log, entries: Sequence[Entry]) -> int:
@@ -62,36 +69,40 @@ class Rules(ChangeRules):
     # Committing
 
     def own_match(self, log: Log) -> int:
-        """In both modes, the primary commits only entries that are on its own disk."""
+        """Returns the highest index that the primary may commit. In both commit modes, an entry must first be on the primary's own disk."""
         return log.durable
 
     def waits_for(self, matches: Sequence[int], acks: int) -> int:
-        """In the semi-synchronous mode, an entry commits once `acks` replicas have it (rpl_semi_sync_source_wait_point=AFTER_SYNC).
+        """Returns the highest index that `acks` replicas have, which limits semi-synchronous commits
+        (rpl_semi_sync_source_wait_point=AFTER_SYNC).
 
         A read on the primary therefore never sees a write that no replica has.
         """
         return sorted(matches)[-acks] if len(matches) >= acks else 0
 
     def commit_to_believe(self, commit: int, matched: int) -> int:
-        """A replica commits only as far as its log is known to match the primary's."""
+        """Returns the commit index that a replica may adopt. It is capped at the last index known to match the primary's log."""
         return min(commit, matched)
 
     # Reads and changes
 
     def may_read(self, commit: int, first_index: int) -> bool:
-        """A primary serves reads only after it has committed all inherited entries again, according to its mode."""
+        """Returns True if the primary may serve reads, which requires it to have committed all the entries that it inherited."""
         return commit >= first_index
 
     # Planned switchover
 
     def may_hand_over(self, match: int, last: int) -> bool:
-        """The primary hands over only when the whole log is durable on both nodes. It accepts no new proposals in the meantime."""
+        """Returns True if the successor has the primary's whole log on disk. Until then, the primary waits and accepts no new proposals."""
         return match == last
 
     def may_take_over(self, log: Log, index: int, term: int) -> bool:
-        """The successor verifies that its durable log is exactly the log that was handed over."""
+        """Returns True if the successor's log is durable and ends at (`index`, `term`), exactly where the former primary's log ended."""
         return log.term_at(index) == term and log.last == index <= log.durable
 
     def heir_to_persist(self, heir: NodeId) -> NodeId:
-        """The primary steps down durably before it notifies the successor, so a lost or late message costs time but no writes."""
+        """Returns the successor's name to store in the hard state.
+
+        The primary steps down durably before it notifies the successor, so a lost or late message costs time but loses no writes.
+        """
         return heir

@@ -2,31 +2,46 @@
 
 Sources: Ongaro & Ousterhout 2014 (figure 2), and Ongaro's thesis, to which all section numbers refer.
 
-Phases of a term
+A term has the following phases:
 
-    pre-vote      check whether a majority would grant its vote (9.6)  PreCandidate, in the old term
-    vote          one vote per voter and term (3.4, 3.6)               Candidate, in term + 1; wins only after its own vote is durable
-    no-op         start the term and commit inherited entries          Leader (3.6.2, 6.4)
-    replication   probe, then pipeline appends or send a snapshot      Leader (3.5, 10.2.1, 5)
-    end           the leader loses its quorum (6.2), sees a higher term, is removed (4.2.2) or transfers leadership (3.10)
+1. Pre-vote (9.6). A `PreCandidate` checks whether a majority would vote for it. The term does not change yet.
+2. Vote (3.4, 3.6). A `Candidate` requests votes in the next term, and each voter grants one vote per term. The candidate can win only after
+   its own vote is durable.
+3. No-op (3.6.2, 6.4). The new `Leader` appends a no-op, which commits the entries that it inherited from earlier terms.
+4. Replication (3.5, 10.2.1, 5). The leader finds where each follower's log matches its own, and then pipelines appends or sends a snapshot.
+5. End. The leader steps down when it loses its quorum (6.2), sees a higher term, is removed (4.2.2) or transfers leadership (3.10).
 
-Messages (messages.py, protocols/shared/voting/ballots, protocols/shared/reads). All except the read messages carry the sender's term.
-    message         from -> to              when                                             carries
-    PreVote         precandidate -> voters  the leader has gone silent                       last_index, last_term, priority
-    PreVoteReply    any -> precandidate     immediately; it is not binding                   asked: the term of the request; granted
-    Vote            candidate -> voters     after fsync of its term, own vote and log        last_index, last_term, hand_over
-    VoteReply       any -> candidate        after fsync of the vote                          granted
-    Append          leader -> all           once per turn with new entries; one at a time    previous_index, previous_term, entries;
-                                            while probing; empty to request another ack      commit, round
-    Appended        follower -> leader      once per turn, after fsync of the entries        match: the last matching index; round
-    Rejected        follower -> leader      the logs do not match at the previous index      previous_index; conflict_term,
-                                                                                             conflict_index; round
-    Heartbeat       leader -> all           every heartbeat_ticks, and when reads wait       a new round; commit
-    HeartbeatReply  follower -> leader      immediately, without waiting for the disk        round; last: reveals lost appends
-    Commit          leader -> follower      no append carries the new commit index           index; it has no reply
-    TimeoutNow      leader -> voter         leadership transfer: start an election now       -
-    ReadIndex       follower -> leader      once per turn with reads; retried until a reply  id of the request
-    ReadIndexReply  leader -> follower      a round sent after the request is confirmed      id; the index to wait for
+Messages (messages.py, shared/voting/ballots.py, shared/reads.py). All except the read messages carry the sender's `term`.
+Heartbeats are sent in numbered rounds. The field `round` holds that number, and replies echo it.
+    PreVote (pre-candidate -> voters)
+        Sent when the leader has gone silent. It carries the sender's `last_index`, `last_term` and `priority`.
+    PreVoteReply (any node -> pre-candidate)
+        Sent immediately, and not binding. `granted` is the answer, and `asked` is the term of the request.
+    Vote (candidate -> voters)
+        Sent once the candidate's term, own vote and log are durable. It carries `last_index` and `last_term`. `hand_over` is True during a
+        leadership transfer.
+    VoteReply (any node -> candidate)
+        Sent once the vote is durable. `granted` is the answer.
+    Append (leader -> followers)
+        Carries the `entries` that follow (`previous_index`, `previous_term`), the commit index `commit`, and `round`. New entries are sent
+        once per batch of inputs. Only one append is in flight while the leader is probing a follower's log. An empty append requests
+        another acknowledgement.
+    Appended (follower -> leader)
+        Sent once per batch of inputs, after the entries are durable. It carries `round` and the last matching index, `match`.
+    Rejected (follower -> leader)
+        Reports that the logs differ at `previous_index`. It carries `round` and the hints `conflict_term` and `conflict_index`.
+    Heartbeat (leader -> followers)
+        Sent every `heartbeat_ticks`, and whenever reads are waiting. It starts a new `round` and carries `commit`.
+    HeartbeatReply (follower -> leader)
+        Sent without waiting for the disk. It carries `round` and the follower's last index, `last`, which reveals lost appends.
+    Commit (leader -> follower)
+        Announces a new commit `index` when there is no append to carry it. It has no reply.
+    TimeoutNow (leader -> voter)
+        Tells the target of a leadership transfer to start an election immediately.
+    ReadIndex (follower -> leader)
+        Requests one read index for a batch of reads, and is retried until the leader replies. `id` identifies the request.
+    ReadIndexReply (leader -> follower)
+        Sent once a quorum confirms a heartbeat that was sent after request `id` arrived. The reads must wait for `index`.
 
 Persistent state: the term and vote (HardState), the log, and the snapshot that replaces its compacted prefix. The commit index is not
 persisted. It starts at the snapshot and is learned from the leader.
@@ -35,8 +50,8 @@ Invariants (figure 3.2): there is at most one leader per term; a leader never ov
 identical up to that index; a leader's log contains every committed entry; all nodes apply the same entry at each index. Each rule that
 maintains them is one method in rules.py.
 
-Modules: engine contains the transition table, and leading and following replicate entries. Everything else is shared with KRaft
-(shared/voting).
+engine.py contains the transition table. leading.py and following.py replicate entries. All other code is shared with KRaft and is in
+protocols/shared/voting.
 """
 
 from quorate.protocols.core.interface import core_factory

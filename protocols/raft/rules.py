@@ -21,11 +21,11 @@ class Rules(TermRules):
     """The rules of Raft as published. Section numbers refer to Ongaro's thesis unless another source is named."""
 
     def acks_after_sync(self) -> bool:
-        """A follower acknowledges entries when they are durable, not when they arrive (3.8)."""
+        """Returns True, because a follower must acknowledge entries only when they are durable, not when they arrive (3.8)."""
         return True
 
     def previous_matches(self, log: Log, index: int, term: int) -> bool:
-        """Log matching: a follower appends entries only if it has the entry that precedes them in the leader's log (3.5)."""
+        """Returns True if the log contains the entry at (`index`, `term`). A follower appends only after such a matching entry (3.5)."""
         return log.term_at(index) == term
 
     def first_new(self, log: Log, entries: Sequence[Entry]) -> int:

@@ -2,18 +2,24 @@
 
 Sources: Lamport, "The Part-Time Parliament" (1998), cited as PTP, and "Paxos Made Simple" (2001), cited as PMS.
 
-Phases of a ballot
+A ballot has two phases:
 
-    1   prepare, promise   The proposer learns which value may have been chosen. Acceptors promise to reject older ballots.
-    2   accept, accepted   The proposer proposes that value, or else its own. Acceptors accept unless they promised a newer ballot.
+1. Prepare and promise. The proposer learns which value might have been chosen, and the acceptors promise to reject older ballots.
+2. Accept and accepted. The proposer proposes that value, or its own value if there is none. Each acceptor accepts the proposal unless it
+   has promised a newer ballot.
 
-Messages (defined below). All carry the ballot that they refer to.
-    message   from -> to             when                                                carries
-    Prepare   proposer -> acceptors  after fsync of its round, which is never reused     -
-    Promise   acceptor -> proposer   after fsync of the promise to reject lower ballots  accepted: the ballot of its last vote; value
-    Accept    proposer -> acceptors  a quorum has promised                               value, which is the same for all acceptors
-    Accepted  acceptor -> learners   after fsync of the vote                             value
-    Refused   acceptor -> proposer   it promised a newer ballot; only avoids a timeout   promised: that ballot
+Messages (defined below). All carry the `ballot` that they refer to.
+A ballot consists of a round number and the proposer's ID.
+    Prepare (proposer -> acceptors)
+        Sent once the proposer's round number is durable, so that the number is never reused.
+    Promise (acceptor -> proposer)
+        Sent once the promise is durable. `accepted` and `value` are the ballot and the value of the acceptor's last vote.
+    Accept (proposer -> acceptors)
+        Sent once a quorum has promised. All acceptors receive the same `value`.
+    Accepted (acceptor -> learners)
+        Sent once the vote for `value` is durable.
+    Refused (acceptor -> proposer)
+        Reports that the acceptor has promised the newer ballot `promised`. This message only saves the proposer a timeout.
 
 Persistent state: an acceptor's (promised, accepted, value), and a proposer's round.
 
@@ -34,8 +40,8 @@ from typing import NamedTuple
 
 from quorate.protocols.shared.quorum import majority
 
-# The messages between proposers, acceptors and learners (PMS, section 2.2).
-# Ballots are totally ordered, and no two proposers share one, because each ballot includes the node's number.
+# The messages between proposers, acceptors and learners (PMS, section 2.2). Ballots are totally ordered, and no two proposers share one,
+# because each ballot includes its proposer's numeric ID.
 
 
 class Ballot(NamedTuple):
@@ -100,7 +106,7 @@ BACKOFF_TICKS_FIRST = 4
 class Proposer:
     """Tries to get `value` chosen, starting with round `durable_round` + 1. `number` must be unique among the proposers.
 
-    With `rng`, the proposer uses randomized exponential backoff after a refusal, which resolves duels. Without it, the proposer retries
+    With `rng`, the proposer uses randomized exponential backoff after a refusal, which resolves duels. Without `rng`, the proposer retries
     immediately. A node that is not the distinguished proposer simply does not call `begin`. Messages may be lost, so call `begin` again
     after a timeout.
     """
@@ -152,7 +158,7 @@ class Proposer:
         return None
 
     def tick(self) -> Prepare | None:
-        """Advances time by one tick, and starts the next ballot when the backoff has expired."""
+        """Advances time by one tick. When the backoff has expired, it starts the next ballot and returns the `Prepare` to send."""
         if self.chosen is None and self._wait:
             self._wait -= 1
             if not self._wait:
@@ -253,5 +259,7 @@ class Learner:
         votes = self._votes.setdefault(message.ballot, set())
         votes.add(sender)
         if len(votes) >= self._quorum:
-            assert self.chosen in (None, message.value), f"chosen twice: {self.chosen!r}, then {message}"
+            assert self.chosen in (None, message.value), (
+                f"two different values were chosen: first {self.chosen!r}, and then the value in {message}"
+            )
             self.chosen = message.value

@@ -3,69 +3,93 @@
 Sources: Junqueira, Reed & Serafini, "Zab: High-performance broadcast for primary-backup systems", DSN 2011, to which the section numbers
 refer. The election is ZooKeeper's fast leader election, and the acknowledgement of NEWLEADER follows its ZAB 1.0.
 
-Phases (V.A)
+The protocol has four phases (V.A):
 
-    0 election          votes compare by (current epoch, zxid, number); a node announces each better vote     Looking
-    1 discovery         choose an epoch above any that a quorum has accepted; no member of it may be ahead    Leader, Follower
-    2 synchronization   bring each follower to the leader's history with DIFF, TRUNC or SNAP                  Leader, Follower
-    3 broadcast         a quorum has acknowledged NEWLEADER, so the history is committed and serving starts   Leader, Follower
+- Phase 0, election. Nodes in the `Looking` role compare votes by (current epoch, zxid, member ID). A node announces its vote whenever it
+  switches to a better candidate.
+- Phase 1, discovery. The elected node chooses an epoch higher than any that a quorum has accepted. No member of that quorum may have a more
+  recent history than the elected node.
+- Phase 2, synchronization. The leader makes each follower's history match its own, using DIFF, TRUNC or SNAP.
+- Phase 3, broadcast. Once a quorum has acknowledged NEWLEADER, the history is committed and the leader starts serving.
 
 A node returns to phase 0 if it is a leader without a quorum or a follower without a leader, or if it finds a channel broken.
 
-A zxid is (epoch, counter), represented here as (Entry.term, Entry.index). The counter continues across epochs, so log indexes are dense. It
-has its own 64 bits, so an epoch never ends because the counter overflows. Observers are called learners in the engine interface.
+A zxid is (epoch, counter), represented here as (Entry.term, Entry.index). The counter continues across epochs, so log indexes are dense.
+The counter is a full 64 bits wide, so an overflow never forces a new epoch. Observers are called learners in the engine interface.
 
 Differences from ZooKeeper: a node adopts a vote only from the candidate itself, never from other nodes that vote for it, because a
-partition may be one-way or partial (see election.py). A leader stays in place while a quorum is synced, and any frame from a follower
-within election_ticks counts, as in ZooKeeper's LearnerHandler.synced(). ZooKeeper also closes a link when a proposal waits too long for its
-acknowledgement. Here a slow disk delays commits but does not depose the leader.
+partition may be one-way or partial (see election.py). A leader stays in place while a quorum is synced, and a follower counts as synced if
+any frame has arrived from it within `election_ticks`, as in ZooKeeper's LearnerHandler.synced(). ZooKeeper also closes a link when a
+proposal waits too long for its acknowledgement. Here a slow disk delays commits but does not depose the leader.
 
-Messages (messages.py, protocols/shared/reads). F marks the messages on a FIFO channel, which also carry link, sequence and received.
-      message         from -> to           when                                             carries
-      Notification    looking -> voters    its vote changed, then repeated with backoff;    the sender's state and election round; the
-                                           also sent in reply to a looking node, and by a   leader voted for or followed, with number,
-                                           leader to members that do not follow it          epoch, last_term, last_index; configuration,
-                                                                                            configuration_term; stamp, echo: reachability
-    F FollowerInfo    follower -> leader   opens a link (V.A, step f.1.1)                   accepted epoch; the leader's incarnation
-    F LeaderInfo      leader -> followers  after fsync of the new epoch (NEWEPOCH, l.1.1)   epoch
-    F AckEpoch        follower -> leader   after fsync of the accepted epoch (f.1.1)        epoch, counts; history: current, last_term,
-                                                                                            last_index
-    F Diff            leader -> follower   its log is a prefix of the leader's (l.2.1)      term, index of its last entry
-    F Trunc           leader -> follower   its log diverges from the leader's (l.2.1)       term, index after which to truncate
-    F Snap            leader -> follower   a snapshot was streamed to it (l.2.1)            term, index of the snapshot's last entry
-    F NewLeader       leader -> followers  all entries of earlier epochs were sent (l.2.1)  epoch
-    F AckNewLeader    follower -> leader   after fsync of those, then of the epoch (f.2.1)  epoch; index of the last entry
-    F UpToDate        leader -> follower   a quorum has acknowledged NEWLEADER (l.2.2)      commit
-    F Proposal        leader -> voters     once per turn with new entries (l.3.1); with     entries
-                                           older entries before NewLeader
-    F Ack             voter -> leader      once per turn, after fsync (f.3.1)               index up to which the log is durable
-    F Commit          leader -> followers  the commit index advanced (l.3.2)                index
-    F Inform          leader -> observers  entries were committed                           entries
-    F HandOver        leader -> followers  leadership transfer, without an election         to: the new leader; its incarnation
-      Ping            leader -> followers  every heartbeat_ticks, and when reads wait       link, received; epoch; a new round
-      Pong            follower -> leader   immediately, without waiting for the disk        link, received; round; durable
-      Closed          any -> follower      it is not the leader, or the link is unknown     link
-      ReadIndex       follower -> leader   once per turn with reads; retried until a reply  id of the request
-      ReadIndexReply  leader -> follower   a round sent after the request is confirmed      id; the index to wait for
+Messages (messages.py, shared/reads.py). F marks those on a FIFO channel, which also carry `link`, `sequence` and `received`.
+A link is one numbered connection from a follower to a leader. References such as (f.1.1) are steps in the paper.
+      Notification (looking node -> voters)
+        Sent when the node's vote changes, and then repeated with backoff. Any node also sends it in reply to a looking node, and a leader
+        sends it to members that are not following. It carries the sender's `state` and election `round`. `leader` is the node that the
+        sender votes for or follows, and `number`, `epoch`, `last_term` and `last_index` rank that vote. `configuration` and
+        `configuration_term` identify the sender's newest configuration. `stamp` and `echo` show whether the two nodes can reach each other.
+    F FollowerInfo (follower -> leader)
+        Opens a link to the given `incarnation` of the leader, and reports the follower's `accepted` epoch (f.1.1).
+    F LeaderInfo (leader -> followers)
+        Announces the new `epoch` once it is durable (NEWEPOCH, l.1.1).
+    F AckEpoch (follower -> leader)
+        Sent once the accepted `epoch` is durable (f.1.1). `counts` is True if the acknowledgement counts towards the quorum. `current`,
+        `last_term` and `last_index` describe the follower's history.
+    F Diff (leader -> follower)
+        Confirms that the follower's log, which ends at (`term`, `index`), is a prefix of the leader's log (l.2.1).
+    F Trunc (leader -> follower)
+        Tells a follower whose log has diverged to truncate it after (`term`, `index`) (l.2.1).
+    F Snap (leader -> follower)
+        Reports that a snapshot ending at (`term`, `index`) has been streamed to the follower (l.2.1).
+    F NewLeader (leader -> followers)
+        Reports that all entries from before the new `epoch` have been sent (l.2.1).
+    F AckNewLeader (follower -> leader)
+        Sent after the entries up to `index`, and then the `epoch`, have become durable (f.2.1).
+    F UpToDate (leader -> follower)
+        Sent once a quorum has acknowledged NEWLEADER (l.2.2). It carries the commit index, `commit`.
+    F Proposal (leader -> voters)
+        Carries new `entries`, once per batch of inputs (l.3.1). Before `NewLeader`, it carries the entries of earlier epochs.
+    F Ack (voter -> leader)
+        Reports that the voter's log is durable up to `index`. It is sent once per batch of inputs (f.3.1).
+    F Commit (leader -> followers)
+        Announces a new commit `index` (l.3.2).
+    F Inform (leader -> observers)
+        Carries newly committed `entries`.
+    F HandOver (leader -> followers)
+        Transfers leadership, without an election, to the given `incarnation` of the node `to`.
+      Ping (leader -> followers)
+        Sent every `heartbeat_ticks`, and whenever reads are waiting. It carries a new heartbeat number (`round`), `epoch`, `link` and
+        `received`.
+      Pong (follower -> leader)
+        Sent without waiting for the disk. It echoes `round`, and carries the follower's `durable` index, `link` and `received`.
+      Closed (any node -> follower)
+        Reports that the sender is not the leader, or that it does not know the `link`.
+      ReadIndex (follower -> leader)
+        Requests one read index for a batch of reads, and is retried until the leader replies. `id` identifies the request.
+      ReadIndexReply (leader -> follower)
+        Sent once a quorum confirms a ping that was sent after request `id` arrived. The reads must wait for `index`.
 
 Persistent state: the accepted and current epochs (Epochs), the history (the log), and the snapshot that replaces its compacted prefix. The
 commit index is not persisted. It starts at the snapshot and is learned from UpToDate.
 
 Reads: a leader confirms its commit index with a round of pings that is sent after the read arrived and is acknowledged by a quorum of
 voters. Each of those voters follows the leader's epoch and had accepted no later one. No no-op is proposed, and followers request the read
-index from the leader. The lease works as in the Raft engine. After a pong or a restart, a voter accepts no later epoch for lease_ticks plus
-a tenth.
+index from the leader. The lease works as in the Raft engine. After a pong or a restart, a voter accepts no later epoch for about 1.1 *
+`lease_ticks`.
 
 Membership: changes follow protocols/shared/membership. The latest configuration in the log takes effect when it is proposed. An established
-leader has committed all earlier entries, and its current epoch at a quorum excludes any leader that has not.
+leader has committed all earlier entries, and a quorum has stored its epoch as the current epoch. A node without those entries therefore
+cannot become the leader.
 
 Invariants (section III): there is at most one established leader per epoch; all nodes commit the same entries in zxid order (total order,
 agreement, integrity); entries committed in an earlier epoch precede the proposals of a later one (primary order); a leader proposes nothing
 before it has delivered those entries (primary integrity); the accepted epoch is never below the current epoch; a node whose current epoch
 is e has the initial history of e. Each rule that maintains them is one method in rules.py.
 
-Modules: engine contains the transition table and the role changes, and uses state, election, discovery, leading, following and handover.
-turn contains the work at the end of a turn. Code that is shared with other engines, including fifo, is in protocols/shared.
+engine.py contains the transition table and the role changes. It uses state.py, election.py, discovery.py, leading.py, following.py and
+handover.py. turn.py contains the work at the end of a batch of inputs. Code that is shared with other engines, including the FIFO channels,
+is in protocols/shared.
 """
 
 from quorate.protocols.core.interface import core_factory

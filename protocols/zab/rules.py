@@ -16,7 +16,7 @@ class Rules(LeaseRules):
     """The rules of ZAB as published."""
 
     log_type: type[Log] = Log
-    """The log class. `Log.clip` implements the rule for truncation while writes are in flight."""
+    """The class of the in-memory log. Its method `clip` keeps truncation safe while writes are in flight."""
 
     channel_type: type[Channel] = Channel
     """The channel class. A FIFO channel delivers frames in order, without gaps or duplicates (section III)."""
@@ -24,40 +24,44 @@ class Rules(LeaseRules):
     # Persistence
 
     def accepted_to_persist(self, accepted: int, current: int) -> int:
-        """The accepted epoch is durable before it is acknowledged (discovery, step f.1.1)."""
+        """Returns the accepted epoch to store. It must be durable before it is acknowledged (discovery, step f.1.1)."""
         return accepted
 
     def current_to_persist(self, current: int) -> int:
-        """The current epoch is also durable before it is acknowledged (synchronization, step f.2.1)."""
+        """Returns the current epoch to store. It must be durable before it is acknowledged (synchronization, step f.2.1)."""
         return current
 
     def acks_new_leader_after_sync(self) -> bool:
-        """A follower acknowledges NEWLEADER only after the epoch's history, and then its number, are durable."""
+        """Returns True, because a follower must make the epoch's history, and then the epoch number, durable before it acknowledges
+        NEWLEADER.
+        """
         return True
 
     def acks_proposals_after_sync(self) -> bool:
-        """A follower acknowledges a proposal when it is durable (broadcast, step f.3.1)."""
+        """Returns True, because a follower must acknowledge a proposal only when the proposal is durable (broadcast, step f.3.1)."""
         return True
 
     def announces_epoch_after_sync(self) -> bool:
-        """A leader announces an epoch only after it is durable, so that a crash cannot make the leader forget that it created the epoch."""
+        """Returns True, because a leader must announce an epoch only when it is durable. Otherwise the leader could forget it
+        in a crash.
+        """
         return True
 
     def own_match(self, log: Log) -> int:
-        """The leader counts only the durable part of its own log."""
+        """Returns the index up to which the leader's own log counts towards a quorum. Only durable entries count."""
         return log.durable
 
     # Election
 
     def is_old_round(self, theirs: int, ours: int) -> bool:
-        """A vote from an earlier round is ignored (fast leader election).
+        """Returns True if a vote is from an earlier election round and must be ignored (fast leader election).
 
         This rule serves liveness. Discovery prevents a leader that was elected with stale votes from violating safety.
         """
         return theirs < ours
 
     def is_two_way(self, heard_ticks_ago: int | None, election_ticks: int) -> bool:
-        """A node votes only for a candidate that has shown that it receives this node's messages.
+        """Returns True if a candidate has recently shown that it receives this node's messages. Only such a candidate gets a vote.
 
         Otherwise a permanent one-way partition would elect that candidate again and again. This rule is an addition to the paper, because
         the network here does not behave like TCP.
@@ -67,53 +71,65 @@ class Rules(LeaseRules):
     # Discovery
 
     def history_order(self, epoch: int, last_term: int, last_index: int) -> tuple[int, int, int]:
-        """Histories compare by current epoch and then by last zxid. A node cannot lead while a follower in its quorum has a more recent
-        one.
+        """Returns the sort key by which histories are compared: the current epoch, and then the last zxid.
+
+        A node cannot become the leader while a follower in its quorum has a more recent history.
         """
         return epoch, last_term, last_index
 
     def next_epoch(self, heard: Collection[int]) -> int:
-        """The new epoch is later than every epoch that a quorum has accepted (discovery, step l.1.1)."""
+        """Returns an epoch higher than any that a quorum has accepted (discovery, step l.1.1)."""
         return max(heard) + 1
 
     def ack_counts(self, epoch: int, accepted: int, *, same_leader: bool) -> bool:
-        """An epoch has only one leader. A node that has accepted the same epoch from another leader reports that, and is not counted."""
+        """Returns True if a follower's acknowledgement of `epoch` counts towards the quorum.
+
+        It does not count if the follower has accepted the same epoch from another leader, because an epoch must have only one leader.
+        """
         return epoch > accepted or same_leader
 
     def refuses_epoch(self, epoch: int, accepted: int) -> bool:
-        """An epoch older than the accepted one is never followed."""
+        """Returns True if `epoch` is older than the accepted epoch, in which case the node must not follow its leader."""
         return epoch < accepted
 
     def quorum_of(self, nodes: Collection[NodeId], configuration: Configuration) -> bool:
-        """Only voters count, and each counts once."""
+        """Returns True if `nodes` include a majority of the configuration's voters."""
         return 2 * len(configuration.voters.intersection(nodes)) > len(configuration.voters)
 
     # Synchronization
 
     def truncates(self) -> bool:
-        """A follower removes the entries that are not in the leader's history before it receives any of that history (TRUNC)."""
+        """Returns True, because a follower must remove the entries that the leader does not have before it receives the leader's history
+        (TRUNC).
+        """
         return True
 
     def current_at_discovery(self) -> bool:
-        """An epoch becomes current with NEWLEADER, once its history has arrived, and not when it is accepted."""
+        """Returns False, because an epoch must not become current when it is accepted. It becomes current with NEWLEADER, after its
+        history.
+        """
         return False
 
     def may_establish(self, acked: Collection[NodeId], configuration: Configuration) -> bool:
-        """Nothing is served or proposed before a quorum has acknowledged NEWLEADER (synchronization, step l.2.2)."""
+        """Returns True if a quorum has acknowledged NEWLEADER. Nothing is served or proposed before then (synchronization, step l.2.2)."""
         return self.quorum_of(acked, configuration)
 
     # Reads
 
     def may_read(self, commit: int, first_index: int) -> bool:
-        """An established leader has committed all entries from before its epoch."""
+        """Returns True if the leader has committed all entries from before its epoch, so that it may serve reads."""
         return commit >= first_index - 1
 
     # Membership
 
     def governing(self, configurations: Sequence[Configuration], commit: int) -> Configuration:
-        """The latest configuration in the log takes effect when it is proposed, whether or not it is committed."""
+        """Returns the configuration in effect, which is the latest one in the log, whether or not it is committed."""
         return configurations[-1]
 
     def own_term_committed(self, commit: int, first_index: int) -> bool:
-        """An established leader needs no entry of its own, because the current epoch of a quorum excludes all earlier leaders."""
+        """Returns True if the leader has committed all entries from before its epoch, so that it may change the membership.
+
+        Unlike in Raft, the leader needs no entry of its own. A quorum has stored its epoch as the current one, which excludes all earlier
+        leaders.
+        """
         return commit >= first_index - 1

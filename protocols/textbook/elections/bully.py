@@ -3,11 +3,13 @@
 A node that starts an election contacts all nodes with higher IDs. If none responds in time, it has won and notifies all nodes. If one
 responds, that node continues the election, and the initiator waits for the winner.
 
-    message   from -> to                 when
-    Election  node -> all higher nodes   it has lost its leader, or it knows no leader and a lower node started an election
-    Answer    higher node -> initiator   immediately, to show that a higher node is alive
-    Victory   winner -> all others       no higher node responded in time
-    Victory   leader -> one node         that node started an election or has returned
+The messages are:
+
+- `Election` goes to all nodes with higher IDs. A node sends it when it loses its leader, or when it knows no leader and a node with a
+  lower ID has started an election.
+- `Answer` is the immediate reply to `Election`. It shows that a node with a higher ID is alive.
+- `Victory` goes from the winner to all other nodes if no higher node has responded in time. The leader also sends it to any node that
+  starts an election or becomes reachable again.
 
 With n nodes, the election takes n - 1 messages if the highest node starts it. It takes n(n - 1)/2 Election messages if the lowest node
 does, because every contacted node starts its own election. The algorithm depends on timing. A node whose response is late is presumed dead,

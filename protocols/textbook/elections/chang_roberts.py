@@ -5,10 +5,8 @@ Source: Chang and Roberts, "An Improved Algorithm for Decentralized Extrema-Find
 A candidate's ID travels around the ring. A node forwards IDs that are higher than its own and discards lower ones. Only the highest ID
 returns to its sender, which has then won.
 
-    message    from -> to             when                                             carries
-    Candidate  node -> next node      it has lost its leader, or discards a lower ID   id: its own
-    Candidate  any node -> next node  the ID is higher than its own                    id: unchanged
-    Elected    winner -> next node    its own ID has returned (see ring.py)            id: the winner's
+A node sends `Candidate` with its own ID to the next node when it loses its leader or discards a lower ID. When its own ID returns, the node
+announces its victory with `Elected` (see ring.py).
 
 If all n nodes start at once, the worst case is n(n + 1)/2 messages, which occurs when each node is followed by the next lower one. The best
 case is 2n - 1, and the average over all orders is n(1 + 1/2 + ... + 1/n). Announcing the winner takes another n messages.

@@ -6,15 +6,12 @@ In phase k, a candidate probes the 2**k nodes on each side. A node with a higher
 probe reaches replies. A candidate that receives both replies has the highest ID among those nodes, and starts the next phase. A probe that
 returns to its candidate has travelled around the whole ring, so that candidate has won.
 
-    message  from -> to                    when                                       carries
-    Probe    candidate -> both neighbours  a phase starts                             id: its own; phase; hops: the remaining distance
-    Probe    any node -> next node         the node's ID is lower, and hops remain    the same, with one hop fewer
-    Reply    last probed node -> back      that node's ID is also lower               id: the candidate's; phase
-    Elected  winner -> next node           its own probe has returned (see ring.py)   id: the winner's
+A `Probe` carries the candidate's ID, the phase and the number of remaining hops, which each forwarding node decrements. A `Reply` carries
+the candidate's ID and the phase back to the candidate. The winner announces its victory with `Elected` (see ring.py).
 
 The election takes fewer than 8n(1 + log2 n) messages, with the logarithm rounded up. A candidate in phase k > 0 had the highest ID among
-the 2**(k - 1) nodes on each side, so there are at most n/(2**(k - 1) + 1) such candidates. Each causes at most 4 * 2**k messages, which is
-fewer than 8n per phase in total.
+the 2**(k - 1) nodes on each side, so there are at most n/(2**(k - 1) + 1) such candidates. Each candidate causes at most 4 * 2**k messages,
+which is fewer than 8n per phase in total.
 """
 
 from dataclasses import dataclass, replace

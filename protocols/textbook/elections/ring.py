@@ -1,12 +1,10 @@
-"""A ring of nodes that skips lost nodes, and on which the winner of an election is announced.
+"""A ring of nodes that routes messages around unreachable nodes.
 
-A message goes to the next node that is not lost. If it is not delivered, it goes to the node after that. A node that gets a new neighbour
-tells it which node is the leader.
+A message goes to the next reachable node. If delivery fails, the message goes to the node after that. A node that gets a new neighbour
+tells that neighbour which node is the leader.
 
-    message  from -> to           when                                 carries
-    Elected  winner -> next node  it has won; each node forwards it    id: the winner's
-
-The announcement takes n messages, because it ends where it started.
+The winner of an election sends `Elected` with its own ID, and each node forwards the message. The announcement takes n messages, because it
+ends where it started.
 """
 
 from dataclasses import dataclass
@@ -42,8 +40,9 @@ class RingNode(ElectionNode):
         return [send for send in announcements if send[0] == peer]
 
     def _forward(self, message: RingMessage) -> Sends:
-        """Forwards a message to the next node. A message about a lost node ends at that node's position, because no other node would stop
-        it.
+        """Forwards a message to the next reachable node.
+
+        A message about an unreachable node is dropped at that node's position in the ring, because it would otherwise circulate forever.
         """
         position = self.ids.index(self.id)
         while True:
