@@ -121,7 +121,7 @@ async def test_with_three_phases_a_step_that_cannot_be_taken_back_is_refused_bef
         calls.append("charge")
 
     async with tx:
-        with pytest.raises(BadRequest, match=r"declare `@charge.cancel`, or use phases=2"):
+        with pytest.raises(BadRequest, match=r"declare a compensation with `@charge.cancel`, or use phases=2"):
             async with tx.begin(phases=3):
                 await charge()
 
